@@ -12,6 +12,7 @@ from functools import cache
 
 import pytest
 from importlinter import cli
+from packaging.requirements import Requirement
 
 from tests.tidy.repository import (
     ROOT,
@@ -37,7 +38,12 @@ MEASURING = [
 ]
 DEVELOPMENT = [requirement_name(line) for line in pyproject()["dependency-groups"]["dev"]]
 #: Distributions whose module has another name.
-MODULES = {"google-crc32c": "google_crc32c", "prometheus-client": "prometheus_client"}
+MODULES = {
+    "google-crc32c": "google_crc32c",
+    "plyvel-ci": "plyvel",
+    "plyvel-next": "plyvel_next",
+    "prometheus-client": "prometheus_client",
+}
 
 
 def rows() -> dict[str, list[str]]:
@@ -108,6 +114,15 @@ def test_everything_declared_is_locked() -> None:
         r"^([a-z0-9._-]+)==\S+ (?:;.*)?\\\n +--hash=", read("requirements.lock"), re.MULTILINE
     )
     assert set(RUNTIME + DEVELOPMENT) - set(locked) == set()
+
+
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+def test_each_platform_gets_one_leveldb_binding(python, machine):
+    platform = {"python_version": python, "platform_machine": machine}
+    lines = pyproject()["project"]["dependencies"]
+    bindings = [Requirement(line) for line in lines if line.startswith("plyvel")]
+    assert sum(binding.marker.evaluate(platform) for binding in bindings) == 1
 
 
 @pytest.fixture

@@ -8,13 +8,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
-import plyvel
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.wal import KeyValue, LevelKV, MemoryKV, ViewsDamaged, ViewsUnavailable
 from chronosdb.wal.kv import after_prefix
+from chronosdb.wal.level_kv import plyvel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

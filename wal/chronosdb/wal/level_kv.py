@@ -9,7 +9,10 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, final
 
-import plyvel
+try:  # The same binding under two names; the platform decides which is installed.
+    import plyvel_next as plyvel
+except ModuleNotFoundError:
+    import plyvel
 
 from chronosdb.wal.errors import ViewsDamaged, ViewsUnavailable
 
