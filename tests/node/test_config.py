@@ -75,6 +75,7 @@ OTHER = {
     "replica_lag_max": "1s",
     "catch_up_rate": "1MB",
     "max_clock_skew": "250ms",
+    "finalize_upgrade_after": "0s",
 }
 
 #: What some of them cannot be without.

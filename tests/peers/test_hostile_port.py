@@ -76,7 +76,7 @@ class Port:
 
 
 class _Anybody:
-    def judge(self, _node: str, _birth: str) -> None:
+    def judge(self, _node: str, _birth: str, _level: int) -> None:
         return None
 
 

@@ -19,6 +19,7 @@ from chronosdb.node.alarm import Alarm
 from chronosdb.node.clock import Clock
 from chronosdb.node.streams import Stream, TcpListener
 from chronosdb.node.threads import WorkerThreads
+from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wal import Disk, KeyValue, LevelKV, OsDisk
 
 logger = logging.getLogger(__name__)
@@ -101,6 +102,8 @@ class Environment:
     disk: Disk = field(default_factory=OsDisk)
     threads: Threads = field(default_factory=WorkerThreads)
     network: Network = field(default_factory=TcpNetwork)
+    #: The highest feature level that the node supports; a lower one stands in for an older version.
+    supported_level: int = field(default=LATEST_LEVEL, kw_only=True)
     #: Jitter and new ids; a seeded one makes a run repeatable.
     random: random.Random = field(default_factory=random.SystemRandom)
     #: (path, write buffer bytes) → the view store; damaged files are replaced by an empty store.

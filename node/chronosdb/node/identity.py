@@ -11,15 +11,21 @@ from chronosdb.node.environment import Environment
 from chronosdb.node.setup_file import read_setup
 from chronosdb.wal.layout import DataDir
 
+#: At feature level 0. Each level adds one, so a version refuses a directory of a level it does not know.
 _FORMAT: Final = 1
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Written once, when the directory is first used."""
+    """Written when the directory is first used, and again when the feature level rises."""
 
     format: int
     cluster_id: str
     node_id: str
+
+    @property
+    def pinned_level(self) -> int:
+        """The feature level that a version must support to open this directory."""
+        return self.format - _FORMAT
 
 
 _DECODER: Final = msgspec.json.Decoder(Identity)
@@ -57,4 +63,15 @@ def load_or_create(
 
 def read_identity(env: Environment, data_dir: DataDir) -> Identity | None:
     """The stamp of `data_dir`; None: it is new. Raises as `read_setup`."""
-    return read_setup(env.disk, data_dir.identity, _DECODER, _FORMAT)
+    return read_setup(env.disk, data_dir.identity, _DECODER, _FORMAT + env.supported_level)
+
+
+def pin_level(env: Environment, data_dir: DataDir, identity: Identity, level: int) -> Identity:
+    """Make versions below feature level `level` refuse `data_dir`, and return the new identity.
+
+    Raises:
+        DiskFull: nothing was changed.
+    """
+    pinned = msgspec.structs.replace(identity, format=_FORMAT + level)
+    env.disk.write_file_atomic(data_dir.identity, msgspec.json.encode(pinned))
+    return pinned

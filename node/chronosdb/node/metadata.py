@@ -25,6 +25,7 @@ from chronosdb.node.peers.peers import Expelled, Peers
 from chronosdb.node.peers.raft_channel import RaftChannel
 from chronosdb.node.peers.roster import Member, members_of, read_roster, write_roster
 from chronosdb.node.reply import Reply
+from chronosdb.node.upgrade.gate import require_level
 from chronosdb.raft import (
     ChangeVoters,
     ClusterView,
@@ -43,6 +44,7 @@ from chronosdb.raft import (
     Result,
     decode,
     encode,
+    required_level,
 )
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 
@@ -250,6 +252,7 @@ class Metadata:
         Raises:
             ChronosError: it was refused, or its outcome is not known in time.
         """
+        require_level(self.view, required_level(command), type(command).__name__)
         with trio.move_on_after(_SUBMIT_TIMEOUT_S):
             await self._turn()
             request = self._request(command)

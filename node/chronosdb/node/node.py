@@ -107,7 +107,7 @@ class Node:
                         logger.info("health and metrics are at %s", self._http_address)
                     member: Member
                     if charter is None:
-                        member = Alone(env, identity, opener, data_dir.raft)
+                        member = Alone(env, config, identity, opener, data_dir.raft)
                     else:
                         nursery.start_soon(self._give_up_starting, nursery.cancel_scope)
                         member = await InCluster.open(env, config, charter, opener, data_dir.raft)

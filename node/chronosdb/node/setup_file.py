@@ -15,7 +15,7 @@ class HasFormat(Protocol):
 
     @property
     def format(self) -> int:
-        """Of the file; a version reads one."""
+        """The version of the file's format."""
 
 
 F = TypeVar("F", bound=HasFormat)
@@ -25,7 +25,7 @@ def read_setup(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], known: i
     """What the file holds; None if there is none.
 
     Raises:
-        ConfigError: it cannot be read, or is of another format than `known`.
+        ConfigError: it cannot be read, or its format is not between 1 and `known`.
     """
     if not disk.exists(path):
         return None
@@ -33,6 +33,8 @@ def read_setup(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], known: i
         file = decoder.decode(disk.read_file(path))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise ConfigError([f"{path} cannot be read: {error}"]) from None
-    if file.format != known:
-        raise ConfigError([f"{path} has format {file.format}; this version reads {known}"])
+    if not 1 <= file.format <= known:
+        formats = "1" if known == 1 else f"1 to {known}"
+        problem = f"{path} has format {file.format}; this version reads {formats}"
+        raise ConfigError([f"{problem}: start the version that wrote it, or a newer one"])
     return file

@@ -46,6 +46,12 @@ from chronosdb.raft.machine.commands import (
     SetReplication,
 )
 from chronosdb.raft.machine.encoding import decode, encode
+from chronosdb.raft.machine.features import (
+    LATEST_LEVEL,
+    LEVEL_SETTING,
+    FeatureLevel,
+    required_level,
+)
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.settings import (
     CLUSTER_SETTINGS,
@@ -69,6 +75,8 @@ from chronosdb.raft.replica import Replica
 __all__ = [
     "CLUSTER_SETTINGS",
     "GROUP_SETTINGS",
+    "LATEST_LEVEL",
+    "LEVEL_SETTING",
     "NOBODY",
     "TOPIC_SETTINGS",
     "AdmitNode",
@@ -85,6 +93,7 @@ __all__ = [
     "DeleteSchedule",
     "DeleteTopic",
     "EnrollNode",
+    "FeatureLevel",
     "File",
     "GroupInfo",
     "Message",
@@ -126,4 +135,5 @@ __all__ = [
     "Transport",
     "decode",
     "encode",
+    "required_level",
 ]

@@ -9,6 +9,7 @@ import trio
 from chronosdb.node.broker import Broker
 from chronosdb.node.cluster.member import Administration, Duties
 from chronosdb.node.cluster.overview import Overview, Readings
+from chronosdb.node.configuration.config import Config
 from chronosdb.node.consumers import Consumers
 from chronosdb.node.environment import Environment
 from chronosdb.node.groups import Groups
@@ -19,6 +20,7 @@ from chronosdb.node.identity import Identity
 from chronosdb.node.metadata import Metadata
 from chronosdb.node.observe.figure import Figure
 from chronosdb.node.recurring.schedules import Schedules
+from chronosdb.node.upgrade.finalizer import Finalizer
 from chronosdb.raft import BumpEpochs, RegisterNode
 
 
@@ -26,7 +28,7 @@ class Alone:
     """Implements `Member`."""
 
     def __init__(
-        self, env: Environment, identity: Identity, opener: Opener, directory: str
+        self, env: Environment, config: Config, identity: Identity, opener: Opener, directory: str
     ) -> None:
         self._env = env
         self._node_id = identity.node_id
@@ -34,6 +36,7 @@ class Alone:
         self.metadata = Metadata(env, directory, identity.node_id)
         self.holding = Everything(env, identity.node_id, self.metadata, opener)
         self.fanout = None
+        self._finalizer = Finalizer(env, config, self.metadata)
 
     def duties(self, broker: Broker) -> Duties:
         """See `Member.duties`."""
@@ -46,7 +49,7 @@ class Alone:
         overview = Overview(
             self.cluster_id, self._node_id, metadata=self.metadata, readings=Readings(), fanout=None
         )
-        return Administration(overview, operations=None)
+        return Administration(overview, operations=None, finalizer=self._finalizer)
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """See `Member.run`."""
@@ -54,6 +57,7 @@ class Alone:
 
     async def begin_life(self, address: str) -> None:
         """See `Member.begin_life`."""
+        await self._finalizer.finalize_at_start(single_program=True)
         known = self.metadata.view.nodes.get(self._node_id)
         # Counted, not timed: after a clock step back this life would seem older than the last.
         incarnation = 1 if known is None else known.incarnation + 1
@@ -72,7 +76,8 @@ class Alone:
         return ()
 
     async def run_duties(self) -> None:
-        """See `Member.run_duties`: there is nobody to share them with."""
+        """See `Member.run_duties`."""
+        await self._finalizer.run()
 
     async def hand_over(self) -> None:
         """See `Member.hand_over`: there is nobody."""

@@ -44,6 +44,7 @@ from chronosdb.node.recurring.schedules import Schedules
 from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.copies import Copies
 from chronosdb.node.replication.options import ReplicationOptions
+from chronosdb.node.upgrade.finalizer import Finalizer
 from chronosdb.node.workers.stamp import is_worker
 from chronosdb.raft import NOBODY, AdmitNode, TopicInfo
 from chronosdb.wal.layout import join
@@ -78,6 +79,7 @@ class InCluster:
             voters=config.voters,
         )
         self.metadata = metadata = Metadata(env, directory, me, cluster)
+        self._finalizer = Finalizer(env, config, metadata, cluster)
         self.controller = Controller(env, me, metadata, calls, options)
         self.heart = Heart(
             env, me, metadata=metadata, calls=calls, controller=self.controller, options=options
@@ -123,7 +125,7 @@ class InCluster:
         # A node may move: the charter has the address of its first start.
         address = str(config.peer_advertise or bound_address(listeners[0], str(listen)))
         charter = msgspec.structs.replace(charter, address=address)
-        me = Self(charter.cluster_id, charter.node_id, charter.birth, secret)
+        me = Self(charter.cluster_id, charter.node_id, charter.birth, secret, env.supported_level)
         named = others(config.join, charter.node_id)
         peers = Peers(me, env.network, env.random, named)
         cluster = Cluster(charter, peers, Calls(peers, env.random), listeners, named=named)
@@ -159,7 +161,9 @@ class InCluster:
             fanout=self.fanout,
         )
         of_workers = is_worker(self._env.disk, self._config.data_dir)
-        return Administration(overview, Operations(self.metadata, of_workers=of_workers))
+        return Administration(
+            overview, Operations(self.metadata, of_workers=of_workers), self._finalizer
+        )
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """See `Member.run`."""
@@ -170,6 +174,7 @@ class InCluster:
                 await nursery.start(self.metadata.run)
             waiting.cancel()
             nursery.start_soon(self.controller.run)
+            nursery.start_soon(self._finalizer.run)
             nursery.start_soon(self._proposer.run)
             await nursery.start(self.copies.run)
             task_status.started()
@@ -235,8 +240,10 @@ class InCluster:
 
     async def _registered(self, address: str) -> int:
         """This node's incarnation, once the cluster knows it."""
+        of_workers = is_worker(self._env.disk, self._config.data_dir)
         while True:
             try:
+                await self._finalizer.finalize_at_start(single_program=of_workers)
                 incarnation = await begin_life(self.metadata, self._me, address)
                 rack, known = self._config.rack, self.metadata.view.nodes[self._me]
                 if rack not in {"", known.rack}:

@@ -18,6 +18,7 @@ from chronosdb.node.holding.holding import Holding
 from chronosdb.node.metadata import Metadata
 from chronosdb.node.observe.figure import Figure
 from chronosdb.node.recurring.schedules import Schedules
+from chronosdb.node.upgrade.finalizer import Finalizer
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,7 @@ class Administration:
     overview: Overview
     #: None: the node is alone, so there is nothing to be done.
     operations: Operations | None
+    finalizer: Finalizer
 
 
 class Member(Protocol):

@@ -334,6 +334,14 @@ class Config:
         low="10ms",
         high="1h",
     )
+    finalize_upgrade_after_ms: int = setting(
+        "1d",
+        DURATION,
+        "How long all nodes of a cluster run a new version before its new formats are enabled, which "
+        "rules out a rollback. A standalone node and workers enable them at start. 0s: on any node, "
+        "wait for `chronos cluster upgrade finalize`.",
+        high="365d",
+    )
 
     @property
     def in_cluster(self) -> bool:

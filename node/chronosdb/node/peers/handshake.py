@@ -23,6 +23,7 @@ import msgspec
 from msgspec import Meta
 
 from chronosdb.node.peers.frames import BadFrame
+from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wire.unreadable import UNREADABLE
 
 PROTOCOL: Final = "chronosdb-peer/1"
@@ -33,6 +34,7 @@ _REASON_CHARACTERS_MAX: Final = 200
 
 _Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=249)]
 _Id: TypeAlias = Annotated[str, Meta(max_length=64)]
+_Level: TypeAlias = Annotated[int, Meta(ge=0, le=255)]
 _Text: TypeAlias = Annotated[str, Meta(max_length=256)]
 _Nonce: TypeAlias = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 _Mac: TypeAlias = Annotated[bytes, Meta(min_length=_PROOF_BYTES, max_length=_PROOF_BYTES)]
@@ -76,6 +78,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     receiver: _Name
     birth: _Id
     nonce: _Nonce
+    #: The highest feature level that the sender supports. The first release omits it.
+    level: _Level = 0
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
@@ -83,6 +87,8 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
 
     birth: _Id
     nonce: _Nonce
+    #: The highest feature level that the sender supports. The first release omits it.
+    level: _Level = 0
 
 
 class Sorry(msgspec.Struct, frozen=True, array_like=True, tag="sorry"):
@@ -115,6 +121,8 @@ class Self:
     #: Names its data directory.
     birth: str
     secret: bytes
+    #: The highest feature level that this node supports.
+    level: int = LATEST_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +136,8 @@ class Keys:
 class Judge(Protocol):
     """Knows the nodes of the cluster."""
 
-    def judge(self, node: str, birth: str) -> tuple[Refusal, str] | None:
-        """Why this node is not to be spoken with, or None."""
+    def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
+        """Note the level that an authenticated node supports; return why it is refused, or None."""
 
 
 class Dialling:
@@ -139,11 +147,12 @@ class Dialling:
         self._me = me
         self._receiver = receiver
         self._judge = judge
-        hello = Hello(PROTOCOL, me.cluster_id, me.node_id, receiver, me.birth, nonce)
+        hello = Hello(PROTOCOL, me.cluster_id, me.node_id, receiver, me.birth, nonce, me.level)
         #: The first frame to send.
         self.hello = msgspec.msgpack.encode(hello)
         self._transcript = b""
         self._birth = ""
+        self._level = 0
 
     def prove(self, frame: bytes) -> bytes:
         """The proof, after the challenge.
@@ -155,7 +164,7 @@ class Dialling:
         answer = _decoded(frame, _CHALLENGE)
         if isinstance(answer, Sorry):
             raise Refused(_refusal(answer.refusal), answer.text)
-        self._birth = answer.birth
+        self._birth, self._level = answer.birth, answer.level
         self._transcript = _transcript(self.hello, frame)
         return msgspec.msgpack.encode(Proof(_mac(self._me.secret, "dialler", self._transcript)))
 
@@ -175,7 +184,7 @@ class Dialling:
             raise Refused(Refusal.SECRET, "it does not know the cluster secret")
         if answer.refusal:
             raise Refused(_refusal(answer.refusal), answer.text, proven=True)
-        found = self._judge.judge(self._receiver, self._birth)
+        found = self._judge.judge(self._receiver, self._birth, self._level)
         if found is not None:
             raise Refused(*found)
         return _keys(self._me.secret, self._transcript)
@@ -190,6 +199,7 @@ class Answering:
         self._nonce = nonce
         self._transcript = b""
         self._birth = ""
+        self._level = 0
         #: Who the dialler says it is; proven once `conclude` returned.
         self.peer = ""
 
@@ -204,8 +214,8 @@ class Answering:
         found = self._wrong_address(hello)
         if found is not None:
             raise _sorry(*found)
-        self.peer, self._birth = hello.sender, hello.birth
-        answer = msgspec.msgpack.encode(Challenge(self._me.birth, self._nonce))
+        self.peer, self._birth, self._level = hello.sender, hello.birth, hello.level
+        answer = msgspec.msgpack.encode(Challenge(self._me.birth, self._nonce, self._me.level))
         self._transcript = _transcript(frame, answer)
         return answer
 
@@ -219,7 +229,7 @@ class Answering:
         proof = _decoded(frame, _PROOF)
         if not hmac.compare_digest(proof.mac, _mac(self._me.secret, "dialler", self._transcript)):
             raise _sorry(Refusal.SECRET, "you do not know the cluster secret")
-        found = self._judge.judge(self.peer, self._birth)
+        found = self._judge.judge(self.peer, self._birth, self._level)
         if found is not None:
             refusal, text = found
             raise Refused(refusal, text, answer=self._verdict(refusal, text), proven=True)

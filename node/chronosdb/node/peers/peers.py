@@ -84,6 +84,18 @@ class Peers:
             self._links[name] = Link(self._owner, name, wanted[name]), trio.CancelScope()
             self._start(name)
 
+    def levels(self) -> dict[str, int | None]:
+        """Return the feature level that each member supports; None before its first handshake."""
+        members, levels = self._roster.members, self._roster.levels
+        return {name: levels.get(name) for name, one in members.items() if not one.removed}
+
+    def require_level(self, level: int) -> None:
+        """Disconnect peers that do not support this feature level, and refuse them from now on."""
+        self._roster.required_level = level
+        for name in [name for name in self._links if self._roster.is_outdated(name)]:
+            self._links.pop(name)[1].cancel()
+        self.know(self._roster.members)
+
     def is_up(self, peer: str) -> bool:
         """Whether what is sent to this peer has a chance to arrive."""
         return peer in self._links and self._links[peer][0].is_up
@@ -113,7 +125,7 @@ class Peers:
 
     def _unwanted(self, peer: str) -> bool:
         member = self._roster.members.get(peer)
-        return member is None or member.removed
+        return member is None or member.removed or self._roster.is_outdated(peer)
 
     def _up(self, peer: str) -> None:
         for on_up, _ in self._watchers:

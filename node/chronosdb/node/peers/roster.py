@@ -30,8 +30,16 @@ class Roster:
 
     def __init__(self, members: Mapping[str, Member]) -> None:
         self.members = members
+        #: Peers that do not support this feature level are refused.
+        self.required_level = 0
+        #: The feature level that each member supported at its last handshake.
+        self.levels: dict[str, int] = {}
 
-    def judge(self, node: str, birth: str) -> tuple[Refusal, str] | None:
+    def is_outdated(self, node: str) -> bool:
+        """Return whether a member last ran a version that is too old for the cluster."""
+        return self.levels.get(node, self.required_level) < self.required_level
+
+    def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
         """See `handshake.Judge`."""
         member = self.members.get(node)
         if member is None:
@@ -42,6 +50,12 @@ class Roster:
             return Refusal.BIRTH, (
                 f"node {node} has another data directory; one that lost its disk must come back"
                 " under another name"
+            )
+        self.levels[node] = level
+        if self.is_outdated(node):
+            return Refusal.PROTOCOL, (
+                f"the cluster needs feature level {self.required_level}, but node {node} supports"
+                f" only level {level}: upgrade ChronosDB on that node"
             )
         return None
 

@@ -34,6 +34,7 @@ from chronosdb.raft.machine.commands import (
     SetReplication,
 )
 from chronosdb.raft.machine.encoding import decode
+from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.groups import Groups
 from chronosdb.raft.machine.names import quoted
 from chronosdb.raft.machine.nodes import Nodes
@@ -193,8 +194,11 @@ class ClusterState:
         problem = settings_problem(c.settings, CLUSTER_SETTINGS)
         if problem:
             return Result(Status.INVALID, problem)
-        if c.settings != self._settings:
-            self._settings = frozen(c.settings)
+        settings, level = dict(c.settings), self._settings.get(LEVEL_SETTING, 0)
+        if settings.get(LEVEL_SETTING, 0) < level:
+            settings[LEVEL_SETTING] = level
+        if settings != self._settings:
+            self._settings = frozen(settings)
         return Result(Status.OK)
 
     def _bump_epochs(self, c: BumpEpochs) -> Result:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.settings import Settings
 
 #: The leader of a partition that has none.
@@ -143,3 +144,8 @@ class ClusterView:
     voters_base: int = 0
     #: Of the whole cluster.
     settings: Settings = field(default_factory=dict)
+
+    @property
+    def feature_level(self) -> int:
+        """The `FeatureLevel` that every node supports. Invariant: it never decreases."""
+        return self.settings.get(LEVEL_SETTING, 0)

@@ -1,0 +1,1 @@
+"""Rolling upgrades: enforcing and raising the feature level."""

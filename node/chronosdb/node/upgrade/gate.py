@@ -1,0 +1,19 @@
+"""Refuses requests that need a format which some node may be unable to read."""
+
+from __future__ import annotations
+
+from chronosdb.raft import ClusterView, FeatureLevel
+from chronosdb.wire.errors import Conflict
+
+
+def require_level(view: ClusterView, level: FeatureLevel, action: str) -> None:
+    """Check that the cluster has reached `level`.
+
+    Raises:
+        Conflict: it has not. The message begins with `action`.
+    """
+    if view.feature_level < level:
+        raise Conflict(
+            f"{action} needs feature level {level}, but the cluster is at level"
+            f" {view.feature_level}: upgrade every node, then run `chronos cluster upgrade finalize`"
+        )

@@ -1,0 +1,36 @@
+"""Feature levels: which formats every node of a cluster can read.
+
+A replica skips a command that it cannot decode, so a new command that reached an older node would make
+the replicas diverge. Every new command, log record kind and peer message therefore belongs to a level, and
+is written only once the cluster has reached that level. A released level never changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Final
+
+from chronosdb.raft.machine import commands
+
+
+class FeatureLevel(IntEnum):
+    """One value for each release that added a format."""
+
+    #: The first release. Its nodes report no level.
+    BASE = 0
+    V1 = 1
+
+
+#: The highest level that this version supports.
+LATEST_LEVEL: Final = max(FeatureLevel)
+#: The cluster setting that stores the level. Every version can read it.
+LEVEL_SETTING: Final = "feature_level"
+
+#: Commands added after `BASE`.
+COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {}
+
+
+def required_level(command: commands.Command) -> FeatureLevel:
+    """Return the lowest level at which `command` may enter the log."""
+    return COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)
