@@ -7,7 +7,7 @@ more are read by a thread.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import trio
@@ -46,8 +46,12 @@ class Applier:
         self._recent.clear()
         self._nbytes = 0
 
-    async def apply_up_to(self, lsn: int) -> None:
+    async def apply_up_to(
+        self, lsn: int, pause: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    ) -> None:
         """Apply all records below `lsn`, where a record ends; all of them are committed.
+
+        `pause` is awaited after every few records.
 
         Raises:
             DamagedRecord: one of them cannot be read.
@@ -57,7 +61,7 @@ class Applier:
             for record in await self._next(lsn):
                 state.apply(record)
             state.timers.place()
-            await trio.lowlevel.checkpoint()
+            await pause()
 
     async def _next(self, lsn: int) -> Sequence[Record]:
         applied = self._state.applied_lsn

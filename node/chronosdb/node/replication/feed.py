@@ -84,6 +84,8 @@ class Feed:
         self._rest = b""
         #: What it knows to be committed; -1: it has to be sent something before it counts.
         self._told_lsn = -1
+        #: The start of the leader's log, as last reported to the follower.
+        self._told_start_lsn = 0
         self._pause_s = _PAUSE_MIN_S
 
     @property
@@ -123,8 +125,9 @@ class Feed:
 
     @property
     def is_behind(self) -> bool:
-        """Whether it has to be told what is committed."""
-        return self._told_lsn < self._term.high_watermark
+        """Whether it has to be told what is committed, or what retention has deleted."""
+        term = self._term
+        return self._told_lsn < term.high_watermark or self._told_start_lsn < term.log.start_lsn
 
     def begin_item(self) -> BeginItem:
         """The question what it has."""
@@ -195,6 +198,7 @@ class Feed:
             self._pause_s = _PAUSE_MIN_S
             self._next_lsn = answer.end_lsn
             self._told_lsn = item.high_watermark
+            self._told_start_lsn = item.start_lsn
             self._term.reached(self.node, answer.end_lsn, sent_lsn, sent_s)
 
     def failed(self) -> None:

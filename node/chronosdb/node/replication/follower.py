@@ -122,9 +122,15 @@ class Follower:
         while True:
             await self._news.wait()
             # What is under way may be finished: what is cancelled here begins elsewhere.
-            await self._applier.apply_up_to(self.high_watermark)
+            await self._applier.apply_up_to(self.high_watermark, self._keep_pace)
             self._checkpointer.changed()
             await self._drop_segments()
+
+    async def _keep_pace(self) -> None:
+        """Pause applying while checkpoints lag. Appends continue, so commits do not wait."""
+        if self._checkpointer.is_lagging:
+            await self.save()
+        await trio.lowlevel.checkpoint()
 
     def is_over(self, damage: LogDamaged | DamagedRecord) -> bool:
         """Whether the leader has let go what is damaged: nobody can mend it, and it goes here, too."""
@@ -245,6 +251,8 @@ class Follower:
         committed = min(item.high_watermark, self._copy.log.end_lsn)
         if self._has_all(item):
             self.is_whole = True
+            if item.start_lsn > self._leader_start_lsn:
+                self._news.set()
             # Not before: what is alive there was stored again behind all that was deleted.
             self._leader_start_lsn = item.start_lsn
         if committed > self.high_watermark:
@@ -265,6 +273,8 @@ class Follower:
     async def _drop_segments(self) -> None:
         """Let go what the leader has let go, and no checkpoint needs."""
         log, state = self._copy.log, self._copy.state
+        if state.saved_lsn < self._leader_start_lsn <= state.applied_lsn:
+            await self.save()  # An idle partition does not come here after its next checkpoint.
         limit_lsn = min(self._leader_start_lsn, state.saved_lsn)
         ends = [segment.end.lsn for segment in log.segments()[:-1] if segment.end.lsn <= limit_lsn]
         if not ends:

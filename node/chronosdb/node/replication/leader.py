@@ -289,6 +289,11 @@ class Leadership:
         self._in_sync.reached(self._owner.me, lsn)
         self.count()
 
+    def trimmed(self) -> None:
+        """See `Replication.trimmed`."""
+        for node, feed in self._feeds.items():
+            self._owner.sender(node).linger(feed)
+
     async def committed(self, lsn: int) -> None:
         """See `Replication.committed`."""
         while self._high_watermark < lsn:

@@ -33,6 +33,11 @@ class DedupIndex:
         #: Events below this offset are outside the window. Invariant: never falls.
         self.floor = 0
 
+    @property
+    def unsaved(self) -> int:
+        """The number of ids held in memory until a checkpoint has written them."""
+        return len(self._fresh) + len(self._writing)
+
     def add(self, offsets: Mapping[bytes, int]) -> None:
         """Take in events by id, stored at these offsets."""
         self._fresh.update(offsets)

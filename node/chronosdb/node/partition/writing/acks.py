@@ -40,6 +40,10 @@ class Replication(Protocol):
         """The log is durable up to its `synced_lsn`."""
         ...
 
+    def trimmed(self) -> None:
+        """Tell the followers that the oldest segments were deleted."""
+        ...
+
     async def committed(self, lsn: int) -> None:
         """Return when everything below `lsn` is committed: it will never be lost.
 

@@ -2,6 +2,9 @@
 
 The picture is taken at once, between two write groups; only writing it takes time, and publishing
 goes on meanwhile. Losing a checkpoint loses nothing: the log's tail is re-applied at the next start.
+
+Ids and timers stay in memory until they are saved. When checkpoints fall too far behind (`is_lagging`),
+a leader refuses publishes and a follower pauses applying.
 """
 
 from __future__ import annotations
@@ -21,6 +24,11 @@ from chronosdb.wal import DamagedRecord
 logger = logging.getLogger(__name__)
 
 _FULL_DISK_PAUSE_S: Final = 1.0
+#: The limit of unsaved log, in units of `checkpoint_bytes`. A healthy partition stays within two.
+_LAG_CHECKPOINTS: Final = 16
+_LAG_MIN_BYTES: Final = 16 * 1024 * 1024
+#: An unsaved event counts as at least this much: small ones take more memory than log.
+_EVENT_BYTES: Final = 256
 
 
 class Checkpointer:
@@ -40,6 +48,7 @@ class Checkpointer:
         self._env = env
         self._state = state
         self._nbytes = nbytes
+        self._lag_max_bytes = max(_LAG_CHECKPOINTS * nbytes, _LAG_MIN_BYTES)
         self._interval_ms = interval_ms
         #: LevelDB is done for after a failed write, so nothing is written to a disk that is full.
         self._has_space = has_space
@@ -56,6 +65,15 @@ class Checkpointer:
         self.saving = trio.Lock()
         #: Called just before the picture is taken.
         self.before: Callable[[], None] = lambda: None
+
+    @property
+    def is_lagging(self) -> bool:
+        """Whether unsaved changes have reached their limit."""
+        state, limit = self._state, self._lag_max_bytes
+        return (
+            state.applied_lsn - state.saved_lsn >= limit
+            or state.dedup.unsaved * _EVENT_BYTES >= limit
+        )
 
     def changed(self) -> None:
         """Records were applied."""
@@ -115,6 +133,7 @@ class Checkpointer:
     def _is_due(self) -> bool:
         if self._changed_ms is None:
             return False
-        if self._state.applied_lsn - self._state.saved_lsn >= self._nbytes:
+        if self._state.applied_lsn - self._state.saved_lsn >= self._nbytes or self.is_lagging:
             return True
-        return self._env.clock.now_ms() >= self._changed_ms + self._interval_ms
+        # Also due after the clock was set back: the deadline may be years away now.
+        return not 0 <= self._env.clock.now_ms() - self._changed_ms < self._interval_ms

@@ -32,6 +32,7 @@ from chronosdb.node.partition.writing.late_answers import LateAnswers
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
+from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, Staging
 from chronosdb.node.reply import Reply
 from chronosdb.wal import DamagedRecord, DiskFull, Draft, Log, OutOfRange, Record
@@ -247,9 +248,28 @@ class Committer:
                 await self._drop_segments()
                 # Before anything is taken: whoever waits must be answered if the log is damaged here.
                 self._slide_window(self._env.clock.now_ms())
-                await self._commit(self._queue.take())
+                await self._commit(self._admit(self._queue.take()))
                 self._writing = False
         await self._drop_segments()
+
+    def _admit(self, proposals: Sequence[Proposal]) -> Sequence[Proposal]:
+        """Refuse the publishes among `proposals` while checkpoints lag, and return the rest."""
+        if not self._checkpointer.is_lagging:
+            return proposals
+        self._checkpointer.changed()  # A new leader inherits the lag before it has written anything.
+        admitted = []
+        for proposal in proposals:
+            if isinstance(proposal, PublishProposal):
+                self._counters.throttled += 1
+                proposal.refused(
+                    Overloaded(
+                        f"checkpoints of topic {self._limits.topic!r} lag behind its log because the"
+                        " node's disk is slow or full; nothing was stored: try again, more slowly"
+                    )
+                )
+            else:
+                admitted.append(proposal)
+        return admitted
 
     def _refuse_all(self, error: ChronosError) -> None:
         """Whoever still waits will hear nothing else; after a stop that is nobody but for replicas."""
@@ -434,6 +454,8 @@ class Committer:
             await self._env.threads.run(self._log.drop_before, lsn)
         except DiskFull as full:
             error = faults.of_log(full)
+        if self._replication is not None:
+            self._replication.trimmed()
         self._drop = None
         reply.set(error)
 

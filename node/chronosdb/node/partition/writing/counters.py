@@ -56,6 +56,8 @@ class Counters:
     duplicates: int = 0
     #: Batches that were refused, by error code.
     refused: Counter[str] = field(default_factory=Counter)
+    #: Batches refused because checkpoints lagged; `refused` counts them too.
+    throttled: int = 0
     fired: int = 0
     cancelled: int = 0
     rescheduled: int = 0
