@@ -62,6 +62,15 @@ def format_size(nbytes: int) -> str:
     return _format(nbytes, SIZE_UNITS, "B")
 
 
+def format_bytes(count: int) -> str:
+    """Round a size for display: 512 B, 1.5 MiB."""
+    size, units = float(count), iter(("B", "KiB", "MiB", "GiB", "TiB"))
+    unit = next(units)
+    while size >= 1024 and unit != "TiB":
+        size, unit = size / 1024, next(units)
+    return f"{count} B" if unit == "B" else f"{size:.1f} {unit}"
+
+
 def _parse(text: str, units: Mapping[str, int], noun: str, example: str) -> int:
     match = _QUANTITY.fullmatch(text.strip())
     if match is None:

@@ -71,6 +71,13 @@ def bound_address(listener: object, configured: str) -> str:
     return listener.address if isinstance(listener, TcpListener) else configured
 
 
+def advertised_address(listener: object, configured: str) -> str:
+    """Return the configured host with the bound port: a name may resolve differently after a restart."""
+    host, _, _ = configured.rpartition(":")
+    _, _, port = bound_address(listener, configured).rpartition(":")
+    return f"{host}:{port}"
+
+
 class TcpNetwork:
     """Real sockets."""
 

@@ -12,14 +12,23 @@ import trio
 from chronosdb.node.broker import Broker
 from chronosdb.node.cluster.alone import Alone
 from chronosdb.node.cluster.in_cluster import InCluster
-from chronosdb.node.cluster.member import Duties, Member
+from chronosdb.node.cluster.member import Administration, Duties, Member
+from chronosdb.node.cluster.overview import Overview
 from chronosdb.node.cluster.set_up import set_up
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.environment import Environment, Listeners, bound_address, names_address
+from chronosdb.node.environment import (
+    Environment,
+    Listeners,
+    advertised_address,
+    bound_address,
+    names_address,
+)
+from chronosdb.node.health.report import problem_figure
 from chronosdb.node.holding.holding import Hooks
 from chronosdb.node.holding.opener import Opener, PartitionDefaults
 from chronosdb.node.identity import Identity
 from chronosdb.node.observe import http
+from chronosdb.node.observe.figure import Figure
 from chronosdb.node.observe.loop_lag import LoopLag
 from chronosdb.node.observe.metrics import Metrics
 from chronosdb.node.observe.stats import NodeFacts, Stats
@@ -130,17 +139,18 @@ class Node:
         with names_address(str(config.listen)):
             listeners = await self._env.network.listen(config.listen.host, config.listen.port)
         bound = bound_address(listeners[0], str(config.listen))
-        address = str(config.advertise or bound)
+        address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(member.metadata, member.holding, opener, member.fanout)
         duties = member.duties(broker)
         scheduler = duties.schedules.scheduler
-        server = self._server(identity, member, broker, duties, address)
+        admin = member.administration()
+        server = self._server(identity, member, broker, duties, address, admin=admin)
         retention = Retention(self._env, broker)
         _connect(broker.hooks, duties, retention, server)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retention.run)
             if config.http is not None:
-                nursery.start_soon(self._measure, member, broker, server)
+                nursery.start_soon(self._measure, member, broker, server, admin.overview)
             drained = trio.Event()
             await member.begin_life(address)
             await nursery.start(_run_broker, broker, drained)
@@ -173,8 +183,14 @@ class Node:
         if not self._serving:
             scope.cancel()
 
-    async def _measure(self, member: Member, broker: Broker, server: Server) -> None:
+    async def _measure(
+        self, member: Member, broker: Broker, server: Server, overview: Overview
+    ) -> None:
         """Let the HTTP port show how the node does. Runs for ever."""
+
+        async def figures() -> list[Figure]:
+            return [*await member.figures(), problem_figure(await overview.problems())]
+
         loop_lag = LoopLag()
         self._health.metrics = Metrics(
             self._env,
@@ -182,12 +198,19 @@ class Node:
             version=version("chronosdb"),
             traffic=server.traffic,
             loop_lag=loop_lag,
-            figures=member.figures,
+            figures=figures,
         )
         await loop_lag.run()
 
     def _server(
-        self, identity: Identity, member: Member, broker: Broker, duties: Duties, address: str
+        self,
+        identity: Identity,
+        member: Member,
+        broker: Broker,
+        duties: Duties,
+        address: str,
+        *,
+        admin: Administration,
     ) -> Server:
         config = self._config
         options = ConnectionOptions(
@@ -221,7 +244,7 @@ class Node:
             stats,
             self._env.clock,
             welcome,
-            member.administration(),
+            admin,
         )
         return server
 

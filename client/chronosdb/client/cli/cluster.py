@@ -20,7 +20,13 @@ from chronosdb.client.cli.cluster_files import (
     parse_nodes,
     write_files,
 )
-from chronosdb.client.cli.cluster_view import moves, show_cluster
+from chronosdb.client.cli.cluster_view import (
+    moves,
+    problems_json,
+    require_healthy,
+    show_cluster,
+    show_problems,
+)
 from chronosdb.client.cli.confirm import confirm
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.output import json_line
@@ -32,6 +38,7 @@ from chronosdb.client.cli.values import (
     struct_json,
 )
 from chronosdb.wire.messages import ClusterState, PartitionState
+from chronosdb.wire.problems import ProblemKind
 
 #: How often a move that is waited for is looked at.
 _LOOK_S: Final = 0.5
@@ -95,9 +102,19 @@ def init(
 
 @cluster.command()
 @click.option("--topic", help="Show where this topic's copies are, too.")
+@click.option("--check", is_flag=True, help="Exit with code 7 if there is any problem.")
+@click.option(
+    "--ignore",
+    metavar="KIND",
+    multiple=True,
+    type=click.Choice([kind.code for kind in ProblemKind]),
+    help="Let --check pass despite this kind of problem, such as single_replica. Repeatable.",
+)
 @pass_app
-def status(app: App, topic: str | None) -> None:
-    """Show the nodes, and what is not as it should be. Of a node alone, how it does."""
+def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) -> None:
+    """Show the nodes, and every problem with its remedy. Works on a standalone node too."""
+    if ignore and not check:
+        raise click.UsageError("--ignore needs --check.")
 
     async def look(
         db: Client,
@@ -111,7 +128,10 @@ def status(app: App, topic: str | None) -> None:
     if alone is None:
         show_cluster(app, state, partitions)
     else:
-        _show_alone(app, alone)
+        _show_alone(app, alone, state)
+    show_problems(app, state)
+    if check:
+        require_healthy(state, ignore)
 
 
 @cluster.command()
@@ -297,10 +317,11 @@ def _is_alone(state: ClusterState) -> bool:
     return all(not node.peer_address for node in state.nodes)
 
 
-def _show_alone(app: App, node: NodeStats) -> None:
+def _show_alone(app: App, node: NodeStats, state: ClusterState) -> None:
     if app.json:
         facts = struct_json(node)
         del facts["topics"], facts["lateness_bounds_ms"]
+        facts["problems"] = problems_json(state)
         app.output.json({**facts, "topics": len(node.topics), "partitions": partitions(node)})
         return
     rows = [

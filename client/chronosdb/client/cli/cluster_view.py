@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from chronosdb.client.cli.context import App
+from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.values import format_age, format_bytes, struct_json
 from chronosdb.wire.messages import ClusterState, CopyState, NodeState, PartitionState
@@ -36,8 +38,34 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
         app.output.table(("partition", "leader", "epoch", "copies"), rows)
 
 
+def show_problems(app: App, cluster: ClusterState) -> None:
+    """Print the table of problems, unless the output is JSON, which already holds them."""
+    if cluster.problems and not app.json:
+        app.output.write("\n")
+        rows = [(one.severity, one.kind, one.node, one.message) for one in cluster.problems]
+        app.output.table(("severity", "problem", "node", "details"), rows)
+
+
+def problems_json(cluster: ClusterState) -> list[dict[str, Any]] | None:
+    """Convert the problems to JSON objects; None if the node does not report them."""
+    return None if cluster.problems is None else [struct_json(one) for one in cluster.problems]
+
+
+def require_healthy(cluster: ClusterState, ignore: Collection[str]) -> None:
+    """Raise Failure unless the cluster is known to have only problems of the ignored kinds."""
+    if cluster.problems is None:
+        raise Failure(
+            f"node {cluster.answered_by} runs a release that does not report problems; name an"
+            " upgraded node with --server"
+        )
+    kinds = dict.fromkeys(one.kind for one in cluster.problems if one.kind not in ignore)
+    if kinds:
+        raise Failure(f"the check failed: {', '.join(kinds)}", Exit.UNHEALTHY)
+
+
 def _as_json(cluster: ClusterState, topic: list[PartitionState] | None) -> dict[str, Any]:
     facts = {**struct_json(cluster), "nodes": [struct_json(node) for node in cluster.nodes]}
+    facts["problems"] = problems_json(cluster)
     if topic is not None:
         facts["topic"] = [
             {**struct_json(one), "copies": [struct_json(copy) for copy in one.copies]}
@@ -56,6 +84,10 @@ def _health(cluster: ClusterState) -> str:
         )
         if count
     ]
+    # Counted here, because a node of an older release reports stale health without a majority.
+    reached = [node.reached for node in cluster.nodes if node.votes]
+    if not wrong and 2 * sum(reached) <= len(reached):
+        return "unknown, there is no majority"
     return ", ".join(wrong) or "all led, all in sync"
 
 

@@ -21,6 +21,7 @@ class Exit(IntEnum):
     UNREACHABLE = 4
     CONFLICT = 5
     TRY_AGAIN = 6
+    UNHEALTHY = 7
     INTERRUPTED = 130
     BROKEN_PIPE = 141
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 import click
 
 from chronosdb.wire.event import MetaValue, check_time, epoch_ms
+from chronosdb.wire.units import format_bytes as format_bytes  # noqa: PLC0414 - re-exported
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
@@ -61,15 +62,6 @@ def format_age(ms: int) -> str:
     if minutes < 24 * 60:
         return f"{minutes // 60}h {minutes % 60}m"
     return f"{minutes // (24 * 60)}d {minutes // 60 % 24}h"
-
-
-def format_bytes(count: int) -> str:
-    """A size to look at: 512 B, 1.5 MiB."""
-    size, units = float(count), iter(("B", "KiB", "MiB", "GiB", "TiB"))
-    unit = next(units)
-    while size >= 1024 and unit != "TiB":
-        size, unit = size / 1024, next(units)
-    return f"{count} B" if unit == "B" else f"{size:.1f} {unit}"
 
 
 def struct_json(value: Any) -> dict[str, Any]:

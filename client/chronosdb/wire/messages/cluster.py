@@ -30,6 +30,8 @@ class NodeState(Struct, frozen=True, array_like=True):
     version: str
     led: int
     copies: int
+    #: The releases of tzdata and cronsim that it computes schedules with; empty if unknown.
+    calendar: str = ""
 
 
 class CopyState(Struct, frozen=True, array_like=True):
@@ -53,6 +55,19 @@ class PartitionState(Struct, frozen=True, array_like=True):
     copies: list[CopyState]
 
 
+class Problem(Struct, frozen=True, array_like=True):
+    """A condition that needs an operator; `chronosdb.wire.problems` lists the kinds.
+
+    `severity` is "critical" or "warning". `node` and `topic` are empty where they do not apply.
+    """
+
+    kind: str
+    severity: str
+    node: str
+    topic: str
+    message: str
+
+
 class ClusterState(Struct, frozen=True, array_like=True):
     """The whole cluster, as the node that answers knows it.
 
@@ -69,6 +84,8 @@ class ClusterState(Struct, frozen=True, array_like=True):
     leaderless: int
     behind: int
     moving: int
+    #: Worst first; None from a node whose release does not report problems.
+    problems: list[Problem] | None = None
 
 
 class DescribeCluster(Message, frozen=True, array_like=True, tag=80):

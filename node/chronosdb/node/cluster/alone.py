@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import trio
 
@@ -14,6 +14,7 @@ from chronosdb.node.consumers import Consumers
 from chronosdb.node.environment import Environment
 from chronosdb.node.groups import Groups
 from chronosdb.node.groups_here import GroupsHere
+from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.holding.everything import Everything
 from chronosdb.node.holding.opener import Opener
 from chronosdb.node.identity import Identity
@@ -36,6 +37,9 @@ class Alone:
         self.metadata = Metadata(env, directory, identity.node_id)
         self.holding = Everything(env, identity.node_id, self.metadata, opener)
         self.fanout = None
+        self._storage = StorageCheck(
+            env, directory, opener.defaults, self.metadata, self.holding, self._log_sizes
+        )
         self._finalizer = Finalizer(env, config, self.metadata)
 
     def duties(self, broker: Broker) -> Duties:
@@ -47,8 +51,14 @@ class Alone:
     def administration(self) -> Administration:
         """See `Member.administration`."""
         overview = Overview(
-            self.cluster_id, self._node_id, metadata=self.metadata, readings=Readings(), fanout=None
+            self.cluster_id,
+            self._node_id,
+            metadata=self.metadata,
+            readings=Readings(),
+            fanout=None,
+            one_machine=True,
         )
+        overview.add_check(self._storage)
         return Administration(overview, operations=None, finalizer=self._finalizer)
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
@@ -81,3 +91,6 @@ class Alone:
 
     async def hand_over(self) -> None:
         """See `Member.hand_over`: there is nobody."""
+
+    def _log_sizes(self) -> Iterator[tuple[str, int]]:
+        return ((one.id.topic, one.log_bytes) for one in self.holding.open_partitions())

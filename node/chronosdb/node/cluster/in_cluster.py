@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -23,11 +24,13 @@ from chronosdb.node.controller.life import begin_life
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.proposals import Proposer
-from chronosdb.node.environment import Environment, bound_address, names_address
+from chronosdb.node.environment import Environment, advertised_address, names_address
 from chronosdb.node.fanout import messages as f
 from chronosdb.node.fanout.fanout import Fanout
 from chronosdb.node.groups_everywhere import GroupsEverywhere
 from chronosdb.node.groups_here import GroupsHere
+from chronosdb.node.health.replicas import corrupt_replicas, replica_sizes, unserved_partitions
+from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.holding.opener import Opener
 from chronosdb.node.holding.placed import Placed, assignment_of
 from chronosdb.node.members.assigned import Assigned
@@ -102,6 +105,8 @@ class InCluster:
             env, me, metadata=metadata, opener=opener, copies=self.copies, calls=calls
         )
         self._room = DiskRoom(env.disk, directory, config.disk_reserve_bytes, self.heart.abstain)
+        sizes = partial(replica_sizes, self.copies)
+        self._storage = StorageCheck(env, directory, opener.defaults, metadata, self.holding, sizes)
         self._assigner = Assigner(metadata, calls, self._acts)
         self._duties: Duties | None = None
         self._reporter: Reporter | None = None
@@ -123,7 +128,7 @@ class InCluster:
         with names_address(str(listen)):
             listeners = await env.network.listen(listen.host, listen.port)
         # A node may move: the charter has the address of its first start.
-        address = str(config.peer_advertise or bound_address(listeners[0], str(listen)))
+        address = str(config.peer_advertise or advertised_address(listeners[0], str(listen)))
         charter = msgspec.structs.replace(charter, address=address)
         me = Self(charter.cluster_id, charter.node_id, charter.birth, secret, env.supported_level)
         named = others(config.join, charter.node_id)
@@ -153,14 +158,17 @@ class InCluster:
 
     def administration(self) -> Administration:
         """See `Member.administration`."""
+        of_workers = is_worker(self._env.disk, self._config.data_dir)
         overview = Overview(
             self.cluster_id,
             self._me,
             metadata=self.metadata,
-            readings=Readings(self._heard, self._lags),
+            readings=Readings(self._heard, self._lags, self._unserved),
             fanout=self.fanout,
+            one_machine=of_workers,
         )
-        of_workers = is_worker(self._env.disk, self._config.data_dir)
+        overview.add_check(self._storage)
+        overview.add_check(partial(corrupt_replicas, self.copies))
         return Administration(
             overview, Operations(self.metadata, of_workers=of_workers), self._finalizer
         )
@@ -290,6 +298,9 @@ class InCluster:
             return []
         health = self.controller.heard()
         return [f.Heard(node, one.silent_ms, one.ahead_ms) for node, one in health.items()]
+
+    async def _unserved(self) -> list[tuple[int, int]]:
+        return await unserved_partitions(self._me, self.metadata.view, self.holding)
 
     def _lags(self, topic: TopicInfo) -> list[f.Lag]:
         """By how much the copies of what this node leads of a topic are behind."""

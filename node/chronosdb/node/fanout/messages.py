@@ -136,6 +136,11 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
     version: str
     heard: list[Heard]
     lags: list[Lag]
+    #: The problems that only this node can see.
+    problems: tuple[m.Problem, ...] = ()
+    #: (topic id, partition) that it should lead, but does not serve.
+    unserved: tuple[tuple[int, int], ...] = ()
+    calendar: str = ""
 
 
 Asked: TypeAlias = (

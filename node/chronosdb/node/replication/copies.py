@@ -76,6 +76,7 @@ class CopyStatus:
     end_lsn: int
     #: Of a leader: how many bytes each follower is behind.
     lag: dict[str, int] = field(default_factory=dict)
+    log_bytes: int = 0
 
 
 class Copies:
@@ -211,7 +212,8 @@ class Copies:
         role = "damaged" if copy.is_damaged else role
         end_lsn = 0 if log is None else log.end_lsn
         lag = {} if term is None else term.lag()
-        return CopyStatus(role, copy.floor, copy.high_watermark, end_lsn, lag)
+        log_bytes = 0 if log is None else end_lsn - log.start_lsn
+        return CopyStatus(role, copy.floor, copy.high_watermark, end_lsn, lag, log_bytes)
 
     async def fence(self, fence: Fence) -> Fenced:
         """Refuse everything below these epochs from now on, and say how far the copies are.

@@ -139,10 +139,36 @@ class Retirement:
                 if not self._stopping:
                     logger.info("%s: old segments stay for now: %s", self._name, error)
 
+    def pinned_bytes(self, now_ms: int) -> dict[str, int]:
+        """Return, by group, the size of the segments past retention that the group still needs."""
+        if self._stopping or not self.limits:
+            return {}
+        cursors = {name: group.cursor.low for name, group in self._state.groups.items()}
+        if self.limits.keeper is not None:
+            cursors.setdefault(self.limits.keeper, -1)
+        newest = self._log.segments()[-1].start.position
+        if min(cursors.values(), default=newest) >= newest:
+            return {}
+        try:
+            expired = self._expired(now_ms, newest)
+        except DamagedRecord:
+            return {}  # Corruption is reported separately.
+        return {
+            name: nbytes
+            for name, low in cursors.items()
+            if (nbytes := sum(one.nbytes for one in expired if one.end.position > low))
+        }
+
     def _may_go(self, now_ms: int) -> Sequence[SegmentInfo]:
-        segments = self._log.segments()
         keeper = self.limits.keeper
-        if len(segments) == 1 or (keeper is not None and keeper not in self._state.groups):
+        if keeper is not None and keeper not in self._state.groups:
+            return ()
+        return self._expired(now_ms, settled(self._state))
+
+    def _expired(self, now_ms: int, position: int) -> Sequence[SegmentInfo]:
+        """Return the oldest segments that are past retention and end at or below `position`."""
+        segments = self._log.segments()
+        if len(segments) == 1:
             return ()
         log_ms = max(now_ms, self._log.last_ts_ms) - _WINDOW_SLACK_MS
         window = self._state.window_at(log_ms, self._window_ms)
@@ -151,7 +177,7 @@ class Retirement:
             self.limits,
             now_ms,
             window_lsn=window.lsn,
-            position=settled(self._state),
+            position=position,
             carried_bytes=self._carried_bytes(segments[0].start.lsn),
         )
 

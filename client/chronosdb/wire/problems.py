@@ -1,0 +1,42 @@
+"""The kinds of problem that a cluster reports.
+
+`chronos cluster status`, the metric `chronosdb_problem` and the alert rules all derive from this list.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from chronosdb.wire.messages import Problem
+
+
+class ProblemKind(Enum):
+    """A severity, the time that a problem must last before its alert fires, and a summary."""
+
+    NO_MAJORITY = "critical", "1m", "A majority of the voters is unreachable."
+    NO_METADATA_LEADER = "critical", "1m", "The metadata has no reachable Raft leader."
+    NO_LEADER = "critical", "1m", "A partition has no serving leader."
+    NO_QUORUM = "critical", "1m", "A partition has too few reachable replicas to commit."
+    DISK_FULL = "critical", "1m", "A node's free space is down to its disk reserve."
+    CORRUPT_LOG = "critical", "5m", "A log has corruption that has not been repaired."
+    QUARANTINED_RECORDS = "critical", "0m", "A node holds quarantined records."
+    NODE_DOWN = "warning", "5m", "A node is unreachable or fenced."
+    UNDER_REPLICATED = "warning", "5m", "A partition has fewer in-sync replicas than configured."
+    SINGLE_REPLICA = "warning", "15m", "A topic has one replica in a cluster of several nodes."
+    LOG_PINNED = "warning", "15m", "A consumer group keeps a log from shrinking to its retention."
+    DISK_FILLING = "warning", "15m", "A disk is nearly full, and a topic has unlimited retention."
+    CALENDAR_MISMATCH = "warning", "1h", "Nodes use different releases of tzdata or cronsim."
+
+    def __init__(self, severity: str, alert_after: str, summary: str) -> None:
+        self.severity = severity
+        self.alert_after = alert_after
+        self.summary = summary
+
+    @property
+    def code(self) -> str:
+        """The kind's name on the wire, in metric labels and on the command line."""
+        return self.name.lower()
+
+    def problem(self, message: str, *, node: str = "", topic: str = "") -> Problem:
+        """Build a problem of this kind; `message` states the fault and its remedy."""
+        return Problem(self.code, self.severity, node, topic, message)

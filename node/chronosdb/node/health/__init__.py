@@ -1,0 +1,1 @@
+"""Finds the problems that status, metrics and alerts report."""

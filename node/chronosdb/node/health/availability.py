@@ -1,0 +1,135 @@
+"""Problems of the whole cluster, found by comparing the metadata with the nodes' responses.
+
+The metadata alone is not enough: without a majority it cannot change, and goes on showing a healthy cluster.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from chronosdb.node.fanout.messages import NodeReading
+from chronosdb.node.health.pacer import Pacer
+from chronosdb.node.health.report import abbreviated
+from chronosdb.node.replication.quorum import default_min_insync, quorum
+from chronosdb.raft import ClusterView, NodeState, TopicInfo
+from chronosdb.wire import messages as m
+from chronosdb.wire.problems import ProblemKind
+
+
+@dataclass(slots=True)
+class PartitionSurvey:
+    """Counts and problems of all partitions."""
+
+    total: int = 0
+    moving: int = 0
+    #: Partitions by node.
+    led: Counter[str] = field(default_factory=Counter)
+    replicas: Counter[str] = field(default_factory=Counter)
+    #: Partitions by kind of problem.
+    affected: Counter[ProblemKind] = field(default_factory=Counter)
+    problems: list[m.Problem] = field(default_factory=list)
+
+
+async def survey_partitions(
+    view: ClusterView, readings: Mapping[str, NodeReading], *, expect_replicas: bool
+) -> PartitionSurvey:
+    """Examine every partition; `readings` holds the nodes that responded."""
+    survey, pacer = PartitionSurvey(), Pacer()
+    up = {
+        name
+        for name, node in view.nodes.items()
+        if name in readings and node.state in {NodeState.ALIVE, NodeState.DRAINING}
+    }
+    unserved = {(name, *one) for name, reading in readings.items() for one in reading.unserved}
+    for topic in view.topics.values():
+        affected: dict[ProblemKind, list[int]] = {}
+        for index, leader in enumerate(topic.leaders):
+            survey.total += 1
+            survey.moving += bool(topic.target(index))
+            survey.led[leader] += 1
+            survey.replicas.update(topic.replicas[index])
+            served = leader in readings and (leader, topic.id, index) not in unserved
+            for kind in _faults(topic, index, up, served=served, expect_replicas=expect_replicas):
+                survey.affected[kind] += 1
+                affected.setdefault(kind, []).append(index)
+            await pacer.step()
+        survey.problems += [_topic_problem(topic.name, *one) for one in affected.items()]
+    return survey
+
+
+def _faults(
+    topic: TopicInfo, index: int, up: set[str], *, served: bool, expect_replicas: bool
+) -> Iterator[ProblemKind]:
+    isr = topic.isrs[index]
+    in_sync = len(up.intersection(isr))
+    wanted = len(topic.target(index)) or max(
+        len(topic.replicas[index]), topic.settings.get("replication", 1)
+    )
+    min_insync = topic.settings.get("min_insync") or default_min_insync(wanted)
+    if not served:
+        yield ProblemKind.NO_LEADER
+    elif in_sync < min(quorum(len(isr)), min_insync):
+        yield ProblemKind.NO_QUORUM
+    if in_sync < wanted:
+        yield ProblemKind.UNDER_REPLICATED
+    if expect_replicas and wanted == 1:
+        yield ProblemKind.SINGLE_REPLICA
+
+
+def _topic_problem(topic: str, kind: ProblemKind, partitions: Sequence[int]) -> m.Problem:
+    if kind is ProblemKind.SINGLE_REPLICA:
+        return kind.problem(
+            f"topic {topic} has a single replica, so one failed disk loses events; add replicas"
+            f" with `chronos cluster set-replication {topic} COPIES`",
+            topic=topic,
+        )
+    fault = {
+        ProblemKind.NO_LEADER: "has no leader",
+        ProblemKind.NO_QUORUM: "has too few replicas to commit",
+        ProblemKind.UNDER_REPLICATED: "is under-replicated",
+    }[kind]
+    noun = "partition" if len(partitions) == 1 else "partitions"
+    return kind.problem(
+        f"topic {topic} {fault} in {noun} {abbreviated(partitions)}; see"
+        f" `chronos cluster status --topic {topic}`",
+        topic=topic,
+    )
+
+
+def metadata_problems(
+    voters: Sequence[str], leader: str, readings: Mapping[str, NodeReading]
+) -> Iterator[m.Problem]:
+    """Report a missing majority, or else a missing Raft leader."""
+    missing = [voter for voter in voters if voter not in readings]
+    if 2 * len(missing) >= len(voters):
+        yield ProblemKind.NO_MAJORITY.problem(
+            f"no majority: {len(voters) - len(missing)} of {len(voters)} voters responded; start or"
+            f" reconnect {abbreviated(missing)}"
+        )
+    elif not leader:
+        yield ProblemKind.NO_METADATA_LEADER.problem(
+            "the metadata has no leader; if this lasts, check the network between the voters"
+        )
+
+
+def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+    """Report nodes that are down, and nodes that would compute schedules differently."""
+    calendars: dict[str, list[str]] = {}
+    for node in nodes:
+        # Such as a drained worker that is no longer started.
+        is_retired = node.state == NodeState.DRAINING and not node.copies and not node.votes
+        if not node.reached and not is_retired:
+            message = f"node {node.name} does not respond; start it, or replace it"
+            yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
+        elif node.state == NodeState.FENCED:
+            message = f"node {node.name} is fenced and leads nothing; check its log and its clock"
+            yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
+        if node.calendar:
+            calendars.setdefault(node.calendar, []).append(node.name)
+    if len(calendars) > 1:
+        found = "; ".join(f"{abbreviated(names)}: {one}" for one, names in calendars.items())
+        yield ProblemKind.CALENDAR_MISMATCH.problem(
+            f"nodes may compute schedules differently ({found}); install the same releases on all"
+        )

@@ -1,0 +1,47 @@
+"""The condition of the replicas on one node of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from chronosdb.node.health.pacer import Pacer
+from chronosdb.node.holding.holding import Holding
+from chronosdb.node.replication.copies import Copies
+from chronosdb.raft import ClusterView
+from chronosdb.wire.messages import Problem
+from chronosdb.wire.problems import ProblemKind
+
+
+async def unserved_partitions(
+    node: str, view: ClusterView, holding: Holding
+) -> list[tuple[int, int]]:
+    """List (topic id, partition) where the metadata names `node` as leader, but it does not serve."""
+    found, pacer = [], Pacer()
+    for topic in view.topics.values():
+        for index, leader in enumerate(topic.leaders):
+            if leader == node and holding.leading(topic, index) is None:
+                found.append((topic.id, index))
+            await pacer.step()
+    return found
+
+
+async def corrupt_replicas(copies: Copies) -> list[Problem]:
+    """Report the replicas that are out of service until they are repaired."""
+    found, pacer = [], Pacer()
+    for identity in copies.held():
+        status = copies.status(identity)
+        if status is not None and status.role == "damaged":
+            message = (
+                f"the replica of {identity.topic}/{identity.partition} is corrupt and awaits repair;"
+                " start the nodes with its other replicas, and check the disk"
+            )
+            found.append(ProblemKind.CORRUPT_LOG.problem(message, topic=identity.topic))
+        await pacer.step()
+    return found
+
+
+def replica_sizes(copies: Copies) -> Iterator[tuple[str, int]]:
+    """Yield the topic and log size of each replica."""
+    for identity in copies.held():
+        if (status := copies.status(identity)) is not None:
+            yield identity.topic, status.log_bytes

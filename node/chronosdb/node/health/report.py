@@ -1,0 +1,53 @@
+"""Orders and bounds a list of problems, and exports it as a metric."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeAlias
+
+from chronosdb.node.observe.figure import Figure
+from chronosdb.wire.messages import Problem
+from chronosdb.wire.problems import ProblemKind
+
+#: Returns the problems that only this node can see. Runs for every status request and scrape in the cluster.
+Check: TypeAlias = Callable[[], Awaitable[Iterable[Problem]]]
+
+PROBLEMS_PER_KIND: Final = 20
+_ITEMS_SHOWN: Final = 5
+_RANKS: Final = {kind.code: rank for rank, kind in enumerate(ProblemKind)}
+
+
+def bounded(problems: Iterable[Problem]) -> list[Problem]:
+    """Keep the first problems of each kind, and replace the rest with one that counts them."""
+    by_kind: dict[str, list[Problem]] = {}
+    for problem in problems:
+        by_kind.setdefault(problem.kind, []).append(problem)
+    kept: list[Problem] = []
+    for kind, found in by_kind.items():
+        kept += found[:PROBLEMS_PER_KIND]
+        if rest := found[PROBLEMS_PER_KIND:]:
+            kept.append(Problem(kind, rest[0].severity, "", "", f"{len(rest):,} more of this kind"))
+    return kept
+
+
+def worst_first(problems: Iterable[Problem]) -> list[Problem]:
+    """Sort by kind; kinds that only a newer node knows come last."""
+    return sorted(problems, key=lambda problem: _RANKS.get(problem.kind, len(_RANKS)))
+
+
+def abbreviated(items: Sequence[object]) -> str:
+    """Join the first few items, and count the rest."""
+    shown = ", ".join(map(str, items[:_ITEMS_SHOWN]))
+    hidden = len(items) - _ITEMS_SHOWN
+    return f"{shown} and {hidden:,} more" if hidden > 0 else shown
+
+
+def problem_figure(problems: Iterable[Problem]) -> Figure:
+    """Build `chronosdb_problem`, with a sample for every kind."""
+    present = {problem.kind for problem in problems}
+    return Figure(
+        "problem",
+        "1 while `chronos cluster status`, asked of this node, reports this kind of problem.",
+        ["kind"],
+        [((kind,), float(kind in present)) for kind in sorted({*_RANKS, *present})],
+    )

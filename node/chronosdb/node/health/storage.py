@@ -1,0 +1,91 @@
+"""Problems of one node's storage: disk space, and groups that keep logs from shrinking."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from chronosdb.node.cluster.disk_room import full_at
+from chronosdb.node.environment import Environment
+from chronosdb.node.health.pacer import Pacer
+from chronosdb.node.health.report import abbreviated
+from chronosdb.node.holding.holding import Holding
+from chronosdb.node.holding.opener import PartitionDefaults
+from chronosdb.node.metadata import Metadata
+from chronosdb.node.partition.partition import retention_for
+from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.messages import REDRIVE_GROUP, Problem
+from chronosdb.wire.problems import ProblemKind
+from chronosdb.wire.units import format_bytes
+
+#: A disk is filling once the logs take this share of the space that they can have.
+_FILLING_SHARE: Final = 0.8
+
+
+@dataclass(frozen=True, slots=True)
+class StorageCheck:
+    """Implements `Check`."""
+
+    env: Environment
+    #: Any directory on the data volume.
+    directory: str
+    defaults: PartitionDefaults
+    metadata: Metadata
+    holding: Holding
+    #: The topic and size of each log on this node, followers included.
+    log_sizes: Callable[[], Iterable[tuple[str, int]]]
+
+    async def __call__(self) -> list[Problem]:
+        """Return the current problems."""
+        return [*await self._disk_problems(), *await self._pinned_logs()]
+
+    async def _disk_problems(self) -> list[Problem]:
+        free = self.env.disk.free_bytes(self.directory)
+        reserve = self.defaults.log.disk_reserve_bytes
+        if free <= max(full_at(reserve), reserve + self.defaults.log.allocate_min_bytes):
+            message = (
+                f"the disk is full: {format_bytes(free)} free, and disk_reserve is"
+                f" {format_bytes(reserve)}; enlarge the volume, set a retention or delete topics"
+            )
+            return [ProblemKind.DISK_FULL.problem(message)]
+        sizes, pacer = Counter[str](), Pacer()
+        for topic, nbytes in self.log_sizes():
+            sizes[topic] += nbytes
+            await pacer.step()
+        used, left = sizes.total(), free - reserve
+        if left > reserve and used < _FILLING_SHARE * (used + left):
+            return []
+        unlimited = [topic for topic, _ in sizes.most_common() if self._is_unlimited(topic)]
+        if not unlimited:
+            return []
+        message = (
+            f"the disk is filling: logs take {format_bytes(used)}, {format_bytes(left)} are left, and"
+            f" retention is unlimited for {abbreviated(unlimited)}; set one, or enlarge the volume"
+        )
+        return [ProblemKind.DISK_FILLING.problem(message)]
+
+    def _is_unlimited(self, topic: str) -> bool:
+        info = self.metadata.view.topics.get(topic)
+        return info is not None and not retention_for(self.defaults.retention, topic, info.settings)
+
+    async def _pinned_logs(self) -> list[Problem]:
+        pinned, pacer = Counter[tuple[str, str]](), Pacer()
+        now_ms = self.env.clock.now_ms()
+        for partition in self.holding.open_partitions():
+            for group, nbytes in partition.retirement.pinned_bytes(now_ms).items():
+                pinned[partition.id.topic, group] += nbytes
+            await pacer.step()
+        return [_pinned(topic, group, nbytes) for (topic, group), nbytes in pinned.most_common()]
+
+
+def _pinned(topic: str, group: str, nbytes: int) -> Problem:
+    if group == REDRIVE_GROUP:
+        cause = "unhandled dead letters pin"
+        remedy = f"run `chronos dlq redrive {topic.removesuffix(SUFFIX)}`, or purge them"
+    else:
+        cause = f"group {group} pins"
+        remedy = f"start its consumers, or run `chronos group delete {topic} {group}`"
+    message = f"{cause} {format_bytes(nbytes)} of topic {topic} past its retention; {remedy}"
+    return ProblemKind.LOG_PINNED.problem(message, topic=topic)
