@@ -198,15 +198,15 @@ def test_a_read_error_is_not_a_torn_tail() -> None:
     records = grow(log, groups=3)
     log.close()
     failures = 0
-    while True:
-        disk.fail_at(failures + 1)
+    for n in range(1, 100):
+        disk.fail_at(n)
         try:
             again = open_log(disk)
         except (OSError, LogFailed):
             failures += 1
             continue
-        break
+        assert again.end_lsn == records[-1].next_lsn
+    assert disk.armed
     assert failures > 5
     disk.crash()
-    assert again.end_lsn == records[-1].next_lsn
     assert records_of(open_log(disk)) == records

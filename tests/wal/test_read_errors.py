@@ -32,23 +32,16 @@ def log(disk: MemoryDisk) -> Log:
 
 
 def break_sector(monkeypatch: pytest.MonkeyPatch, path: str, first: int, stop: int) -> None:
-    """Lets every read of these bytes of a file fail, until they are written again."""
-    pread, pwrite = MemoryFile.pread, MemoryFile.pwrite
-    healed: list[bool] = []
+    """Lets every read of these bytes of a file fail."""
+    pread = MemoryFile.pread
 
     def failing(file: MemoryFile, n: int, pos: int) -> bytes:
         hit = pos < stop and pos + n > first
-        if hit and not healed and file._disk._names.get(path) is file._inode:
+        if hit and file._disk._names.get(path) is file._inode:
             raise OSError(errno.EIO, os.strerror(errno.EIO), path)
         return pread(file, n, pos)
 
-    def writing(file: MemoryFile, buffers: list[bytes], pos: int) -> None:
-        if pos < stop and pos + sum(map(len, buffers)) > first:
-            healed.append(True)
-        pwrite(file, buffers, pos)
-
     monkeypatch.setattr(MemoryFile, "pread", failing)
-    monkeypatch.setattr(MemoryFile, "pwrite", writing)
 
 
 def break_record(monkeypatch: pytest.MonkeyPatch, log: Log, record: Record) -> None:
@@ -102,19 +95,6 @@ def test_all_other_records_can_still_be_read(monkeypatch: pytest.MonkeyPatch, lo
     assert list(log.scan(stop_lsn=broken.lsn)) == records[:10]
     assert list(log.scan(broken.next_lsn)) == records[11:]
     assert log.raw(0, 1 << 20) == log.raw(0, RECORD_BYTES)
-
-
-def test_a_bad_sector_is_repaired_by_writing_it(monkeypatch: pytest.MonkeyPatch, log: Log) -> None:
-    """That of a record, and not that of its neighbour, which only shares a sector with it."""
-    records = records_of(log)
-    neighbour, broken = records[9], records[10]
-    raws = [log.raw(record.lsn, 1) for record in (neighbour, broken)]
-    break_record(monkeypatch, log, broken)
-    log.repair(neighbour.lsn, raws[0])
-    with pytest.raises(UnreadableRecord):
-        log.read(broken.lsn)
-    log.repair(broken.lsn, raws[1])
-    assert records_of(log) == records
 
 
 def test_failed_reads_do_not_end_the_log(monkeypatch: pytest.MonkeyPatch, log: Log) -> None:

@@ -17,6 +17,7 @@ from chronosdb.wal import (
     LogFailed,
     OutOfRange,
     Record,
+    UnreadableRecord,
     verify,
 )
 from chronosdb.wal.codec import encode_group
@@ -221,6 +222,7 @@ def test_a_segment_that_is_dropped_meanwhile_needs_no_repair(copies: Copies) -> 
     """The log goes on: that was no failure of the disk."""
     record = copies.records[0]
     copies.damage(record)
+    copies.log.read(record.next_lsn)  # opens the file
     copies.disk.unlink(f"{DIRECTORY}/{copies.segment_of(record):020d}.log")
     with pytest.raises(OutOfRange, match="dropped"):
         copies.log.repair(record.lsn, copies.raw(record))
@@ -272,6 +274,8 @@ def test_a_repair_that_fails_at_any_call_can_be_done_again(code: int, power_cut:
         copies.disk.fail_at(n, code)
         try:
             copies.log.repair(record.lsn, copies.raw(record))
+        except (UnreadableRecord, OSError):
+            assert copies.log.repair(record.lsn, copies.raw(record))
         except LogFailed:
             failures += 1
             with pytest.raises(LogFailed):

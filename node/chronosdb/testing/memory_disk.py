@@ -13,7 +13,7 @@ import os
 from typing import TYPE_CHECKING, TypeVar, final
 
 from chronosdb.wal import layout
-from chronosdb.wal.disk import full_disk_is_clean, replace_file
+from chronosdb.wal.disk import BLOCK_BYTES, full_disk_is_clean, replace_file
 from chronosdb.wal.errors import Locked
 
 if TYPE_CHECKING:
@@ -54,13 +54,38 @@ class Inode:
         self.durable = bytearray()
         # Invariant: durable with all of these applied equals cached, unless an fdatasync failed.
         self.pending: list[tuple[int, bytes | None]] = []
+        # Numbers of the blocks that cannot be read until they are written whole.
+        self.bad_blocks: set[int] = set()
+        # Positions of the bytes that read wrong until they are written.
+        self.flipped: set[int] = set()
+
+    def read(self, image: bytearray, n: int, pos: int) -> bytes:
+        stop = min(pos + n, len(image))
+        for block in self.bad_blocks:
+            if max(pos, block * BLOCK_BYTES) < min(stop, (block + 1) * BLOCK_BYTES):
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+        data = image[pos:stop]
+        for at in self.flipped:
+            if pos <= at < stop:
+                data[at - pos] ^= 1
+        return bytes(data)
+
+    def remap(self, n: int, pos: int) -> None:
+        """Heal the bad blocks that a write covers. Writing a part of one must read it, and fails."""
+        for edge in (pos, pos + n):
+            if edge % BLOCK_BYTES and edge // BLOCK_BYTES in self.bad_blocks:
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+        self.bad_blocks.difference_update(range(pos // BLOCK_BYTES, (pos + n) // BLOCK_BYTES))
 
     def write(self, pos: int, piece: bytes) -> None:
         apply_write(self.cached, pos, piece)
+        self.flipped = {at for at in self.flipped if not pos <= at < pos + len(piece)}
         self.pending.append((pos, piece))
 
     def resize(self, size: int) -> None:
         apply_size(self.cached, size)
+        self.bad_blocks = {block for block in self.bad_blocks if block * BLOCK_BYTES < size}
+        self.flipped = {at for at in self.flipped if at < size}
         self.pending.append((size, None))
 
     def sync(self) -> None:
@@ -116,7 +141,7 @@ class MemoryFile:
 
     def pread(self, n: int, pos: int) -> bytes:
         self._enter("pread", pos, n)
-        return bytes(self._inode.cached[pos : pos + n])
+        return self._inode.read(self._inode.cached, n, pos)
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
         data = b"".join(buffers)
@@ -128,6 +153,7 @@ class MemoryFile:
             if self._usable:
                 self._inode.write(pos, data[: len(data) // 2])
             raise
+        self._inode.remap(len(data), pos)
         self._inode.write(pos, data)
 
     def allocate(self, pos: int, n: int) -> None:
@@ -274,7 +300,13 @@ class MemoryDisk:
 
     def read_file(self, path: str) -> bytes:
         self.enter("read_file", path)
-        return bytes(self._inode(path).cached)
+        inode = self._inode(path)
+        return inode.read(inode.cached, len(inode.cached), 0)
+
+    def read_uncached(self, path: str, n: int, pos: int) -> bytes:
+        self.enter("read_uncached", path, pos, n)
+        inode = self._inode(path)
+        return inode.read(inode.cached if inode.pending else inode.durable, n, pos)
 
     def write_file_atomic(self, path: str, data: bytes) -> None:
         replace_file(self, path, data)
@@ -333,6 +365,19 @@ class MemoryDisk:
         for image in (inode.cached, inode.durable):
             assert pos + len(data) <= len(image)
             image[pos : pos + len(data)] = data
+
+    def break_sector(self, path: str, pos: int) -> None:
+        """Make the block that holds ``pos`` unreadable until it is written whole."""
+        self._inode(path).bad_blocks.add(pos // BLOCK_BYTES)
+
+    def flip_bit(self, path: str, pos: int) -> None:
+        """Make the byte at ``pos`` read wrong until it is written; ``copy`` still gives the right one."""
+        self._inode(path).flipped.add(pos)
+
+    def has_media_errors(self, path: str) -> bool:
+        """Return whether anything of ``break_sector`` or ``flip_bit`` is left in a file."""
+        inode = self._inode(path)
+        return bool(inode.bad_blocks or inode.flipped)
 
     def resize(self, path: str, size: int) -> None:
         """Sets a file's size behind everybody's back, durably."""

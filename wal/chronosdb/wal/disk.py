@@ -16,6 +16,9 @@ from chronosdb.wal.errors import DiskFull
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+#: The unit in which a file system reads and writes: one bad sector makes a whole block unreadable.
+BLOCK_BYTES = 4096
+
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
@@ -90,6 +93,9 @@ class Disk(Protocol):
 
     def read_file(self, path: str) -> bytes:
         """The whole content of a file."""
+
+    def read_uncached(self, path: str, n: int, pos: int) -> bytes:
+        """Read like ``File.pread``, but from the device, leaving the page cache as it is."""
 
     def write_file_atomic(self, path: str, data: bytes) -> None:
         """Replaces a file durably: after a crash it has the old content or the new, whole.

@@ -68,6 +68,19 @@ class BadCopy(WalError):
     """These bytes are not the records that belong here; nothing was written."""
 
 
+class PartialRepair(BadCopy):
+    """A bad block can only be written whole: repair the records from ``start_lsn`` to ``stop_lsn`` at once."""
+
+    def __init__(self, start_lsn: int, stop_lsn: int) -> None:
+        super().__init__(f"a bad sector needs all records from lsn {start_lsn} to {stop_lsn}")
+        self.start_lsn = start_lsn
+        self.stop_lsn = stop_lsn
+
+
+class UnreadableTail(UnreadableRecord):
+    """The block that the log appends to is bad. Close the log, then repair it."""
+
+
 class OutOfRange(WalError):
     """The log does not hold the asked lsn, offset, position or time."""
 

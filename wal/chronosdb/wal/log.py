@@ -12,14 +12,27 @@ from chronosdb.wal import layout
 from chronosdb.wal.codec import encode_group
 from chronosdb.wal.copying import next_piece, records_in
 from chronosdb.wal.cutting import begin_reset, finish_reset, forget_cut, mark_cut, remove_above
-from chronosdb.wal.errors import DiskFull, LogClosed, LogDamaged, LogMissing, OutOfRange
+from chronosdb.wal.errors import (
+    DiskFull,
+    LogClosed,
+    LogDamaged,
+    LogMissing,
+    OutOfRange,
+    UnreadableTail,
+)
 from chronosdb.wal.fail_stop import FailStop
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inventory import mark_start, remove_dropped, take_inventory
 from chronosdb.wal.log_reader import LogReader
 from chronosdb.wal.readable import ReadableLog
 from chronosdb.wal.record import Point
-from chronosdb.wal.repairing import is_missing, one_record, write_in_place
+from chronosdb.wal.repairing import (
+    find_hole,
+    padding_for_bad_blocks,
+    replacement_records,
+    write_in_place,
+)
+from chronosdb.wal.scrubbing import scrub_step
 from chronosdb.wal.segment import LOG_ID_BYTES, SegmentHeader, create_segment
 from chronosdb.wal.segment_writer import SegmentWriter
 from chronosdb.wal.sidecar import write_sidecar
@@ -279,15 +292,46 @@ class Log(ReadableLog):
         cuts = self._reader.view.cuts + 1
         self._go_on(segment, View((Segment(start, index),), start, cuts))
 
-    def repair(self, lsn: int, raw: bytes) -> bool:
-        """Puts a damaged record back in its place, durably; false if it is there, and sound.
+    def scrub(self, lsn: int, stop_lsn: int) -> int:
+        """Verify a few records from ``lsn`` on against the device; return the LSN after them.
 
-        ``raw`` is that one record, as another copy of this log has it. It may take no byte of a
+        Any thread may call this. ``stop_lsn`` is where a record ends.
+
+        Raises:
+            DamagedRecord: the record at ``lsn``, or the segment header before it, is corrupt.
+            OutOfRange: the log does not reach there.
+            OSError: the segment cannot be read now.
+        """
+        header, end_lsn = self._segment_at(lsn)
+        path = layout.segment_path(self._directory, header.start.lsn)
+        return scrub_step(self._disk, path, header, lsn, min(stop_lsn, end_lsn))
+
+    def rewrite(self, lsn: int) -> None:
+        """Write a record again from the page cache, which may have what the device has lost.
+
+        Rewriting a segment's first record also restores the segment's header.
+
+        Raises:
+            DamagedRecord: the cache has no intact copy; nothing was written.
+            OutOfRange: the log does not reach there.
+            LogFailed: a write or fsync failed, now or earlier.
+            LogClosed: the log is closed.
+        """
+        self._writer()
+        self._overwrite(self._segment_at(lsn)[0], lsn, self.raw(lsn, 1), padding=0)
+
+    def repair(self, lsn: int, raw: bytes) -> bool:
+        """Put corrupt records back in their place, durably; return False if the first is intact.
+
+        ``raw`` is one or more consecutive records from another replica. It may take no byte of a
         record that is sound. A log too damaged to be opened for writing can be repaired while it is
         open read-only, where its records end: then open it again.
 
         Raises:
             BadCopy: this is not the record that is missing there; nothing was written.
+            PartialRepair: more records are needed to cover a bad sector; nothing was written.
+            UnreadableTail: the log must be closed for this repair; nothing was written.
+            OSError, UnreadableRecord: the segment cannot be read now; nothing was written.
             OutOfRange: the log does not reach there.
             LogFailed: a write or fsync failed, now or earlier.
             LogClosed: the log is closed, or it is open read-only and not damaged.
@@ -295,13 +339,16 @@ class Log(ReadableLog):
         damaged = bool(self.recovery.damage)
         if not damaged:
             self._writer()
+        newest = self._reader.view.segments[-1].start
         there = self._reader.surroundings(lsn, end_is_lost=damaged)
-        if not is_missing(one_record(raw, lsn), there):
+        hole = find_hole(replacement_records(raw, lsn), there)
+        if hole is None:
             return False
-        with self._fail_stop.watch():
-            written = write_in_place(self._disk, self._directory, there.base_lsn, lsn, raw)
-        if not written:
-            raise OutOfRange(f"lsn {lsn} has just been dropped")
+        padding = padding_for_bad_blocks(lsn, lsn + len(raw), hole, there)
+        if padding and not damaged and there.start.lsn >= newest.lsn:
+            # The padding could overwrite what another thread appends meanwhile.
+            raise UnreadableTail(lsn, "bad sector at the end of the log")
+        self._overwrite(SegmentHeader(self._log_id, there.start), lsn, raw, padding=padding)
         return True
 
     def close(self) -> None:
@@ -324,6 +371,20 @@ class Log(ReadableLog):
             if segment is not None:
                 segment.close()
             self._reader.close()
+
+    def _segment_at(self, lsn: int) -> tuple[SegmentHeader, int]:
+        """Return the header and the end of the segment that holds ``lsn``. Raises OutOfRange."""
+        view = self._reader.view
+        i = view.at(lsn)
+        if i < 0 or lsn >= view.tail.lsn:
+            raise OutOfRange(f"lsn {lsn} is outside the log, {self.start_lsn} to {self.end_lsn}")
+        return SegmentHeader(self._log_id, view.segments[i].start), view.end(i).lsn
+
+    def _overwrite(self, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int) -> None:
+        with self._fail_stop.watch():
+            written = write_in_place(self._disk, self._directory, header, lsn, raw, padding=padding)
+        if not written:
+            raise OutOfRange(f"lsn {lsn} has just been dropped")
 
     def _start_writing(self) -> None:
         """Cuts what is torn, and makes durable what so far may have survived only in memory.

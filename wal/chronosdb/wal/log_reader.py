@@ -19,7 +19,8 @@ from chronosdb.wal import layout
 from chronosdb.wal.copying import cut_out
 from chronosdb.wal.errors import DamagedRecord, LogClosed, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
-from chronosdb.wal.repairing import Surroundings, around_bad_sectors
+from chronosdb.wal.repairing import Surroundings
+from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap, SegmentReader
 from chronosdb.wal.sidecar import read_sidecar
@@ -60,6 +61,8 @@ class LogReader:
         self.view = view
         # What some read failed of last. Set by any thread, forgotten by whoever mends it.
         self.damage: DamagedRecord | None = None
+        # The LSN of that failure, kept until the scrub has looked at it.
+        self.suspect_lsn: int | None = None
         # Sidecars that were missing, of segments in the view of that number, from start to end.
         self._rebuilt: dict[tuple[int, Point, Point], SparseIndex] = {}
 
@@ -193,18 +196,30 @@ class LogReader:
             stop = start.lsn + nbytes - SEGMENT_HEADER_BYTES
         if not start.lsn <= lsn < stop:
             raise OutOfRange(f"lsn {lsn} is outside the log, {self.start.lsn} to {stop}")
-        floor = start.lsn
-        # A lost sidecar cannot be built again from damaged records.
-        with suppress(DamagedRecord):
-            floor = self._index(view, i).last_before(lsn)
-        pread = around_bad_sectors(partial(self._pread, start.lsn))
-        items = SegmentReader(pread, start.lsn).walk(floor, stop, self._options.scan_bytes)
+        sectors = self._ask(start.lsn, lsn, lambda file: SectorReader(file, start.lsn))
+        floor = self._indexed_before(view, i, lsn)
+        while floor > start.lsn and sectors.is_bad(file_position(start.lsn, floor)):
+            floor = self._indexed_before(view, i, floor)
+        items = SegmentReader(sectors.pread, start.lsn).walk(floor, stop, self._options.scan_bytes)
         return Surroundings(
-            start.lsn,
+            start,
+            stop,
+            sectors,
             start if floor == start.lsn else None,
             items,
             end if stop == end.lsn else None,
         )
+
+    def boundary_near(self, lsn: int) -> int:
+        """Return an LSN at or shortly before ``lsn`` at which a record begins."""
+        view = self.view
+        return self._indexed_before(view, max(view.at(lsn), 0), lsn + 1)
+
+    def _indexed_before(self, view: View, i: int, lsn: int) -> int:
+        try:
+            return self._index(view, i).last_before(lsn)
+        except DamagedRecord:  # a lost sidecar cannot be built again from damaged records
+            return view.segments[i].start.lsn
 
     def sound_behind(self, lsn: int) -> Iterator[Record]:
         """The valid records behind damage at ``lsn``, up to the end of its segment. Raises OutOfRange."""
@@ -233,7 +248,7 @@ class LogReader:
                 return find(view)
             except DamagedRecord as damage:
                 if self.view.cuts == view.cuts:
-                    self.damage = damage
+                    self.damage, self.suspect_lsn = damage, damage.lsn
                     raise
 
     def _scan_unless_cut(self, view: View, start: int, stop: int) -> Iterator[Record]:
@@ -241,7 +256,7 @@ class LogReader:
             yield from self._scan(view, start, stop, self._options.scan_bytes)
         except DamagedRecord as damage:
             if self.view.cuts == view.cuts:
-                self.damage = damage
+                self.damage, self.suspect_lsn = damage, damage.lsn
                 raise
             raise OutOfRange(f"lsn {damage.lsn} has just been cut off the log") from None
 

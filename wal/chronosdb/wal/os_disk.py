@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, final
 
-from chronosdb.wal.disk import full_disk_is_clean, replace_file
+from chronosdb.wal.disk import BLOCK_BYTES, full_disk_is_clean, replace_file
 from chronosdb.wal.errors import Locked
 
 if TYPE_CHECKING:
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 
 _BUFFERS_MAX = os.sysconf("SC_IOV_MAX")
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
+_DIRECT: int = getattr(os, "O_DIRECT", 0)
+# Appends to a file wait for a direct read of it, so one read is kept short.
+_DIRECT_BYTES = 256 * 1024
 _CANNOT_ALLOCATE = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 
 
@@ -163,6 +167,16 @@ class OsDisk:
         """Reads it whole."""
         return Path(path).read_bytes()
 
+    def read_uncached(self, path: str, n: int, pos: int) -> bytes:
+        """Read with O_DIRECT, or through the cache on a file system that does not support it."""
+        try:
+            return _read_direct(path, n, pos)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+        with closing(self.open(path, create=False, writable=False)) as file:
+            return file.pread(n, pos)
+
     def write_file_atomic(self, path: str, data: bytes) -> None:
         """A temporary file, fsync, rename, fsync of the directory."""
         replace_file(self, path, data)
@@ -182,3 +196,21 @@ class OsDisk:
             os.close(fd)
             raise
         return OsLock(fd)
+
+
+def _read_direct(path: str, n: int, pos: int) -> bytes:
+    """Read with O_DIRECT, which needs an aligned position, length and buffer."""
+    stop = pos + n
+    aligned_stop = stop + -stop % BLOCK_BYTES
+    pieces = []
+    fd = os.open(path, os.O_RDONLY | _FLAGS | _DIRECT)
+    try:
+        for at in range(pos - pos % BLOCK_BYTES, stop, _DIRECT_BYTES):
+            with mmap.mmap(-1, min(_DIRECT_BYTES, aligned_stop - at), mmap.MAP_PRIVATE) as buffer:
+                count = os.preadv(fd, [buffer], at)
+                pieces.append(buffer[max(0, pos - at) : min(count, stop - at)])
+                if count < len(buffer):
+                    break
+    finally:
+        os.close(fd)
+    return b"".join(pieces)

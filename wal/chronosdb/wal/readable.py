@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from chronosdb.wal.errors import UnreadableRecord
 from chronosdb.wal.segment import SegmentInfo
 
 if TYPE_CHECKING:
@@ -28,6 +29,11 @@ class ReadableLog:
     def forget_damage(self) -> None:
         """Nobody has met any, from now on."""
         self._reader.damage = None
+
+    def take_suspect_lsn(self) -> int | None:
+        """Return the LSN at which a read last failed, if one did since the previous call."""
+        lsn, self._reader.suspect_lsn = self._reader.suspect_lsn, None
+        return lsn
 
     @property
     def start_lsn(self) -> int:
@@ -104,6 +110,24 @@ class ReadableLog:
             DamagedRecord: no record ends there, or that one is damaged.
         """
         return self._reader.epoch_before(lsn)
+
+    def boundary_near(self, lsn: int) -> int:
+        """Return an LSN at or shortly before ``lsn`` at which a record begins, or the log's start."""
+        return self._reader.boundary_near(lsn)
+
+    def skip_corrupt(self, lsn: int) -> int:
+        """Return the LSN of the first valid record after ``lsn``, or the end of its segment.
+
+        Raises:
+            OutOfRange: the log does not reach there.
+            OSError: the segment cannot be read now.
+        """
+        view = self._reader.view
+        try:
+            items = self._reader.surroundings(lsn, end_is_lost=False).items
+        except UnreadableRecord:  # the file cannot be opened
+            return view.end(view.at(lsn)).lsn
+        return next(item.next_lsn for item in items if item.next_lsn > lsn)
 
     def sound_behind(self, lsn: int) -> Iterator[Record]:
         """The valid records behind damage at ``lsn``, up to the end of its segment.

@@ -83,6 +83,8 @@ class Recovery:
     """Bytes behind ``end_lsn`` that no sync ever covered; cut if the log was opened for writing."""
     damage: tuple[str, ...]
     """What is wrong with bytes that were durable. A damaged log can only be opened read-only."""
+    unreadable: bool = False
+    """Whether the damage includes read errors, which may yet go away."""
 
     def __str__(self) -> str:
         text = (

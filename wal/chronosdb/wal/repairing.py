@@ -7,42 +7,44 @@ from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout
 from chronosdb.wal.copying import scan_bytes
-from chronosdb.wal.errors import BadCopy, DamagedRecord, UnreadableRecord
-from chronosdb.wal.segment import file_position
+from chronosdb.wal.disk import BLOCK_BYTES
+from chronosdb.wal.errors import BadCopy, DamagedRecord, PartialRepair
+from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from chronosdb.wal.disk import Disk
     from chronosdb.wal.record import Point, Record
-    from chronosdb.wal.segment_reader import Pread
-
-# What a disk reads as one: where it fails, the neighbours can still be read.
-_SECTOR_BYTES = 512
+    from chronosdb.wal.sectors import SectorReader
+    from chronosdb.wal.segment import SegmentHeader
 
 
-def one_record(raw: bytes, lsn: int) -> Record:
-    """The record that ``raw`` is.
+def replacement_records(raw: bytes, lsn: int) -> list[Record]:
+    """Decode the consecutive records in ``raw``.
 
     Raises:
-        BadCopy: it is not exactly one whole and sound record of ``lsn``.
+        BadCopy: they are not whole, valid records that begin at ``lsn``.
     """
     try:
         records = list(scan_bytes(raw, lsn))
     except DamagedRecord as error:
         raise BadCopy(f"cannot repair the log with this copy: {error}") from error
-    if len(records) != 1:
-        raise BadCopy(f"a repair takes one record, not {len(records)}")
-    return records[0]
+    if not records:
+        raise BadCopy("a repair takes at least one record")
+    return records
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
     """Where in a log a place lies."""
 
-    base_lsn: int
+    start: Point
     """Of the segment that holds it."""
+    stop_lsn: int
+    """Where that segment ends; where its file does, if the end of the log is lost."""
+    sectors: SectorReader
     before: Point | None
     """The point at which ``items`` begin, if it is known."""
     items: Iterator[Record | Gap]
@@ -51,19 +53,20 @@ class Surroundings:
     """The point at which the log goes on behind the segment, or ends; None if that is lost."""
 
 
-def is_missing(record: Record, there: Surroundings) -> bool:
-    """Whether ``record`` belongs into a gap; false: it is there, and sound.
+def find_hole(records: Sequence[Record], there: Surroundings) -> Gap | None:
+    """Return the gap that ``records`` belong into, or None if the first of them is intact.
 
     Raises:
         BadCopy: another record, or a part of one, is there, or its neighbours are not the right ones.
     """
+    record, last = records[0], records[-1]
     before = there.before
     epoch = 0
     hole: Gap | None = None
     for item in there.items:
         if hole is not None:
-            _check_following(record, hole, item)
-            return True
+            _check_following(last, hole, item)
+            return hole
         if item.next_lsn <= record.lsn:
             before = None if isinstance(item, Gap) else item.end
             epoch = epoch if isinstance(item, Gap) else item.epoch
@@ -72,13 +75,13 @@ def is_missing(record: Record, there: Surroundings) -> bool:
             _check_epochs(epoch, record.epoch)
             hole = item
         elif item == record:
-            return False
+            return None
         else:
             raise BadCopy(f"the record at lsn {item.lsn} is sound, and is another")
     if hole is None:
         raise BadCopy(f"nothing is missing at lsn {record.lsn}")
-    _check_end(record, hole, there.end)
-    return True
+    _check_end(last, hole, there.end)
+    return hole
 
 
 def _check_begins(record: Record, hole: Gap, before: Point | None) -> None:
@@ -116,29 +119,45 @@ def _check_room(record: Record, hole: Gap) -> None:
         )
 
 
-def around_bad_sectors(pread: Pread) -> Pread:
-    """Reads zeros where the disk cannot be read."""
+def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, there: Surroundings) -> int:
+    """Return how many zeros must follow a repair so that it writes bad blocks whole.
 
-    def read(n: int, pos: int) -> bytes:
-        try:
-            return pread(n, pos)
-        except UnreadableRecord:
-            if n <= _SECTOR_BYTES:
-                return bytes(n)
-            half = n // 2
-            return read(half, pos) + read(n - half, pos + half)
+    The kernel reads a block before it changes a part of it, and that read would fail.
 
-    return read
+    Raises:
+        PartialRepair: other records share a bad block with those from ``lsn`` to ``next_lsn``.
+    """
+    base_lsn, is_bad = there.start.lsn, there.sectors.is_bad
+    start_lsn = hole.lsn if is_bad(file_position(base_lsn, lsn)) else lsn
+    end = file_position(base_lsn, next_lsn)
+    padding = -end % BLOCK_BYTES if is_bad(end - 1) else 0
+    while padding and next_lsn + padding < there.stop_lsn and is_bad(end + padding):
+        padding += BLOCK_BYTES
+    stop_lsn = min(next_lsn + padding, there.stop_lsn)
+    if (start_lsn, stop_lsn) != (lsn, next_lsn):
+        raise PartialRepair(start_lsn, stop_lsn)
+    return padding
 
 
-def write_in_place(disk: Disk, directory: str, base_lsn: int, lsn: int, raw: bytes) -> bool:
-    """Overwrites bytes of a segment, durable on return; false: another thread has dropped it."""
+def write_in_place(
+    disk: Disk, directory: str, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int
+) -> bool:
+    """Overwrite records durably; return False if another thread has dropped their segment.
+
+    The segment's header is written with its first record, because they share a block.
+    """
+    base_lsn = header.start.lsn
+    pos = file_position(base_lsn, lsn)
+    if pos == SEGMENT_HEADER_BYTES:
+        pos, raw = 0, header.encode() + raw
     try:
         file = disk.open(layout.segment_path(directory, base_lsn), create=False)
     except FileNotFoundError:
         return False
     try:
-        file.pwrite([raw], file_position(base_lsn, lsn))
+        file.pwrite([raw + bytes(padding)], pos)
+        if padding:
+            file.truncate(pos + len(raw))
         file.fdatasync()
     finally:
         file.close()

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from chronosdb.wal.codec import body_bytes, decode
 from chronosdb.wal.errors import DamagedRecord, UnreadableRecord
 from chronosdb.wal.record import HEADER_BYTES, Record
+from chronosdb.wal.sectors import read_or_zeros
 from chronosdb.wal.segment import file_position
 
 if TYPE_CHECKING:
@@ -131,7 +132,9 @@ class SegmentReader:
         while lsn + HEADER_BYTES <= stop:
             next_stretch = (lsn // _STRETCH + 1) * _STRETCH
             end = min(next_stretch, stop)
-            data = self._pread(end - lsn + 8, file_position(self._base, lsn) + _LSN_AT)
+            data = read_or_zeros(
+                self._pread, end - lsn + 8, file_position(self._base, lsn) + _LSN_AT
+            )
             if not data:
                 return None  # the file ends before its segment is said to
             for candidate in candidates(data, lsn, end):
@@ -146,7 +149,7 @@ class SegmentReader:
         """The LSN after the last byte from ``lsn`` to ``stop`` that is not zero; ``lsn`` if none is."""
         while lsn < stop:
             start = max(lsn, stop - chunk)
-            data = self._pread(stop - start, file_position(self._base, start))
+            data = read_or_zeros(self._pread, stop - start, file_position(self._base, start))
             # Mostly it is all space, which is compared much faster than it is stripped.
             if data != bytes(len(data)):
                 return start + len(data.rstrip(b"\0"))

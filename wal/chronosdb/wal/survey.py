@@ -6,15 +6,19 @@ damage inside them shows when they are read. The last segment is read record by 
 
 from __future__ import annotations
 
+import errno
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout
-from chronosdb.wal.errors import LogDamaged, LogMissing, WrongLog
+from chronosdb.wal.disk import BLOCK_BYTES
+from chronosdb.wal.errors import LogDamaged, LogMissing, UnreadableRecord, WrongLog
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inventory import take_inventory
 from chronosdb.wal.recovery import Behind, Ending, Recovery
+from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from chronosdb.wal.segment_reader import Gap, SegmentReader
 from chronosdb.wal.sidecar import read_sidecar
@@ -69,13 +73,24 @@ def survey(
     ]
 
     # Before the records: a node that writes meanwhile would else testify for what was not there yet.
-    sidecar = read_sidecar(disk, directory, bases[-1], options.index_interval_bytes)
-    index, tail, proven_lsn, ending = _last_segment(disk, directory, headers[-1], files, options)
+    sidecar = _last_sidecar(disk, directory, bases[-1], options)
+    start, path = headers[-1].start, layout.segment_path(directory, bases[-1])
+    index = SparseIndex(start.lsn, options.index_interval_bytes)
+    with closing(disk.open(path, create=False, writable=False)) as file:
+        stop = files.end(start.lsn + file.size() - SEGMENT_HEADER_BYTES)
+        sectors = SectorReader(file, start.lsn)
+        reader = SegmentReader(sectors.pread, start.lsn)
+        tail, proven_lsn, ending = examine(reader, start, stop, options.scan_bytes, index)
+    # A bad sector is never a torn tail: it may hold acknowledged records.
+    if unreadable := bool(sectors.bad_blocks):
+        damage.append(f"{path}: bad sector at byte {min(sectors.bad_blocks) * BLOCK_BYTES}")
     durable_lsn = max(durable_lsn, files.end(sidecar[1]) if sidecar else 0)
     if problem := ending.damage(durable_lsn):
         damage.append(problem)
     torn_bytes = ending.written_end - ending.lsn
-    recovery = Recovery(directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(damage))
+    recovery = Recovery(
+        directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(damage), unreadable
+    )
     return Survey(files, headers, index, tail, max(proven_lsn, durable_lsn), recovery)
 
 
@@ -90,13 +105,17 @@ def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:
 def _read_headers(disk: Disk, directory: str, bases: Sequence[int]) -> list[SegmentHeader]:
     headers: list[SegmentHeader] = []
     damage: list[str] = []
+    unreadable = False
     for base in bases:
         try:
             headers.append(read_header(disk, directory, base))
         except ValueError as error:
             damage.append(f"{layout.segment_path(directory, base)}: {error}")
+            unreadable |= isinstance(error.__cause__, UnreadableRecord)
     if damage:
-        raise LogDamaged(Recovery(directory, len(bases), bases[0], bases[-1], 0, tuple(damage)))
+        raise LogDamaged(
+            Recovery(directory, len(bases), bases[0], bases[-1], 0, tuple(damage), unreadable)
+        )
     return headers
 
 
@@ -108,7 +127,9 @@ def read_header(disk: Disk, directory: str, base_lsn: int) -> SegmentHeader:
     """
     file = disk.open(layout.segment_path(directory, base_lsn), create=False, writable=False)
     try:
-        header = SegmentHeader.decode(file.pread(SEGMENT_HEADER_BYTES, 0))
+        header = SegmentHeader.decode(SectorReader(file, base_lsn).pread(SEGMENT_HEADER_BYTES, 0))
+    except UnreadableRecord as error:
+        raise ValueError(error.why) from error
     finally:
         file.close()
     if header.start.lsn != base_lsn:
@@ -145,19 +166,17 @@ def line_up(disk: Disk, directory: str, base_lsn: int, next_lsn: int) -> str | N
     return None
 
 
-def _last_segment(
-    disk: Disk, directory: str, header: SegmentHeader, files: Inventory, options: LogOptions
-) -> tuple[SparseIndex, Point, int, Ending]:
-    path = layout.segment_path(directory, header.start.lsn)
-    index = SparseIndex(header.start.lsn, options.index_interval_bytes)
-    file = disk.open(path, create=False, writable=False)
-    try:
-        stop = files.end(header.start.lsn + file.size() - SEGMENT_HEADER_BYTES)
-        reader = SegmentReader(file.pread, header.start.lsn)
-        tail, proven_lsn, ending = examine(reader, header.start, stop, options.scan_bytes, index)
-    finally:
-        file.close()
-    return index, tail, proven_lsn, ending
+def _last_sidecar(
+    disk: Disk, directory: str, base_lsn: int, options: LogOptions
+) -> tuple[SparseIndex, int] | None:
+    """Read the newest segment's sidecar. One with a bad sector is ignored, like a corrupt one."""
+    for _ in range(2):
+        try:
+            return read_sidecar(disk, directory, base_lsn, options.index_interval_bytes)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+    return None
 
 
 def examine(

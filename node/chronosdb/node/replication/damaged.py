@@ -15,13 +15,40 @@ from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.views.state import durable_lsn
 from chronosdb.node.replication.follower import CommittedLost, Follower
 from chronosdb.node.replication.mending import Mender, extent_around, place_of
-from chronosdb.wal import DamagedRecord, DiskFull, Log, LogDamaged, LogMissing, OutOfRange
+from chronosdb.wal import (
+    DamagedRecord,
+    DiskFull,
+    Log,
+    LogDamaged,
+    LogMissing,
+    OutOfRange,
+    UnreadableRecord,
+)
 from chronosdb.wal.layout import parent
 
 #: What keeps a copy from following and leading.
 Trouble: TypeAlias = LogDamaged | DamagedRecord | CommittedLost | DiskFull
 #: In the name of a folder that was set aside, before the time at which it was.
 ASIDE: Final = ".aside-"
+#: A log with read errors is quarantined only after they have lasted this long.
+_READ_ERROR_GRACE_S: Final = 30.0
+
+
+class ReadErrorGrace:
+    """Delays quarantining a log that has read errors: unlike wrong bytes, they may be transient."""
+
+    def __init__(self) -> None:
+        self._trouble: Trouble | None = None
+        self._since_s = 0.0
+
+    def is_over(self, trouble: Trouble) -> bool:
+        """Return whether the log may be quarantined. Call this after each failed repair."""
+        if trouble is not self._trouble:
+            self._trouble, self._since_s = trouble, trio.current_time()
+        unreadable = isinstance(trouble, UnreadableRecord) or (
+            isinstance(trouble, LogDamaged) and trouble.recovery.unreadable
+        )
+        return not unreadable or trio.current_time() - self._since_s >= _READ_ERROR_GRACE_S
 
 
 async def until_damaged(follower: Follower) -> DamagedRecord | None:
@@ -55,12 +82,25 @@ async def mend_closed(
     try:
         if lsn < log.start_lsn:
             return True  # it has been let go meanwhile
+        if not log.recovery.damage and await run(_was_transient, log, damage):
+            return True
         mine = await run(extent_around, log, lsn)
         return await mender.mend(plan.identity, replicas, log, mine, lsn=lsn, lock=lock)
-    except (DamagedRecord, OutOfRange):  # what comes before it is, too
+    except (DamagedRecord, OutOfRange, OSError):  # what comes before it is, too
         return False
     finally:
         await run(log.close)
+
+
+def _was_transient(log: Log, damage: LogDamaged | DamagedRecord) -> bool:
+    """Return whether `damage` was a read error that is gone from a log that now opens. Blocks."""
+    if isinstance(damage, LogDamaged):
+        return damage.recovery.unreadable
+    try:
+        log.read(damage.lsn)
+    except DamagedRecord:
+        return False
+    return isinstance(damage, UnreadableRecord)
 
 
 def _open_for_repair(plan: OpenPartition) -> Log:

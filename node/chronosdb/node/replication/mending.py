@@ -8,8 +8,9 @@ read behind the damage, if they agree up to its beginning and the other knows th
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -34,6 +35,8 @@ from chronosdb.wal import (
     LogClosed,
     LogDamaged,
     OutOfRange,
+    PartialRepair,
+    UnreadableTail,
 )
 
 logger = logging.getLogger(__name__)
@@ -76,36 +79,69 @@ class Mender:
         Whoever takes records back holds the lock.
 
         Raises:
+            UnreadableTail: a replica has the records, but the log must be closed to write them.
             LogFailed: the disk failed.
         """
         name = f"{identity.topic}/{identity.partition}"
         for node in replicas:
             if node == self._me:
                 continue
-            raw = await self._ask(node, identity, mine, lsn)
-            if not raw:
-                continue
             try:
-                async with lock:
-                    was_damaged = await self._threads.run(log.repair, lsn, raw)
-            except (BadCopy, OutOfRange, LogClosed) as error:
-                logger.warning("%s: the copy on node %s is no help: %s", name, node, error)
+                written = await self._repair(
+                    log, lsn, partial(self._ask, node, identity, mine), lock
+                )
+            except UnreadableTail:
+                raise
+            except (BadCopy, DamagedRecord, OutOfRange, LogClosed, OSError) as error:
+                logger.warning("%s: cannot repair from node %s: %s", name, node, error)
                 continue
-            if not was_damaged:
+            if written is None:
+                continue
+            if not written:
                 return True
-            self.mended.records += 1
+            self.mended.records += len(written)
             logger.warning(
                 "%s: the record at lsn %d was damaged; %d bytes were put right as node %s has them",
                 name,
                 lsn,
-                len(raw),
+                sum(map(len, written)),
                 node,
             )
             return True
         return False
 
-    async def _ask(self, node: str, identity: PartitionId, mine: Extent, lsn: int) -> bytes:
-        """A node's bytes of the record, all of its pieces; empty: it cannot be believed, or has none."""
+    async def _repair(
+        self, log: Log, lsn: int, fetch: Callable[[int, int], Awaitable[bytes]], lock: trio.Lock
+    ) -> list[bytes] | None:
+        """Repair the record at `lsn`, and those that share a bad sector with it, from one replica.
+
+        Return the records written (none if it was intact), or None if the replica lacks one.
+        """
+        records: list[bytes] = []
+        next_lsn, stop_lsn = lsn, lsn + 1
+        while True:
+            while next_lsn < stop_lsn:
+                if not (raw := await fetch(lsn, next_lsn)):
+                    return None
+                records.append(raw)
+                next_lsn += len(raw)
+            try:
+                async with lock:
+                    was_corrupt = await self._threads.run(log.repair, lsn, b"".join(records))
+            except PartialRepair as needed:
+                stop_lsn = needed.stop_lsn
+                if needed.start_lsn < lsn:
+                    records, lsn, next_lsn = [], needed.start_lsn, needed.start_lsn
+            else:
+                return records if was_corrupt else []
+
+    async def _ask(
+        self, node: str, identity: PartitionId, mine: Extent, first_lsn: int, lsn: int
+    ) -> bytes:
+        """Fetch the record at `lsn` for a repair that begins at `first_lsn`.
+
+        Return nothing if the node lacks it, or if its log may differ from this one there.
+        """
         raw = b""
         while True:
             item = RecordItem(identity.topic_id, identity.partition, lsn, len(raw))
@@ -123,7 +159,7 @@ class Mender:
                 return b""
             raw += answer.raw
             if answer.whole:
-                return raw if vouches(answer, mine, lsn, lsn + len(raw)) else b""
+                return raw if vouches(answer, mine, first_lsn, lsn + len(raw)) else b""
 
 
 def vouches(answer: RecordAnswer, mine: Extent, lsn: int, next_lsn: int) -> bool:

@@ -1,0 +1,61 @@
+"""Verifying a segment as the device has it, one small step at a time.
+
+Reads bypass the page cache. A cached page would hide a bad sector, and caching old segments would evict
+the pages that deliveries need.
+"""
+
+from __future__ import annotations
+
+import errno
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from chronosdb.wal.errors import DamagedRecord, UnreadableRecord
+from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
+from chronosdb.wal.segment_reader import SegmentReader
+
+if TYPE_CHECKING:
+    from chronosdb.wal.disk import Disk
+    from chronosdb.wal.segment import SegmentHeader
+
+STEP_BYTES = 128 * 1024
+# Decoding this many records holds the interpreter for less than a millisecond.
+_STEP_RECORDS = 256
+# Errors that mean lost data. Others, such as too many open files, say nothing about it.
+_DATA_ERRORS = frozenset({errno.EIO, errno.ENOENT, errno.EBADMSG, errno.ENODATA, errno.EILSEQ})
+
+
+def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int) -> int:
+    """Verify at least one record from ``lsn`` on, and return the LSN after the last one verified.
+
+    The segment's header is verified with its first record.
+
+    Raises:
+        DamagedRecord: the record at ``lsn`` is corrupt. A later one only ends the step.
+        OSError: the file cannot be read now.
+    """
+    pread = partial(_pread, disk, path, lsn)
+    if lsn == header.start.lsn and pread(SEGMENT_HEADER_BYTES, 0) != header.encode():
+        raise DamagedRecord(lsn, "the header of its segment is corrupt")
+    records = SegmentReader(pread, header.start.lsn).scan(lsn, stop, STEP_BYTES)
+    verified = lsn
+    try:
+        for record in islice(records, _STEP_RECORDS):
+            verified = record.next_lsn
+            # Another record of this size would need a second read.
+            if verified - lsn + record.nbytes > STEP_BYTES:
+                break
+    except DamagedRecord:
+        if verified == lsn:
+            raise
+    return verified
+
+
+def _pread(disk: Disk, path: str, lsn: int, n: int, pos: int) -> bytes:
+    try:
+        return disk.read_uncached(path, n, pos)
+    except OSError as error:
+        if error.errno not in _DATA_ERRORS:
+            raise
+        raise UnreadableRecord(lsn, f"the disk cannot be read: {error.strerror}") from error
