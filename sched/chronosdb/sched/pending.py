@@ -60,6 +60,12 @@ class PendingSet:
         """The lowest offset pending."""
         return int(self._bitmap.min()) if self._bitmap else None
 
+    def copy(self) -> PendingSet:
+        """Return an independent copy."""
+        other = PendingSet()
+        other._bitmap = self._bitmap.copy()
+        return other
+
     def add_range(self, start: int, stop: int) -> None:
         """Add `[start, stop)`: a batch as it was published."""
         assert 0 <= start <= stop <= OFFSET_MAX

@@ -17,7 +17,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.views import timer_row
-from chronosdb.wal import KeyValue
+from chronosdb.wal import KeyValue, ViewsDamaged
 
 #: Before all times, and after all of them.
 BEGINNING_MS: Final = -(1 << 63)
@@ -138,6 +138,39 @@ class Slices:
             stop_ms = end_ms if portion.end_ms is None else min(portion.end_ms, end_ms)
             yield joined([portion.due, *self.recent(next_ms, stop_ms)])
             next_ms = portion.end_ms
+
+    def in_memory(self) -> list[Due]:
+        """Return the timers that may not be in a row yet, in no order."""
+        return [*self._saving.parts(), *self._unsaved.parts()]
+
+    def read_rows(
+        self, key: bytes, max_rows: int, max_timers: int
+    ) -> tuple[list[Due], bytes | None]:
+        """Read rows from `key` on until a limit is reached; return them and the next key, if any.
+
+        Blocks; any thread may call it.
+
+        Raises:
+            ViewsDamaged: a row cannot be decoded, or has a timer of another slice.
+        """
+        rows: list[Due] = []
+        numbers: list[int] = []
+        count, next_key = 0, None
+        for row_key, row in self._store.scan(max(key, _ROWS), _ROWS_END):
+            if len(rows) == max_rows or count >= max_timers:
+                next_key = row_key
+                break
+            try:
+                numbers.append(_row_place(row_key)[0])
+                rows.append(timer_row.unpacked(row))
+            except (struct.error, TypeError, ValueError) as error:
+                raise ViewsDamaged(f"a row of timers cannot be decoded: {error}") from error
+            count += rows[-1].size
+        due = joined(rows)
+        expected = np.repeat(numbers, [one.size for one in rows])
+        if not np.array_equal(np.maximum(due.due_ms, 0) >> _SLICE_BITS, expected):
+            raise ViewsDamaged("a row of timers has a due time outside its slice")
+        return [due], next_key
 
     def begin_checkpoint(self, lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
         """The rows to write; those due before `since_ms` are over. To be iterated by any thread."""

@@ -10,6 +10,7 @@ comes up: what counts is `pending` and `moved`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain
 from typing import Final
 
@@ -50,6 +51,8 @@ class Timers:
         self._started_ms = now_ms
         self._memory = memory
         self._slices = Slices(store)
+        #: During an audit: the offsets whose timer has not been seen yet.
+        self._unconfirmed = PendingSet()
         self.clear()
 
     def clear(self) -> None:
@@ -113,6 +116,7 @@ class Timers:
             due = due.where(mask)
         self.moved.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
         self._incoming.append(due)
+        self._unconfirmed.discard_many(due.offsets)
 
     def due_of(self, offset: int) -> int | None:
         """When a rescheduled event is due, or was; None: at the time that it was published with."""
@@ -187,6 +191,31 @@ class Timers:
         partition was closed.
         """
         return (self._valid(due).ordered() for due in self._slices.between(start_ms, end_ms))
+
+    @contextmanager
+    def audit(self) -> Iterator[tuple[PendingSet, list[Due]]]:
+        """Yield a copy of the pending set, and the timers that `read_rows` may not find.
+
+        `confirm` removes offsets from the copy. So does `move`, which gives them a new timer.
+        """
+        self._unconfirmed = self.pending.copy()
+        try:
+            yield self._unconfirmed, [*self._incoming, *self._slices.in_memory()]
+        finally:
+            self._unconfirmed = PendingSet()
+
+    def read_rows(
+        self, key: bytes, max_rows: int, max_timers: int
+    ) -> tuple[list[Due], bytes | None]:
+        """See `Slices.read_rows`."""
+        return self._slices.read_rows(key, max_rows, max_timers)
+
+    def confirm(self, due: Due) -> None:
+        """Tell the audit of these timers. One that is outdated, or that the wheel missed, is ignored."""
+        unfired_ms = self._unfired_ms()
+        if unfired_ms is not None:
+            due = due.where(due.due_ms >= unfired_ms)
+            self._unconfirmed.discard_many((self._valid(due) if self.moved else due).offsets)
 
     @property
     def has_room(self) -> bool:
