@@ -32,6 +32,15 @@ async def cancel(address: str, topic: str, message_ids: Sequence[str]) -> Spent:
 
 async def _cancel(db: Client, topic: str, message_ids: Iterator[str]) -> None:
     for message_id in message_ids:
-        found = await db.cancel(topic, message_id)
-        if found.outcome != "cancelled":
-            raise BenchError(f"{message_id} should be pending and is {found.outcome}")
+        await cancel_one(db, topic, message_id)
+
+
+async def cancel_one(db: Client, topic: str, message_id: str) -> None:
+    """Cancel one event.
+
+    Raises:
+        BenchError: it was not pending.
+    """
+    found = await db.cancel(topic, message_id)
+    if found.outcome != "cancelled":
+        raise BenchError(f"{message_id} should be pending and is {found.outcome}")

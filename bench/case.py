@@ -6,15 +6,16 @@ Cases are run in rounds, so that a slow minute of the machine falls on all of th
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from bench.dataset import Shape
 from bench.disk import fdatasync_ms
 from bench.errors import BenchError
 from bench.lab import Lab
 from bench.machine import Machine, this_machine
+from bench.receiving import VIOLATIONS
 
 #: Name with unit → value.
 Figures: TypeAlias = Mapping[str, float]
@@ -29,6 +30,8 @@ class Case:
 
     name: str
     measure: Callable[[Lab], Figures]
+    #: The dataset that `measure` opens, so that it can be filled in advance.
+    shape: Shape | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,11 +42,13 @@ class Piece:
     title: str
     cases: Sequence[Case]
     #: How often each case is measured unless told otherwise.
-    runs: int = 5
+    runs: int = 3
     #: The figures that people see, in this order; the others are for plots. Empty: all of them.
     columns: Sequence[str] = ()
     #: The case that the first figure of the others is divided by, if that means something.
     baseline: str | None = None
+    #: Whether a missing, repeated or early event fails the case. For peers it is only a figure.
+    strict: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,31 +80,36 @@ class Table:
     columns: list[str]
     baseline: str | None
     machine: Machine
-    #: When the first run began, UTC, to the minute.
+    #: When the command began, UTC, to the minute.
     began: str
     results: list[Result]
+    commit: str = ""
 
     def failed(self) -> bool:
         """Whether a case has no figures, or a run broke a promise."""
         return any(result.failures or not result.runs for result in self.results)
 
 
-def run_piece(lab: Lab, piece: Piece, runs: int, progress: Callable[[str], object]) -> Table:
-    """Take the figures of every case `runs` times; `progress` is told what comes next."""
-    assert runs > 0, "a median of nothing"
-    began = time.strftime("%Y-%m-%d %H:%M", time.gmtime())
+def empty_table(piece: Piece, began: str, commit: str) -> Table:
+    """Return the table of a piece before its first run."""
     results = [Result(case.name) for case in piece.cases]
+    columns, machine = list(piece.columns), this_machine()
+    return Table(piece.name, piece.title, columns, piece.baseline, machine, began, results, commit)
+
+
+def run_piece(
+    lab: Lab, piece: Piece, table: Table, runs: int, progress: Callable[[str], object]
+) -> None:
+    """Add `runs` runs of every case to `table`; call `progress` before each."""
+    assert runs > 0, "a median of nothing"
     for number in range(1, runs + 1):
-        for case, result in zip(piece.cases, results, strict=True):
+        for case, result in zip(piece.cases, table.results, strict=True):
             if len(result.failures) < FAILURES_MAX:
                 progress(f"{piece.name}: run {number} of {runs}: {case.name}")
-                _run(lab, case, result)
-    return Table(
-        piece.name, piece.title, list(piece.columns), piece.baseline, this_machine(), began, results
-    )
+                _run(lab, case, result, strict=piece.strict)
 
 
-def _run(lab: Lab, case: Case, result: Result) -> None:
+def _run(lab: Lab, case: Case, result: Result, *, strict: bool) -> None:
     before_ms = fdatasync_ms(lab.directory)
     try:
         figures = case.measure(lab)
@@ -108,3 +118,6 @@ def _run(lab: Lab, case: Case, result: Result) -> None:
     else:
         after_ms = fdatasync_ms(lab.directory)
         result.runs.append(Run(figures, before_ms, after_ms, os.getloadavg()[0]))
+        broken = [f"{figures[name]:,.0f} {name}" for name in VIOLATIONS if figures.get(name)]
+        if strict and broken:
+            result.failures.append(", ".join(broken))

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from bench import headline
 from bench.case import Piece
+from bench.document import keep
 from bench.errors import BenchError
-from bench.measuring import measure
+from bench.measuring import Options, measure
 from bench.peers import suite
 from bench.pieces import (
     burst,
@@ -26,6 +29,7 @@ from bench.pieces import (
     replay,
     replication,
     restart,
+    steady,
     workers,
 )
 from bench.plots import draw
@@ -37,6 +41,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "drain": drain.piece,
     "replay": replay.piece,
     "lateness": lateness.piece,
+    "steady": steady.piece,
     "burst": burst.piece,
     "pending": pending.piece,
     "restart": restart.piece,
@@ -58,7 +63,8 @@ _HELP: Final = {
     "seconds": "How long a case goes on.",
     "topics": "How many topics; may be repeated.",
     "groups": "How many groups.",
-    "count": "Partitions, workers, or events that are pending; may be repeated.",
+    "count": "Partitions, workers, or stored events; may be repeated.",
+    "others": "Other events that are pending in the cold cases.",
 }
 
 #: Less than this would measure nothing but the start; elsewhere 1 is enough.
@@ -80,32 +86,42 @@ class _AllByDefault(click.Group):
             raise click.ClickException(str(error)) from None
 
 
+def _measuring_command(
+    name: str,
+    about: str | None,
+    build: Callable[..., Sequence[Piece]],
+    params: Sequence[click.Parameter] = (),
+    section: str = "bench",
+) -> click.Command:
+    """Make a command that measures the pieces that `build` returns for the values of `params`."""
+
+    def callback(**values: Any) -> None:
+        options = Options(**{field.name: values.pop(field.name) for field in fields(Options)})
+        sys.exit(measure(build(**values), section, options))
+
+    return click.Command(name, params=[*params, *_shared_options()], callback=callback, help=about)
+
+
 def _piece_command(name: str, build: Callable[..., Piece]) -> click.Command:
     """A command for one piece: each parameter of `build` is an option."""
-
-    def callback(runs: int | None, json_path: Path | None, record: bool, **sizes: Any) -> None:
-        sys.exit(measure([build(**sizes)], runs, json_path, "bench" if record else None))
-
     options = [_option(size) for size in inspect.signature(build).parameters.values()]
     about = inspect.getdoc(sys.modules[build.__module__])
-    return click.Command(name, params=[*options, *_shared_options()], callback=callback, help=about)
+    return _measuring_command(name, about, lambda **sizes: [build(**sizes)], options)
 
 
 def _all_command() -> click.Command:
-    def callback(runs: int | None, json_path: Path | None, record: bool) -> None:
-        pieces = [build() for name, build in PIECES.items() if name not in _APART]
-        sys.exit(measure(pieces, runs, json_path, "bench" if record else None))
-
     about = f"All pieces but {', '.join(_APART)}, with their default sizes."
-    return click.Command("all", params=_shared_options(), callback=callback, help=about)
+    return _measuring_command(
+        "all", about, lambda: [build() for name, build in PIECES.items() if name not in _APART]
+    )
 
 
 def _peers_command() -> click.Command:
-    def callback(runs: int | None, json_path: Path | None, record: bool, **chosen: Any) -> None:
+    def build(**chosen: Any) -> list[Piece]:
         pieces, missing = suite.pieces(**chosen)
         for reason in missing:
             click.echo(f"left out: {reason}", err=True)
-        sys.exit(measure(pieces, runs, json_path, "peers" if record else None))
+        return pieces
 
     works, peers = click.Choice(list(suite.WORKS)), click.Choice(list(suite.CONTESTANTS))
     several: list[click.Parameter] = [
@@ -118,10 +134,15 @@ def _peers_command() -> click.Command:
             help="Times the usual number of events.",
         ),
     ]
-    about = inspect.getdoc(suite)
-    return click.Command(
-        "peers", params=[*several, *_shared_options()], callback=callback, help=about
-    )
+    return _measuring_command("peers", inspect.getdoc(suite), build, several, section="peers")
+
+
+@click.command("record")
+@click.argument("section", type=click.Choice(["bench", "peers"]))
+@click.argument("results", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+def _record(section: str, results: Path) -> None:
+    """Put the tables of a file that --json wrote into docs/performance.md, as --record does."""
+    keep(section, read_record(results).tables)
 
 
 def _plot_command() -> click.Command:
@@ -161,12 +182,23 @@ def _shared_options() -> list[click.Parameter]:
         click.Option(
             ["--runs"],
             type=click.IntRange(min=1),
-            help="How often each case is measured.  [default: 5; 3 or 1 for what takes long]",
+            help="How often each case is measured.  [default: 3; idle: 1]",
         ),
+        click.Option(
+            ["--case", "cases"],
+            multiple=True,
+            help='Only cases whose "piece: case" contains this text; may be repeated.',
+        ),
+        click.Option(
+            ["--data"],
+            type=click.Path(file_okay=False, writable=True, path_type=Path),
+            help="Keep the filled datasets in this directory, and reuse those that are there.",
+        ),
+        click.Option(["--fill-only"], is_flag=True, help="Fill --data and measure nothing."),
         click.Option(
             ["--json", "json_path"],
             type=click.Path(dir_okay=False, writable=True, path_type=Path),
-            help="Write every run to this file.",
+            help="Write every run to this file as soon as it ends.",
         ),
         click.Option(
             ["--record"],
@@ -180,6 +212,8 @@ main: Final = _AllByDefault(
     commands=[
         _all_command(),
         _peers_command(),
+        _measuring_command("headline", inspect.getdoc(headline), headline.pieces),
+        _record,
         _plot_command(),
         *(_piece_command(name, build) for name, build in PIECES.items()),
     ],

@@ -23,9 +23,12 @@ def keep(section: str, tables: list[Table]) -> None:
         BenchError: the document has no such section, or the record is damaged.
     """
     path = MEASURED / f"{section}.json"
-    record = read_record(path).renewed(tables)
+    measured = [table for table in tables if any(result.runs for result in table.results)]
+    record = read_record(path).renewed(measured)
     write_record(path, record)
     plots = draw(record, section, MEASURED)
+    for stale in set(MEASURED.glob(f"{section}-*.svg")) - set(plots):
+        stale.unlink()
     text = DOCUMENT.read_text()
     DOCUMENT.write_text(replaced(text, section, markdown(record, plots)))
 
@@ -53,8 +56,9 @@ def markdown(record: Record, plots: list[Path]) -> str:
 def _table(table: Table) -> str:
     names = cells.columns(table)
     head = ["", *names, *(["ratio"] if table.baseline else []), "fdatasync ms", "load"]
+    commit = f", commit {table.commit}" if table.commit else ""
     lines = [
-        f"**{table.title}** ({cells.runs(table)}, {table.began} UTC, {table.machine})",
+        f"**{table.title}** ({cells.runs(table)}, {table.began} UTC{commit}, {table.machine})",
         "",
         _row(head),
         _row(["---", *["---:"] * (len(head) - 1)]),

@@ -8,8 +8,8 @@ from typing import Final
 
 from bench.lab import Lab
 from bench.load import Load
+from bench.prepared import publish_encoded
 from bench.publishing import publish
-from bench.stopwatch import Spent
 
 SLICE: Final = 500_000
 
@@ -20,7 +20,7 @@ def slices(load: Load, size: int = SLICE) -> Iterator[Load]:
         yield replace(load, first=load.first + start, count=min(size, load.count - start))
 
 
-def fill(lab: Lab, address: str, load: Load) -> Spent:
-    """Publish all of `load`, slice by slice; what that took the clients."""
-    spent = [lab.run(publish, address, one) for one in slices(load)]
-    return Spent(sum(one.wall_s for one in spent), sum(one.cpu_s for one in spent))
+def fill(lab: Lab, address: str, load: Load) -> None:
+    """Publish all of `load`, slice by slice, at the lowest cost to the machine."""
+    for one in slices(load):
+        lab.run(publish if load.batch == 1 else publish_encoded, address, one)

@@ -32,7 +32,7 @@ Work: TypeAlias = Coroutine[Any, Any, T]
 CLIENTS: Final = 2
 
 #: No work takes this long; a client that hangs must not hang the run.
-WORK_S_MAX: Final = 120.0
+WORK_S_MAX: Final = 300.0
 #: For noticing so, and for starting the process.
 GRACE_S: Final = 20.0
 
@@ -40,9 +40,11 @@ GRACE_S: Final = 20.0
 class Lab:
     """Context manager. On leaving, processes are gone and the directory with them."""
 
-    def __init__(self) -> None:
+    def __init__(self, datasets: Path | None = None) -> None:
         #: Follows TMPDIR, which should be on the disk that matters.
         self.directory = Path(tempfile.mkdtemp(prefix="chronos-bench-"))
+        #: Holds the filled data directories; one that the caller names is not removed.
+        self.datasets = datasets or self.directory / "datasets"
         # Fresh interpreters: a fork would inherit the state of this process.
         self._clients = ProcessPoolExecutor(CLIENTS, mp_context=get_context("spawn"))
 
@@ -131,6 +133,8 @@ def _run(work: Callable[[], Work[T]]) -> T:
         return anyio.run(_within_limit, work, backend="asyncio")
     except (ChronosError, TimeoutError, ExceptionGroup) as error:
         cause = _leaf(error)
+        if isinstance(cause, BenchError):
+            raise cause from None
         if isinstance(cause, (ChronosError, TimeoutError)):
             raise BenchError(f"the client failed: {type(cause).__name__}: {cause}") from None
         raise

@@ -1,4 +1,4 @@
-"""The events that every piece publishes: 256 random bytes each, an id, a due time."""
+"""The events that every piece publishes: 256 random bytes each, a random id, a due time."""
 
 from __future__ import annotations
 
@@ -10,14 +10,19 @@ from dataclasses import dataclass
 from typing import Final
 
 from chronosdb.client import Event
+from chronosdb.wire.batch import NOW, encode_columns
 
 PAYLOAD_BYTES: Final = 256
+#: Payload and id: what a consumer gets of an event.
+EVENT_BYTES: Final = PAYLOAD_BYTES + 16
+#: So many events take 350 MB of log, over five times the default `record_cache`.
+BEYOND_CACHE: Final = 1_200_000
 HOUR_MS: Final = 3_600_000
 
 #: Made before the clock runs: making them is not what is measured.
 _PAYLOADS: Final = [os.urandom(PAYLOAD_BYTES) for _ in range(1009)]
 
-#: Odd, so that multiplying by it modulo 2**64 permutes the numbers: unique ids in random order.
+#: Odd, so that multiplying by it modulo 2**63 permutes the numbers: unique ids in random order.
 _SCATTER: Final = 0x9E37_79B9_7F4A_7C15
 
 
@@ -35,8 +40,8 @@ class Load:
     #: Events per request, and requests in flight at one time.
     batch: int = 1000
     callers: int = 8
-    #: Ids in random order instead of ascending: dearer for an index.
-    scattered: bool = False
+    #: Event n is due n % windows hours later than `due_ms` and `span_ms` say.
+    windows: int = 1
     #: Of the topic, when it is made.
     partitions: int = 1
     #: Also of the topic; None: as the node likes.
@@ -53,11 +58,11 @@ class Load:
         """Ids of the first event, and of one in each request that may have been the last to be stored."""
         last = self.first + self.count - 1
         window = range(last, max(self.first, last - self.batch * self.callers), -self.batch)
-        return self._ids([self.first, *window])
+        return _ids([self.first, *window])
 
     def message_ids(self, count: int) -> list[str]:
         """Ids of the first `count` events."""
-        return self._ids(range(self.first, self.first + min(count, self.count)))
+        return _ids(range(self.first, self.first + min(count, self.count)))
 
     def batches(self) -> Iterator[list[Event]]:
         """The events, made as they are asked for, as an application would."""
@@ -65,23 +70,46 @@ class Load:
         for start in range(self.first, end, self.batch):
             numbers = range(start, min(start + self.batch, end))
             yield [
-                Event(payload=payload(number), schedule_ts=due_ms, message_id=message_id)
-                for number, due_ms, message_id in zip(
-                    numbers, self._dues(len(numbers)), self._ids(numbers), strict=True
+                Event(payload=payload(number), schedule_ts=due_ms, message_id=name)
+                for number, due_ms, name in zip(
+                    numbers, self._dues(numbers), _ids(numbers), strict=True
                 )
             ]
 
-    def _ids(self, numbers: Sequence[int]) -> list[str]:
-        """Unique in the load."""
-        if self.scattered:
-            return [f"{number * _SCATTER % 2**64:016x}" for number in numbers]
-        return [f"event-{number:010d}" for number in numbers]
+    def encoded_batches(self) -> Iterator[bytes]:
+        """Generate the same batches in wire format, without building an object per event."""
+        end = self.first + self.count
+        for start in range(self.first, end, self.batch):
+            numbers = range(start, min(start + self.batch, end))
+            yield encode_columns(
+                ids=list(map(str.encode, _ids(numbers))),
+                dues=[due_ms or NOW for due_ms in self._dues(numbers)],
+                payloads=list(map(payload, numbers)),
+                keys=(),
+                metas=(),
+                flags=(),
+            )
 
-    def _dues(self, count: int) -> list[int] | list[None]:
-        if self.due_ms is None:
-            return [None] * count
+    def _dues(self, numbers: range) -> list[int] | list[None]:
+        due_ms, span_ms, windows = self.due_ms, self.span_ms, self.windows
+        if due_ms is None:
+            return [None] * len(numbers)
         # random.random() is several times cheaper than randrange().
-        return [self.due_ms + int(random.random() * self.span_ms) for _ in range(count)]
+        return [due_ms + n % windows * HOUR_MS + int(random.random() * span_ms) for n in numbers]
+
+
+def scatter(number: int) -> int:
+    """Map ascending numbers to unique 63-bit numbers in no order."""
+    return number * _SCATTER & (2**63 - 1)
+
+
+def message_id(number: int) -> str:
+    """Return the id of the event with this number."""
+    return scatter(number).to_bytes(8).hex()
+
+
+def _ids(numbers: Sequence[int]) -> list[str]:
+    return list(map(message_id, numbers))
 
 
 def payload(number: int) -> bytes:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import platform
+import subprocess
 from dataclasses import dataclass
+from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,3 +31,12 @@ def this_machine() -> Machine:
         platform.python_version(),
         f"{platform.system()} {release} {platform.machine()}",
     )
+
+
+def this_commit() -> str:
+    """Return the commit of this checkout, marked if files were changed; empty outside of Git."""
+    command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty"]
+    try:
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    except FileNotFoundError:
+        return ""

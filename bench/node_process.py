@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import selectors
 import subprocess
+import sys
 import sysconfig
 import time
 from collections.abc import Sequence
@@ -26,17 +27,19 @@ class NodeProcess:
     As a context manager it kills the node when the block ends, unless it has ended before.
     """
 
-    def __init__(self, directory: Path, options: Sequence[str] = ()) -> None:
+    def __init__(self, directory: Path, options: Sequence[str] = (), shift_ms: int = 0) -> None:
         """Starts the process, with further options, and waits until it serves.
 
         Raises:
             BenchError: it ended instead, or took longer than `START_S_MAX`.
         """
+        #: How far the wall clock of the node is ahead of the real one.
+        self.shift_ms = shift_ms
         self._errors = directory / "stderr.txt"
         started_s = time.monotonic()
         with self._errors.open("ab") as errors:
             self._process = subprocess.Popen(
-                [*_command(directory), *options], stdout=-1, stderr=errors
+                [*_command(directory, shift_ms), *options], stdout=-1, stderr=errors
             )
         try:
             #: HOST:PORT for clients.
@@ -93,8 +96,20 @@ class NodeProcess:
 
     def rss_bytes(self) -> int:
         """Memory that is resident now."""
-        status = Path(f"/proc/{self._process.pid}/status").read_text()
-        return int(status.partition("VmRSS:")[2].split()[0]) * 1024
+        return self._memory_bytes("VmRSS:")
+
+    def peak_rss_bytes(self) -> int:
+        """Return the most memory that was resident since the start."""
+        return self._memory_bytes("VmHWM:")
+
+    def io_counters(self) -> dict[str, int]:
+        """Return the counters of /proc/PID/io by name."""
+        lines = Path(f"/proc/{self.pid}/io").read_text().splitlines()
+        return {name: int(value) for name, value in (line.split(":") for line in lines)}
+
+    def _memory_bytes(self, label: str) -> int:
+        status = Path(f"/proc/{self.pid}/status").read_text()
+        return int(status.partition(label)[2].split()[0]) * 1024
 
     def _await_address(self) -> str:
         output = self._process.stdout
@@ -119,11 +134,14 @@ def cpu_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def _command(directory: Path) -> list[str]:
-    program = Path(sysconfig.get_path("scripts")) / "chronos-node"
+def _command(directory: Path, shift_ms: int) -> list[str]:
+    program = [str(Path(sysconfig.get_path("scripts")) / "chronos-node")]
+    if shift_ms:
+        script = Path(__file__).with_name("shifted_node.py")
+        program = [sys.executable, "-P", str(script), str(shift_ms)]
     data_dir = str(directory / "data")
     options = ["--listen", "127.0.0.1:0", "--http", "off", "--log-level", "warning"]
-    return [str(program), "--data-dir", data_dir, *options]
+    return [*program, "--data-dir", data_dir, *options]
 
 
 def _line_before(output: IO[bytes], deadline_s: float) -> bytes:

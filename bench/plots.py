@@ -76,12 +76,10 @@ def plots(record: Record) -> Iterator[Plot]:
     for table in record.tables:
         if table.piece.startswith("lateness"):
             yield _distribution(table)
-    if published := record.table("publish"):
+    if (published := record.table("publish")) and len(published.results) > 1:
         yield _throughput(_by_callers(published))
     if contestants := _by_contestant(record):
         yield _throughput(contestants)
-    if pending := record.table("pending"):
-        yield from _by_count(pending)
 
 
 def _distribution(table: Table) -> Plot:
@@ -114,7 +112,7 @@ def _throughput(lines: Mapping[str, Sequence[Point]]) -> Plot:
 def _by_callers(table: Table) -> Mapping[str, Sequence[Point]]:
     lines: dict[str, list[Point]] = {}
     for result in table.results:
-        if result.runs and "random" not in result.case:
+        if result.runs:
             figures = result.runs[0].figures
             line = lines.setdefault(f"{figures['callers']:.0f} in flight", [])
             line.append(_point(result, "events/s", figures["events per batch"]))
@@ -130,23 +128,6 @@ def _by_contestant(record: Record) -> Mapping[str, Sequence[Point]]:
                     point = _point(result, "events/s", float(match[1]))
                     lines.setdefault(result.case, []).append(point)
     return {name: sorted(line) for name, line in lines.items()}
-
-
-def _by_count(table: Table) -> Iterator[Plot]:
-    """What an event costs by how many are pending: time, and memory."""
-    measured = [result for result in table.results if result.runs]
-    # The peers' table of this name is about one size.
-    if any("pending" not in result.runs[0].figures for result in measured):
-        return
-    for name, y, figures in (
-        ("pending-cpu", "CPU µs an event", ("insert µs", "fire µs", "cancel µs")),
-        ("pending-memory", "bytes an event", ("bytes/event",)),
-    ):
-        lines = {
-            figure: [_point(one, figure, one.runs[0].figures["pending"]) for one in measured]
-            for figure in figures
-        }
-        yield Plot(name, "cost by what is pending", "events pending", y, lines)
 
 
 def _point(result: Result, name: str, x: float) -> Point:

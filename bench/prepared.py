@@ -1,4 +1,4 @@
-"""Publishing what was encoded before the clock ran: a client that costs the machine next to nothing."""
+"""Publish encoded batches, bypassing the client library's work per event."""
 
 from __future__ import annotations
 
@@ -26,15 +26,26 @@ async def publish_prepared(address: str, load: Load) -> Spent:
     Each request is for one partition, in turn, as it is with a client for each of them.
     """
     await make_topic(address, load)
-    requests = _prepared(load)
+    return await _send_all(address, load, iter(_prepared(load)))
+
+
+async def _send_all(address: str, load: Load, turns: Iterator[tuple[Partition, Ask]]) -> Spent:
     async with connect(address, timeout=60) as db:
-        await db.count_pending(load.topic)  # by then the client knows who leads
+        await db.count_pending(load.topic, end=1)  # by then the client knows who leads
         watch = Stopwatch()
-        turns = iter(requests)
         async with anyio.create_task_group() as callers:
             for _ in range(load.callers):
                 callers.start_soon(_send, db, turns)
         return watch.spent()
+
+
+async def publish_encoded(address: str, load: Load) -> Spent:
+    """Publish all of `load` to a topic of one partition, encoding each batch straight from columns."""
+    await make_topic(address, load)
+    partition = Partition(load.topic, 0)
+    batches = map(memoryview, load.encoded_batches())
+    turns = ((partition, publish_request(partition, 1, batch)) for batch in batches)
+    return await _send_all(address, load, turns)
 
 
 def _prepared(load: Load) -> list[tuple[Partition, Ask]]:

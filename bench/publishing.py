@@ -2,31 +2,43 @@
 
 from __future__ import annotations
 
+import random
 import time
 from array import array
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
+from math import inf
 
 import anyio
 
 from bench.errors import BenchError
 from bench.lab import WORK_S_MAX
-from bench.load import HOUR_MS, Load, now_ms, payload
-from bench.stopwatch import Spent, Stopwatch
+from bench.load import HOUR_MS, Load, message_id, now_ms, payload
+from bench.stopwatch import Counted, Spent, Stopwatch
 from chronosdb.client import Client, Event, connect
 
 
-async def publish(address: str, load: Load) -> Spent:
-    """Publish all of `load` to its topic, made if missing; measured from the first send to the last ack."""
+async def publish(address: str, load: Load, seconds: float = inf) -> Counted:
+    """Publish `load` for at most `seconds`; measured from the first send to the last ack."""
+    sent = 0
+
+    def batches_until(deadline_s: float) -> Iterator[list[Event]]:
+        nonlocal sent
+        for events in load.batches():
+            if time.monotonic() >= deadline_s:
+                return
+            sent += len(events)
+            yield events
+
     async with connect(address, timeout=60) as db:
         await _make(db, load)
-        batches = load.batches()
+        batches = batches_until(time.monotonic() + seconds)
         watch = Stopwatch()
         async with anyio.create_task_group() as callers:
             for _ in range(load.callers):
                 callers.start_soon(_publish_batches, db, load, batches)
-        return watch.spent()
+        return watch.counted(sent)
 
 
 async def make_topic(address: str, load: Load) -> Spent:
@@ -120,23 +132,34 @@ async def publish_singles(address: str, topic: str, callers: int, pace: Pace) ->
         if topic not in {known.name for known in await db.topics()}:
             await db.create_topic(topic)
         await anyio.sleep(max(0, pace.start_ms - now_ms()) / 1000)
-        turns = pace.turns_ns()
-        async with anyio.create_task_group() as group:
-            for _ in range(callers):
-                group.start_soon(_publish_singles, db, topic, turns, singles)
+        numbers = count(time.time_ns())
+
+        async def publish_one() -> None:
+            number, at = next(numbers), pace.start_ms + int((1 + random.random()) * HOUR_MS)
+            await db.publish(topic, payload(number), message_id=message_id(number), at=at)
+
+        await paced(publish_one, pace.turns_ns(), callers, singles)
     singles.check()
     return singles
 
 
-async def _publish_singles(db: Client, topic: str, turns: Iterator[int], singles: Singles) -> None:
-    for asked_ns in turns:
-        wait_ns = asked_ns - time.time_ns()
-        if wait_ns > 0:
-            await anyio.sleep(wait_ns / 1e9)
-        sent_ns = time.time_ns()
-        body = payload(sent_ns // 1_000_000)
-        await db.publish(topic, body, at=now_ms() + HOUR_MS)
-        singles.note(asked_ns, sent_ns, time.time_ns())
+async def paced(
+    request: Callable[[], Awaitable[None]], turns_ns: Iterator[int], callers: int, singles: Singles
+) -> None:
+    """Make one request at each turn, at most `callers` at a time, and note the times in `singles`."""
+
+    async def caller() -> None:
+        for asked_ns in turns_ns:
+            wait_ns = asked_ns - time.time_ns()
+            if wait_ns > 0:
+                await anyio.sleep(wait_ns / 1e9)
+            sent_ns = time.time_ns()
+            await request()
+            singles.note(asked_ns, sent_ns, time.time_ns())
+
+    async with anyio.create_task_group() as group:
+        for _ in range(callers):
+            group.start_soon(caller)
 
 
 def _differences_ms(from_ns: array[int], to_ns: array[int]) -> list[float]:

@@ -5,21 +5,24 @@ from __future__ import annotations
 import time
 from array import array
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
-from enum import Enum
+from math import inf
 from typing import Final
 
 import anyio
-from anyio.abc import TaskGroup
 
 from bench.errors import BenchError
-from bench.stopwatch import Spent, Stopwatch
+from bench.load import now_ms
+from bench.stopwatch import Counted, Spent, Stopwatch
 from chronosdb.client import Client, DeliveryBatch, connect
 
 #: Deliveries that may be on their way to the consumer or unacked, and in one of its batches.
 CREDITS: Final = 20_000
 BATCH_EVENTS: Final = 1000
+
+#: The figures that count broken guarantees.
+VIOLATIONS: Final = ("missing", "twice", "early")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +31,6 @@ class Receipts:
 
     received_ns: array[int] = field(default_factory=lambda: array("q"))
     due_ms: array[int] = field(default_factory=lambda: array("q"))
-    #: What the node says: from the due time until it sent the event.
-    lateness_ms: array[int] = field(default_factory=lambda: array("q"))
     offsets: array[int] = field(default_factory=lambda: array("q"))
 
     def note(self, received_ns: int, batch: DeliveryBatch) -> None:
@@ -37,7 +38,6 @@ class Receipts:
         for event in batch:
             self.received_ns.append(received_ns)
             self.due_ms.append(event.schedule_ts)
-            self.lateness_ms.append(event.lateness_ms)
             self.offsets.append(event.offset)
 
     def late_ms(self) -> list[float]:
@@ -47,80 +47,97 @@ class Receipts:
             for received_ns, due_ms in zip(self.received_ns, self.due_ms, strict=True)
         ]
 
+    def violations(self, expected: int) -> dict[str, float]:
+        """Count the events that did not arrive, arrived twice, or arrived early.
+
+        Raises:
+            BenchError: nothing arrived, so there are no figures.
+        """
+        if not self.offsets:
+            raise BenchError(f"none of {expected} events arrived")
+        distinct = len(set(self.offsets))
+        return {
+            "missing": expected - distinct,
+            "twice": len(self.offsets) - distinct,
+            "early": sum(late_ms < 0 for late_ms in self.late_ms()),
+        }
+
     def check(self, expected: int) -> None:
         """Each event came, once, and not early.
 
         Raises:
             BenchError: a promise was broken, so that the figures would mean nothing.
         """
-        distinct = len(set(self.offsets))
-        early = sum(late_ms < 0 for late_ms in self.late_ms())
-        if distinct != expected or len(self.offsets) != distinct or early:
-            twice = len(self.offsets) - distinct
-            raise BenchError(
-                f"of {expected} events {expected - distinct} did not come,"
-                f" {twice} came twice, {early} came early"
-            )
+        found = self.violations(expected)
+        if any(found.values()):
+            counts = ", ".join(f"{count} {name}" for name, count in found.items())
+            raise BenchError(f"of {expected} events: {counts}")
 
 
 @asynccontextmanager
 async def _batches(
-    db: Client, topic: str, group: str
+    db: Client, topic: str, start: str = "earliest"
 ) -> AsyncIterator[AsyncIterator[DeliveryBatch]]:
-    async with db.consume(topic, group=group, credits=CREDITS) as events:
+    """Consume in a new group, and delete it afterwards: later runs may use the same topic."""
+    group = f"bench-{time.time_ns()}"
+    async with db.consume(topic, group=group, credits=CREDITS, start=start) as events:
         yield events.batches(BATCH_EVENTS)
+    await db.delete_group(topic, group)
 
 
 async def receive(address: str, topic: str, count: int, until_ms: int) -> Receipts:
-    """Record the next `count` events of `topic`, or as many as come before `until_ms`."""
-    receipts = Receipts()
-    timeout_s = until_ms / 1000 - time.time()
-    async with connect(address) as db:
+    """Record the first `count` events of `topic`, or as many as come before `until_ms`."""
+    async with connect(address, timeout=60) as db:
         await db.create_topic(topic)
-        async with _batches(db, topic, "bench") as batches, anyio.create_task_group() as acks:
-            with anyio.move_on_after(timeout_s):
-                async for batch in batches:
-                    receipts.note(time.time_ns(), batch)
-                    acks.start_soon(batch.ack)
-                    if len(receipts.offsets) >= count:
-                        break
+        async with _batches(db, topic) as batches:
+            return await _record(batches, count, until_ms, shift_ms=0)
+
+
+async def receive_from(
+    address: str, topic: str, count: int, due_ms: int, wait_ms: int, *, shift_ms: int
+) -> Receipts:
+    """Record `count` events that fire within `wait_ms` from `due_ms`, on a clock `shift_ms` ahead.
+
+    Raises:
+        BenchError: the consumer subscribed after `due_ms`.
+    """
+    async with connect(address, timeout=60) as db:
+        await _until_fired(db, topic, due_ms)  # an interrupted run may have left overdue events
+        async with _batches(db, topic, "latest") as batches:
+            if now_ms() + shift_ms >= due_ms:
+                raise BenchError("the node was ready too late: try again on a quieter machine")
+            return await _record(batches, count, due_ms + wait_ms, shift_ms)
+
+
+async def _record(
+    batches: AsyncIterator[DeliveryBatch], count: int, until_ms: int, shift_ms: int
+) -> Receipts:
+    receipts = Receipts()
+    async with anyio.create_task_group() as acks:
+        with anyio.move_on_after((until_ms - shift_ms - now_ms()) / 1000):
+            async for batch in batches:
+                receipts.note(time.time_ns() + shift_ms * 1_000_000, batch)
+                acks.start_soon(batch.ack)
+                if len(receipts.offsets) >= count:
+                    break
     return receipts
 
 
-class Handling(Enum):
-    """What the draining application does with each event, and when it acks."""
-
-    #: Counts; acks in the background.
-    COUNT = "count"
-    #: Counts; the next batch waits for the ack.
-    AWAIT = "await"
-    #: Reads id and payload; acks in the background.
-    READ = "read"
-
-
-async def drain(address: str, topic: str, group: str, count: int, handling: Handling) -> Spent:
-    """Consume a backlog of `count` fired events; measured from subscribing to the last durable ack."""
+async def drain(address: str, topic: str, count: int, seconds: float = inf) -> Counted:
+    """Consume `count` fired events for at most `seconds`; measured from subscribing to the last ack."""
+    seen = 0
     async with connect(address, timeout=60) as db:
         watch = Stopwatch()
-        async with _batches(db, topic, group) as batches:
+        async with _batches(db, topic) as batches:
             async with anyio.create_task_group() as acks:
-                await _drain(batches, count, handling, acks)
-            return watch.spent()
-
-
-async def _drain(
-    batches: AsyncIterator[DeliveryBatch], count: int, handling: Handling, acks: TaskGroup
-) -> None:
-    async for batch in batches:
-        if handling is Handling.AWAIT:
-            await batch.ack()
-        else:
-            acks.start_soon(batch.ack)
-        if handling is Handling.READ:
-            _read(batch)
-        count -= len(batch)
-        if count <= 0:
-            return
+                with anyio.move_on_after(seconds):
+                    async for batch in batches:
+                        _read(batch)
+                        acks.start_soon(batch.ack)
+                        seen += len(batch)
+                        if seen >= count:
+                            break
+            return watch.counted(seen)
 
 
 def _read(batch: DeliveryBatch) -> None:
@@ -130,21 +147,47 @@ def _read(batch: DeliveryBatch) -> None:
         assert event.payload, "a payload is never empty here"
 
 
-async def replay(address: str, topic: str, order: str, count: int) -> Spent:
-    """Read every event of a topic; measured from the request to the last event.
+async def replay(address: str, topic: str, order: str, count: int, seconds: float) -> Counted:
+    """Replay a topic for at most `seconds`; measured from the request to the last event.
 
     Raises:
-        BenchError: there were not `count` events.
+        BenchError: the replay ended with fewer than `count` events.
     """
     async with connect(address, timeout=60) as db:
         watch = Stopwatch()
         seen = 0
-        async for event in db.replay(topic, by=order):
-            assert event.payload, "a payload is never empty here"
-            seen += 1
-        if seen != count:
-            raise BenchError(f"a replay by {order} gave {seen} of {count} events")
+        with anyio.move_on_after(seconds):
+            async for event in db.replay(topic, by=order):
+                assert event.payload, "a payload is never empty here"
+                seen += 1
+            if seen < count:
+                raise BenchError(f"a replay by {order} gave {seen} of {count} events")
+        return watch.counted(seen)
+
+
+async def list_pending(address: str, topic: str, count: int) -> Spent:
+    """Read the first `count` pending events by due time, as `chronos pending list --limit` does.
+
+    Raises:
+        BenchError: fewer are pending.
+    """
+    async with connect(address, timeout=60) as db, aclosing(db.pending(topic)) as events:
+        watch = Stopwatch()
+        for seen in range(count):
+            if await anext(events, None) is None:
+                raise BenchError(f"only {seen} of {count} pending events were listed")
         return watch.spent()
+
+
+async def until_fired(address: str, topic: str, end_ms: int) -> None:
+    """Wait until no event that is due before `end_ms` is pending."""
+    async with connect(address, timeout=60) as db:
+        await _until_fired(db, topic, end_ms)
+
+
+async def _until_fired(db: Client, topic: str, end_ms: int) -> None:
+    while await db.count_pending(topic, end=end_ms):  # noqa: ASYNC110 - there is no notification
+        await anyio.sleep(0.2)
 
 
 async def until_state(address: str, topic: str, message_ids: list[str], state: str) -> None:

@@ -23,10 +23,9 @@ class Record:
         return next((table for table in self.tables if table.piece == piece), None)
 
     def renewed(self, tables: Sequence[Table]) -> Record:
-        """With these instead of older ones of the same pieces; new ones come last."""
-        newer = {table.piece: table for table in tables}
-        kept = [newer.pop(table.piece, table) for table in self.tables]
-        return Record([*kept, *newer.values()])
+        """Return a record with these tables first, instead of older ones of the same pieces."""
+        newer = {table.piece for table in tables}
+        return Record([*tables, *(table for table in self.tables if table.piece not in newer)])
 
 
 _decoder = msgspec.json.Decoder(Record)

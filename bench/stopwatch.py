@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
+from bench.errors import BenchError
+
 
 @dataclass(frozen=True, slots=True)
 class Spent:
@@ -12,6 +14,13 @@ class Spent:
 
     wall_s: float
     cpu_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Counted(Spent):
+    """The cost of work that may end at a time limit, and the events that it got through."""
+
+    events: int
 
 
 class Stopwatch:
@@ -24,3 +33,14 @@ class Stopwatch:
     def spent(self) -> Spent:
         """Until now; of all threads of this process."""
         return Spent(time.perf_counter() - self._wall_s, time.process_time() - self._cpu_s)
+
+    def counted(self, events: int) -> Counted:
+        """Return the time spent so far on `events` events.
+
+        Raises:
+            BenchError: there were none.
+        """
+        if not events:
+            raise BenchError("no event got through within the time limit")
+        spent = self.spent()
+        return Counted(spent.wall_s, spent.cpu_s, events)

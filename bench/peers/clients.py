@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import random
 import select
 import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from bench.load import HOUR_MS, Load, now_ms
+from bench.load import HOUR_MS, Load, now_ms, scatter
 from bench.peers.item import HEAD, batches, item
 from bench.peers.peer import Lane, Peer
 from bench.publishing import Pace, Singles
@@ -97,9 +98,9 @@ class _Callers:
     def _send(self, asked_ns: int) -> None:
         lane = self._free.popleft()
         sent_ns = time.time_ns()
-        due_ms = now_ms() + HOUR_MS
+        due_ms = now_ms() + int((1 + random.random()) * HOUR_MS)
         self._sent[lane.fileno()] = _Sent(asked_ns, sent_ns)
-        lane.send(item(len(self._singles.acked_ns) + len(self._sent), due_ms))
+        lane.send(item(scatter(len(self._singles.acked_ns) + len(self._sent)), due_ms))
 
     def _note_acks(self, timeout_s: float) -> None:
         for descriptor, _ in self._poll.poll(timeout_s):

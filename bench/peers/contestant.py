@@ -17,7 +17,7 @@ from bench.peers import clients
 from bench.peers.peer import Peer
 from bench.peers.server import Server
 from bench.publishing import Pace, Singles
-from bench.receiving import Handling, Receipts, until_state
+from bench.receiving import Receipts, until_state
 from bench.stopwatch import Spent
 
 
@@ -106,7 +106,7 @@ class _OurNode:
     def drain(self, load: Load) -> Spent:
         address, topic = self.process.address, load.topic
         self._lab.run(until_state, address, topic, load.edge_ids(), "fired")
-        return self._lab.run(receiving.drain, address, topic, "bench", load.count, Handling.READ)
+        return self._lab.run(receiving.drain, address, topic, load.count)
 
     def rss_bytes(self) -> int:
         return self.process.rss_bytes()

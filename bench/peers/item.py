@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from bench.load import PAYLOAD_BYTES, Load, payload
+from bench.load import PAYLOAD_BYTES, Load, payload, scatter
 
 #: What a payload begins with: number, due time in ms.
 HEAD: Final = struct.Struct(">Qq")
@@ -32,10 +32,10 @@ def batches(load: Load) -> Iterator[list[Item]]:
     for start in range(load.first, end, load.batch):
         numbers = range(start, min(start + load.batch, end))
         if load.due_ms is None:
-            yield [item(number, 0) for number in numbers]
+            yield [item(scatter(number), 0) for number in numbers]
         else:
             yield [
-                item(number, load.due_ms + int(random.random() * load.span_ms))
+                item(scatter(number), load.due_ms + int(random.random() * load.span_ms))
                 for number in numbers
             ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -13,7 +14,7 @@ from bench.ahead import SPARE_MS, ahead
 from bench.case import Case, Figures, Piece
 from bench.filling import slices
 from bench.lab import Lab
-from bench.load import Load, now_ms, pending
+from bench.load import BEYOND_CACHE, Load, now_ms, pending
 from bench.peers.contestant import Contestant, Ours
 from bench.publishing import Pace
 from bench.quantiles import SPREAD, curve, spread
@@ -29,8 +30,9 @@ SLOWER: Final = 10
 CALLERS: Final = 8
 SINGLE_CALLERS: Final = 64
 SINGLE_RATE: Final = 5000
-SINGLE_S: Final = 3.0
-LATENESS_S: Final = 5.0
+SINGLE_S: Final = 20.0
+LATENESS_S: Final = 20.0
+SCATTERED_MS: Final = 2000
 #: From handing out the work to the first event: the client has to connect 64 times.
 LEAD_MS: Final = 2000
 SETTLE_S: Final = 3.0
@@ -43,10 +45,10 @@ def publish(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
     return [
         _piece(
             f"publish {batch}",
-            f"publish in batches of {batch:,}, {CALLERS} in flight, due in 1 to 2 h",
+            f"publish in batches of {batch:,}, {CALLERS} in flight, random ids, due in 1 to 2 h",
             partial(_publish, batch),
             contestants,
-            max(batch * CALLERS, int(scale * 100_000 * batch / (batch + 100))),
+            max(batch * CALLERS, int(scale * BEYOND_CACHE * math.sqrt(batch / max(BATCHES)))),
         )
         for batch in BATCHES
     ]
@@ -68,7 +70,7 @@ def lateness(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
     return [
         _piece(
             f"lateness {rate}",
-            f"lateness at {rate:,}/s due at random ms: from the due time to the receipt",
+            f"lateness at {rate:,}/s due at random ms for {scale * LATENESS_S:g} s: from the due time to the receipt",
             partial(_lateness, rate),
             [one for one in contestants if rate <= SLOW_RATE_MAX or not one.slow],
             int(scale * rate * LATENESS_S),
@@ -82,15 +84,25 @@ def lateness(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 def burst(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
     """Everything due in one millisecond."""
     events = int(scale * 100_000)
-    title = f"burst: {events:,} events due in one ms (a tenth for who syncs each event)"
-    return [_piece("burst", title, _burst, contestants, events)]
+    title = f"burst: {events:,} events due in one ms (a tenth if a system syncs each event)"
+    return [_piece("burst", title, partial(_burst, 1), contestants, events)]
+
+
+def scattered(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
+    """Build the drain of events whose due order is unrelated to their publish order."""
+    events, span_ms = int(scale * BEYOND_CACHE), int(scale * SCATTERED_MS)
+    title = (
+        f"scattered drain: {events:,} events due at random ms within {span_ms / 1000:g} s,"
+        " from the first due time to the last receipt"
+    )
+    return [_piece("scattered", title, partial(_burst, span_ms), contestants, events)]
 
 
 def drain(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
     """A backlog and one consumer."""
-    events = int(scale * 200_000)
+    events = int(scale * BEYOND_CACHE)
     title = (
-        f"drain: {events:,} events that are due (a tenth for who syncs each event),"
+        f"drain in publish order: {events:,} events that are due (a tenth if a system syncs each event),"
         " one consumer that reads and acks them"
     )
     return [_piece("drain", title, _drain, contestants, events)]
@@ -100,10 +112,10 @@ def pending_events(contestants: Sequence[Contestant], scale: float) -> list[Piec
     """Memory, and the start after a crash."""
     events = int(scale * 1_000_000)
     title = (
-        f"pending: {events:,} events due in 1 to 2 h (a tenth for who syncs each event);"
+        f"pending: {events:,} events due in 1 to 2 h (a tenth if a system syncs each event);"
         " then kill -9"
     )
-    return [_piece("pending", title, _pending, contestants, events, runs=3)]
+    return [_piece("pending", title, _pending, contestants, events)]
 
 
 def _piece(
@@ -114,7 +126,6 @@ def _piece(
     events: int,
     *,
     columns: Sequence[str] = (),
-    runs: int = 5,
     fewer: bool = True,
 ) -> Piece:
     """A case for each contestant; `fewer` events for slow ones."""
@@ -126,7 +137,7 @@ def _piece(
         )
         for one in contestants
     ]
-    return Piece(name, title, cases, runs, columns, baseline=Ours.name)
+    return Piece(name, title, cases, columns=columns, baseline=Ours.name, strict=False)
 
 
 def _publish(batch: int, contestant: Contestant, events: int, lab: Lab) -> Figures:
@@ -145,7 +156,7 @@ def _latency(contestant: Contestant, events: int, lab: Lab) -> Figures:
 
 def _lateness(rate: int, contestant: Contestant, events: int, lab: Lab) -> Figures:
     receipts = _fired(contestant, events, int(events / rate * 1000), lab)
-    return {**curve(receipts.late_ms()), **_counts(receipts, events)}
+    return {**receipts.violations(events), **curve(receipts.late_ms())}
 
 
 def _fired(contestant: Contestant, events: int, span_ms: int, lab: Lab) -> Receipts:
@@ -165,30 +176,23 @@ def _fired(contestant: Contestant, events: int, span_ms: int, lab: Lab) -> Recei
 
         # A slow one starts anew meanwhile, and some take a while to make a consumer.
         spare_ms = (4 if contestant.slow else 2) * SPARE_MS
+        # Indexes of random ids get slower as they grow, which the small sample does not show.
+        spare_ms += events // 200
         receipts = ahead(server.publish, receive, events, span_ms, spare_ms).received()
     if isinstance(contestant, Ours):
         receipts.check(events)
     return receipts
 
 
-def _counts(receipts: Receipts, events: int) -> Figures:
-    """What came not, twice, early."""
-    distinct = len(set(receipts.offsets))
+def _burst(span_ms: int, contestant: Contestant, events: int, lab: Lab) -> Figures:
+    receipts = _fired(contestant, events, span_ms, lab)
+    violations = receipts.violations(events)
+    last_ms = (max(receipts.received_ns) - min(receipts.due_ms) * 1_000_000) / 1e6
     return {
-        "missing": events - distinct,
-        "twice": len(receipts.offsets) - distinct,
-        "early": sum(late_ms < 0 for late_ms in receipts.late_ms()),
-    }
-
-
-def _burst(contestant: Contestant, events: int, lab: Lab) -> Figures:
-    receipts = _fired(contestant, events, 1, lab)
-    late_ms = receipts.late_ms()
-    return {
-        "last ms": max(late_ms),
-        "first ms": min(late_ms),
-        "events/s": events / max(late_ms) * 1000,
-        **_counts(receipts, events),
+        "events/s": (events - violations["missing"]) / last_ms * 1000,
+        "last ms": last_ms,
+        "first ms": min(receipts.late_ms()),
+        **violations,
         "events": events,
     }
 
@@ -231,6 +235,7 @@ WORKS: Final[Mapping[str, Callable[[Sequence[Contestant], float], list[Piece]]]]
     "latency": latency,
     "lateness": lateness,
     "burst": burst,
+    "scattered": scattered,
     "drain": drain,
     "pending": pending_events,
 }

@@ -1,52 +1,53 @@
-"""How fast one consumer works through a backlog of fired events, acking all of it."""
+"""Measure how fast one consumer reads and acks a backlog, scattered over the log or in log order."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 from bench.case import Case, Figures, Piece
+from bench.dataset import LARGE, TOPIC, Shape, open_dataset
 from bench.lab import Lab
-from bench.load import Load
-from bench.node_process import NodeProcess
-from bench.publishing import publish
-from bench.receiving import BATCH_EVENTS, CREDITS, Handling, drain, until_state
-from bench.stopwatch import Spent
+from bench.load import BEYOND_CACHE
+from bench.receiving import drain
+from bench.usage import Usage
 
 
-def piece(events: int = 200_000) -> Piece:
-    """One backlog, drained by one group after the other."""
+def piece(
+    events: int = BEYOND_CACHE,
+    count: tuple[int, ...] = (100_000, LARGE),
+    callers: int = 64,
+    seconds: float = 20.0,
+) -> Piece:
+    """Build the cases for a log of `events`, and a scattered case for a log of each `count`."""
+
+    def case(name: str, shape: Shape, *, cold: bool = False) -> Case:
+        measure = partial(_measure, shape, min(events, shape.count), seconds, cold=cold)
+        return Case(f"{name}, {shape.count:,} stored", measure, shape)
+
+    scattered, ordered = Shape(events), Shape(events, window_events=events, window_ms=1)
+    cases = [
+        case("log order, batches", ordered),
+        *(case("scattered, batches", Shape(each)) for each in sorted({events, *count})),
+        case("scattered, cold", scattered, cold=True),
+        case("log order, singly", replace(ordered, batch=1, callers=callers)),
+        case("scattered, singly", replace(scattered, batch=1, callers=callers)),
+    ]
     title = (
-        f"drain: {events:,} fired events, {CREDITS:,} credits, batches of up to {BATCH_EVENTS:,};"
-        " each event read, or only counted, or each batch's ack awaited"
+        f"drain: one consumer reads and acks up to {events:,} fired events for up to {seconds:g} s;"
+        f" they were published in batches of 1,000, or singly by {callers} callers"
     )
-    return Piece("drain", title, [Case("one consumer", partial(_measure, events))])
+    return Piece("drain", title, cases, baseline=cases[0].name)
 
 
-def _measure(events: int, lab: Lab) -> Figures:
-    load = Load("bench", events, due_ms=None)
-    with lab.node() as node:
-        lab.run(publish, node.address, load)
-        lab.run(until_state, node.address, load.topic, load.edge_ids(), "fired")
-        counted = _drain(lab, node, load, Handling.COUNT)
-        awaited = _drain(lab, node, load, Handling.AWAIT)
-        read = _drain(lab, node, load, Handling.READ)
-    return {
-        "read events/s": events / read.client.wall_s,
-        "counted events/s": events / counted.client.wall_s,
-        "awaited events/s": events / awaited.client.wall_s,
-        "client CPU µs/event (read)": read.client.cpu_s / events * 1e6,
-        "node CPU µs/event (read)": read.node_cpu_s / events * 1e6,
-    }
-
-
-class _Drained(NamedTuple):
-    client: Spent
-    node_cpu_s: float
-
-
-def _drain(lab: Lab, node: NodeProcess, load: Load, handling: Handling) -> _Drained:
-    """Let a group of its own drain the backlog."""
-    idle_s = node.cpu_s()
-    client = lab.run(drain, node.address, load.topic, handling.value, load.count, handling)
-    return _Drained(client, node.cpu_s() - idle_s)
+def _measure(shape: Shape, events: int, seconds: float, lab: Lab, *, cold: bool) -> Figures:
+    with open_dataset(lab, shape) as dataset:
+        events = min(events, dataset.fire(shape.windows_for(events)))
+        with dataset.node(cold=cold) as node:
+            usage = Usage(node)
+            spent = lab.run(drain, node.address, TOPIC, events, seconds)
+            return {
+                "events/s": spent.events / spent.wall_s,
+                "client CPU µs/event": spent.cpu_s / spent.events * 1e6,
+                **usage.figures(spent.events),
+            }

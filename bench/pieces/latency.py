@@ -15,7 +15,7 @@ from bench.quantiles import spread
 LEAD_MS: Final = 500
 
 
-def piece(rate: int = 5000, callers: int = 64, seconds: float = 2.0) -> Piece:
+def piece(rate: int = 5000, callers: int = 64, seconds: float = 20.0) -> Piece:
     """At a fixed rate, and as fast as it goes."""
     return Piece(
         "latency",

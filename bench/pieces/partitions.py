@@ -24,7 +24,7 @@ def piece(events: int = 20_000, count: tuple[int, ...] = (1, 10, 100, 1000)) -> 
         " due in 1 to 2 h; then a crash and a start"
     )
     cases = [Case(f"{each:,} partitions", partial(_measure, events, each)) for each in count]
-    return Piece("partitions", title, cases, runs=3)
+    return Piece("partitions", title, cases)
 
 
 def _measure(events: int, count: int, lab: Lab) -> Figures:

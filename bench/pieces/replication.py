@@ -9,7 +9,7 @@ from typing import Final
 
 from bench.case import Case, Figures, Piece
 from bench.lab import Lab
-from bench.load import Load, now_ms, pending
+from bench.load import BEYOND_CACHE, Load, now_ms, pending
 from bench.node_process import NodeProcess
 from bench.publishing import Pace, publish, publish_singles
 from bench.quantiles import quantile
@@ -20,7 +20,7 @@ _SINGLES_PER_S: Final = 200
 _SINGLES_S: Final = 2.0
 
 
-def piece(events: int = 100_000, callers: int = 8, batch: int = 1000) -> Piece:
+def piece(events: int = BEYOND_CACHE, callers: int = 8, batch: int = 1000) -> Piece:
     """One partition each time, led by one node; all nodes share this machine."""
     sizes = partial(_load, events, callers, batch)
     cases = [Case("a node alone", partial(_measure_alone, partial(sizes, None, None)))]
@@ -33,7 +33,7 @@ def piece(events: int = 100_000, callers: int = 8, batch: int = 1000) -> Piece:
         load = partial(sizes, copies, acks)
         cases.append(Case(f"{NODES} nodes, {name}", partial(_measure_cluster, load)))
     title = f"replication: batches of {batch:,}, {callers} in flight, synced before it counts"
-    return Piece("replication", title, cases, runs=3)
+    return Piece("replication", title, cases)
 
 
 def _load(events: int, callers: int, batch: int, copies: int | None, acks: str | None) -> Load:

@@ -9,15 +9,15 @@ from pathlib import Path
 from bench.case import Case, Figures, Piece
 from bench.filling import fill
 from bench.lab import Lab
-from bench.load import Load, pending
+from bench.load import BEYOND_CACHE, Load, pending
 from bench.node_process import NodeProcess
 from bench.receiving import until_state
 
 
-def piece(events: int = 500_000) -> Piece:
+def piece(events: int = BEYOND_CACHE) -> Piece:
     """Crash right after the last ack, start, clean stop, start, crash, views gone, start: on one load."""
     title = "restart: seconds from the start of the process until it serves"
-    return Piece("restart", title, [Case(f"{events:,} pending", partial(_measure, events))], runs=3)
+    return Piece("restart", title, [Case(f"{events:,} pending", partial(_measure, events))])
 
 
 def _measure(events: int, lab: Lab) -> Figures:

@@ -12,7 +12,7 @@ from typing import Final
 
 from bench.case import Case, Figures, Piece
 from bench.lab import Lab, free_ports
-from bench.load import Load, pending
+from bench.load import BEYOND_CACHE, Load, pending
 from bench.node_process import NodeProcess, cpu_s
 from bench.prepared import publish_prepared
 
@@ -21,7 +21,7 @@ ONE: Final = "1 process"
 
 
 def piece(
-    events: int = 200_000, callers: int = 32, batch: int = 1000, count: tuple[int, ...] = (2,)
+    events: int = BEYOND_CACHE, callers: int = 32, batch: int = 1000, count: tuple[int, ...] = (2,)
 ) -> Piece:
     """One process, then each number of workers."""
     load = partial(_load, events, callers, batch)
@@ -32,7 +32,7 @@ def piece(
         " flight, fsync before ack"
     )
     columns = ("events/s", "busiest µs/event", "workers CPU µs/event", "client CPU µs/event")
-    return Piece("workers", title, cases, 5, columns, ONE)
+    return Piece("workers", title, cases, columns=columns, baseline=ONE)
 
 
 def _load(events: int, callers: int, batch: int) -> Load:

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from bench import cells
-from bench.case import Case, Figures, Piece, Result, Run, Table, run_piece
+from bench.case import Case, Figures, Piece, Result, Run, Table, empty_table, run_piece
 from bench.document import markdown, replaced
 from bench.errors import BenchError
 from bench.lab import Lab
 from bench.machine import Machine
+from bench.measuring import Options, measure, select
 from bench.record import Record, read_record, write_record
 
 
@@ -33,6 +34,40 @@ def table(piece: str = "publish", baseline: str | None = None, **cases: list[flo
     return Table(piece, "Publish", ["events/s"], baseline, machine, "2026-01-02 03:04", results)
 
 
+def measured(lab, piece, runs):
+    found = empty_table(piece, "2026-01-02 03:04", "abc1234")
+    run_piece(lab, piece, found, runs, lambda _: None)
+    return found
+
+
+def test_missing_events_fail_the_case_but_keep_its_figures(lab):
+    """The table shows how bad it was, and the commit that was measured."""
+    found = measured(lab, Piece("p", "T", [Case("a", lambda _: {"missing": 3, "early": 0})]), 1)
+    assert found.results[0].failures == ["3 missing"]
+    text = markdown(Record([found]), [])
+    assert "| a | 3 | 0 |" in text
+    assert "commit abc1234" in text
+
+
+def test_finished_runs_are_saved_before_the_next_one_starts(tmp_path):
+    """Even a killed benchmark keeps them."""
+    path = tmp_path / "found.json"
+    case = Case("a", lambda _: {"saved": len(read_record(path).tables)})
+    options = Options(2, (), path, record=False, data=None, fill_only=False)
+    assert measure([Piece("p", "T", [case])], "bench", options) == 0
+    runs = read_record(path).tables[0].results[0].runs
+    assert [run.figures["saved"] for run in runs] == [0, 1]
+
+
+def test_cases_are_selected_by_a_part_of_their_name():
+    """A text that matches nothing is an error that lists the cases."""
+    warm, cold = Case("warm", lambda _: {}), Case("cold", lambda _: {})
+    pieces = [Piece(name, "T", [warm, cold]) for name in "ab"]
+    assert select(pieces, ["b: co"]) == [Piece("b", "T", [cold])]
+    with pytest.raises(BenchError, match="a: warm"):
+        select(pieces, ["cold", "hot"])
+
+
 def test_cases_are_run_in_rounds(lab: Lab) -> None:
     """A slow minute falls on all cases of a piece."""
     order: list[str] = []
@@ -44,7 +79,7 @@ def test_cases_are_run_in_rounds(lab: Lab) -> None:
 
         return Case(name, measure)
 
-    found = run_piece(lab, Piece("piece", "Title", [case("a"), case("b")]), 2, lambda _: None)
+    found = measured(lab, Piece("piece", "Title", [case("a"), case("b")]), 2)
     assert order == ["a", "b", "a", "b"]
     assert [[run.figures["x"] for run in result.runs] for result in found.results] == [
         [1, 3],
@@ -62,7 +97,7 @@ def test_a_case_that_fails_is_said_and_costs_no_other_case_its_figures(lab: Lab)
         raise BenchError("an event came twice")
 
     cases = [Case("bad", fail), Case("good", lambda _: {"x": 1})]
-    found = run_piece(lab, Piece("piece", "Title", cases), 3, lambda _: None)
+    found = measured(lab, Piece("piece", "Title", cases), 3)
     assert len(tried) == 2
     assert found.results[0].failures == ["an event came twice"] * 2
     assert len(found.results[1].runs) == 3
@@ -107,13 +142,13 @@ def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
 
 
 def test_measuring_a_piece_again_replaces_its_table_only() -> None:
-    """Where it was; a new piece comes last."""
+    """The newest tables come first."""
     old = Record([table(a=[1]), table("drain", a=[2])])
     new = old.renewed([table(a=[9]), table("burst", a=[3])])
     assert [(one.piece, one.results[0].runs[0].figures["events/s"]) for one in new.tables] == [
         ("publish", 9),
-        ("drain", 2),
         ("burst", 3),
+        ("drain", 2),
     ]
 
 

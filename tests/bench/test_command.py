@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from bench import headline
 from bench.cli import PIECES, main
 from bench.record import read_record
 
 
-@pytest.mark.parametrize("piece", [*PIECES, "peers", "plot", "all"])
+@pytest.mark.parametrize("piece", [*PIECES, "peers", "plot", "all", "headline", "record"])
 def test_every_piece_says_what_it_measures_and_with_what_options(piece: str) -> None:
     """A piece without a text for one of its sizes could not even be listed."""
     result = CliRunner().invoke(main, [piece, "--help"])
@@ -37,3 +38,21 @@ def test_a_piece_is_measured_on_a_real_node_and_written_down(tmp_path: Path) -> 
     found = read_record(path).table("publish")
     assert found is not None
     assert all(result.runs[0].figures["events/s"] > 0 for result in found.results)
+
+
+def test_the_headline_fills_ten_million_events_only_once():
+    """Three pieces share that dataset."""
+    shapes = [case.shape for piece in headline.pieces() for case in piece.cases if case.shape]
+    large = [shape for shape in shapes if shape.count >= 10_000_000]
+    assert large == [large[0]] * 3
+
+
+@pytest.mark.slow
+def test_a_kept_dataset_is_drained_without_waiting_for_its_due_times(tmp_path):
+    """Its events are due tomorrow."""
+    data, path = tmp_path / "data", tmp_path / "found.json"
+    command = ["drain", "--events", "2000", "--case", "cold", "--runs", "1", "--data", str(data)]
+    result = CliRunner().invoke(main, [*command, "--json", str(path)])
+    assert result.exit_code == 0, result.output
+    assert read_record(path).tables[0].results[0].runs[0].figures["events/s"] > 0
+    assert len(list(data.glob("*/manifest.json"))) == 1

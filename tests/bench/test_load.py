@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from bench.filling import slices
-from bench.load import Load
+from bench.load import HOUR_MS, Load
 from bench.peers.item import HEAD, batches
 from bench.quantiles import curve, spread
+from chronosdb.wire import EventBatch
 
 LOAD = Load("bench", 25, due_ms=1000, span_ms=10, batch=10)
 
@@ -27,7 +28,7 @@ def test_a_peer_gets_events_of_the_same_number_size_and_due_times() -> None:
     ours = [event for batch in LOAD.batches() for event in batch]
     assert [len(one.payload) for one in items] == [len(event.payload) for event in ours]
     assert [HEAD.unpack_from(one.payload) for one in items] == [
-        (number, one.due_ms) for number, one in enumerate(items)
+        (int(event.message_id, 16), one.due_ms) for event, one in zip(ours, items, strict=True)
     ]
     assert all(1000 <= one.due_ms < 1010 for one in items)
     assert [len(batch) for batch in batches(LOAD)] == [10, 10, 5]
@@ -53,3 +54,12 @@ def test_the_curve_of_a_distribution_holds_what_tables_show() -> None:
     assert points.items() >= spread(values).items()
     heights = [points[f"p{percent} ms"] for percent in (1, 50, 99, 99.9)]
     assert heights == [10, 500, 990, 999]
+
+
+def test_encoded_batches_have_unique_unordered_ids_and_interleaved_windows():
+    """Datasets rely on both to find the events of a window by number."""
+    encoded = [EventBatch(blob) for blob in replace(LOAD, windows=3).encoded_batches()]
+    ids = [one.decode() for batch in encoded for one in batch.ids()]
+    assert ids == LOAD.message_ids(25) != sorted(ids)
+    assert len(set(ids)) == 25
+    assert [due // HOUR_MS for batch in encoded for due in batch.due] == [n % 3 for n in range(25)]

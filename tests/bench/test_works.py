@@ -150,3 +150,9 @@ def test_who_syncs_each_event_is_left_out_at_high_rates() -> None:
     low, high = works.lateness([Pretender(), Pretender("Slow", slow=True)], 1.0)
     assert [case.name for case in low.cases] == ["Pretender", "Slow"]
     assert [case.name for case in high.cases] == ["Pretender"]
+
+
+def test_a_scattered_drain_counts_only_the_events_that_arrived(lab):
+    """A peer gets no credit for the others."""
+    figures = measured(works.scattered([Pretender(lost=200)], 0.001), lab)
+    assert (figures["events/s"], figures["missing"]) == (500_000, 200)
