@@ -170,7 +170,9 @@ class InCluster:
         overview.add_check(self._storage)
         overview.add_check(partial(corrupt_replicas, self.copies))
         return Administration(
-            overview, Operations(self.metadata, of_workers=of_workers), self._finalizer
+            overview,
+            Operations(self.metadata, of_workers=of_workers, voters_max=self._config.voters),
+            self._finalizer,
         )
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:

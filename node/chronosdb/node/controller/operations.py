@@ -8,6 +8,7 @@ from __future__ import annotations
 from chronosdb.node.configuration.setting_kinds import read_dialled
 from chronosdb.node.controller import plans
 from chronosdb.node.controller.changes import in_batches
+from chronosdb.node.controller.voting import all_voters_up, replacement_voter
 from chronosdb.node.metadata import Metadata
 from chronosdb.node.workers.places import number_of
 from chronosdb.raft import (
@@ -30,10 +31,13 @@ from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 class Operations:
     """Those of one node's metadata. All raise ChronosError with what to do."""
 
-    def __init__(self, metadata: Metadata, *, of_workers: bool = False) -> None:
+    def __init__(
+        self, metadata: Metadata, *, of_workers: bool = False, voters_max: int = 0
+    ) -> None:
         self._metadata = metadata
         #: The nodes are workers of one: their names are needed again at its next start.
         self._of_workers = of_workers
+        self._voters_max = voters_max
 
     async def add_node(self, node: str, peer_address: str, rack: str = "") -> None:
         """Let a node in that is reached at `peer_address`; it may be started before or after.
@@ -129,11 +133,20 @@ class Operations:
             await self._metadata.submit(command)
 
     async def _take_vote(self, view: ClusterView, node: str) -> None:
-        if node not in view.voters:
-            return
-        if self._metadata.leader == node:
-            await self.transfer_metadata(self._heir(view, node))
-        await self._metadata.change_voters(remove=node)
+        """Move the vote of `node` to another node, if one can take it."""
+        if node in view.voters:
+            # With a voter down, adding first would only enlarge the majority.
+            if all_voters_up(view):
+                await self._replace_voter(node)
+            if self._metadata.leader == node:
+                await self.transfer_metadata(self._heir(self._metadata.view, node))
+            await self._metadata.change_voters(remove=node)
+        await self._replace_voter(node)
+
+    async def _replace_voter(self, leaving: str) -> None:
+        replacement = replacement_voter(self._metadata.view, leaving, self._voters_max)
+        if replacement is not None:
+            await self._metadata.change_voters(add=replacement)
 
     def _heir(self, view: ClusterView, node: str) -> str:
         for voter in view.voters:

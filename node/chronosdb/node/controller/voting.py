@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 
 from chronosdb.node.controller.fitness import Fitness
-from chronosdb.raft import ClusterView
+from chronosdb.raft import ClusterView, NodeState
 
 _FEW, _MANY = 3, 5
 
@@ -21,8 +22,28 @@ def next_voter(view: ClusterView, fitness: Fitness, most: int = 0) -> str | None
     voters = set(view.voters)
     if not voters or 0 < most <= len(voters) or not _should_grow(view, fitness, voters):
         return None
+    return _best_candidate(view, voters, fitness.willing)
+
+
+def replacement_voter(view: ClusterView, leaving: str, most: int = 0) -> str | None:
+    """Choose the node that must get a vote so that an odd number remains without `leaving`."""
+    voters = set(view.voters) - {leaving}
+    if len(voters) % 2 or len(voters) >= min(most or _MANY, _MANY):
+        return None
+    alive = {name for name, node in view.nodes.items() if node.state is NodeState.ALIVE}
+    return _best_candidate(view, voters, alive - {leaving})
+
+
+def all_voters_up(view: ClusterView) -> bool:
+    """Tell whether no voter is known to be down."""
+    up = {NodeState.ALIVE, NodeState.DRAINING}
+    return all(voter in view.nodes and view.nodes[voter].state in up for voter in view.voters)
+
+
+def _best_candidate(view: ClusterView, voters: set[str], eligible: Collection[str]) -> str | None:
+    """Choose a node without a vote, from the rack with the fewest voters."""
     used = Counter(view.nodes[node].rack for node in voters if node in view.nodes)
-    candidates = sorted(fitness.willing - voters)
+    candidates = sorted(set(eligible) - voters)
     return min(
         candidates,
         key=lambda node: used[view.nodes[node].rack] if view.nodes[node].rack else 0,
