@@ -19,7 +19,7 @@ from chronosdb.client.network.nodes import Nodes
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff
-from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp
+from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp, resolve_host
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Timeout
 from chronosdb.wire.limits import MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS, PROTOCOL_VERSION
@@ -59,7 +59,8 @@ async def connect(
         check_text("client_name", client_name or CLIENT_NAME, MAX_CLIENT_NAME_CHARS),
         None if token is None else check_text("token", token, MAX_TOKEN_CHARS),
     )
-    dialer = Dialer(Contacts(parse_addresses(addresses)), hello, stream_factory, seams)
+    resolve = resolve_host if stream_factory is open_tcp else None
+    dialer = Dialer(Contacts(parse_addresses(addresses)), hello, stream_factory, seams, resolve)
     connection = await _first_connection(dialer, retry)
     async with background_tasks() as tasks:
         nodes = Nodes(dialer, retry, connection, tasks)

@@ -9,11 +9,11 @@ from typing import Final
 import anyio
 from anyio.abc import ByteStream
 
-from chronosdb.client.network.addresses import Address
+from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
 from chronosdb.client.network.connection import READ_BYTES, Connection
 from chronosdb.client.network.contacts import Contacts
 from chronosdb.client.runtime.errors import stream_errors, to_error
-from chronosdb.client.runtime.seams import Seams, StreamFactory
+from chronosdb.client.runtime.seams import Resolver, Seams, StreamFactory
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost, ProtocolError
@@ -21,6 +21,8 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 
 #: For stream and handshake with one address: past this another address may well be quicker.
 DIAL_S: Final = 5.0
+#: The head start of each IP address of a name over the next, as in Happy Eyeballs.
+_STAGGER_S: Final = 0.25
 #: What a node must take at least, so that every request without payloads fits.
 MIN_FRAME_BYTES: Final = 128 * 1024
 
@@ -33,6 +35,8 @@ class Dialer:
     hello: m.Hello
     open_stream: StreamFactory
     seams: Seams
+    #: None: `open_stream` is given names as they are.
+    resolve: Resolver | None = None
 
     async def dial(self, within_s: float = math.inf) -> Connection:
         """A connection to the first node that gives one.
@@ -60,12 +64,48 @@ class Dialer:
         """A connection to the node at `address`; raises ChronosError."""
         try:
             with anyio.fail_after(within_s), stream_errors(f"connecting to {address}"):
-                stream = await self.open_stream(address.host, address.port)
-                connection = await self._shake_hands(stream)
+                hosts = [address.host] if self.resolve is None else await self.resolve(address.host)
+                if len(hosts) == 1:
+                    stream = await self.open_stream(hosts[0], address.port)
+                    connection = await self._shake_hands(stream)
+                else:
+                    connection = await self._race(address, hosts[:MAX_ADDRESSES])
                 connection.dialled = address
                 return connection
         except TimeoutError:
             raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s") from None
+
+    async def _race(self, address: Address, hosts: list[str]) -> Connection:
+        """Connect to the first host that completes the handshake; a stalled node only accepts."""
+        connected: list[tuple[ByteStream, Connection]] = []
+        failures: list[ChronosError] = []
+
+        async def attempt(host: str, failed: anyio.Event) -> None:
+            try:
+                with stream_errors(f"connecting to {address}"):
+                    stream = await self.open_stream(host, address.port)
+                    connected.append((stream, await self._shake_hands(stream)))
+            except ChronosError as error:
+                failures.append(error)
+                failed.set()
+            else:
+                attempts.cancel_scope.cancel()
+
+        try:
+            async with anyio.create_task_group() as attempts:
+                for host in hosts:
+                    failed = anyio.Event()
+                    attempts.start_soon(attempt, host, failed)
+                    with anyio.move_on_after(_STAGGER_S):
+                        await failed.wait()
+            if connected:
+                return connected.pop(0)[1]
+        finally:
+            with anyio.CancelScope(shield=True):
+                for stream, _ in connected:
+                    await anyio.aclose_forcefully(stream)
+        # A node's refusal, say of the token, tells more than an address where nothing listens.
+        raise min(failures, key=lambda error: isinstance(error, ConnectionLost))
 
     async def _shake_hands(self, stream: ByteStream) -> Connection:
         session = Session(Role.CLIENT)

@@ -6,6 +6,7 @@ Waits and deadlines use the event loop's clock, which a test can make virtual.
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import random
 import socket
@@ -25,6 +26,9 @@ from chronosdb.client.runtime.asyncio_stream import on_asyncio
 #: Opens a stream to (host, port); raises OSError when it cannot.
 StreamFactory: TypeAlias = Callable[[str, int], Awaitable[ByteStream]]
 
+#: Returns the IP addresses of a host; raises OSError when it cannot.
+Resolver: TypeAlias = Callable[[str], Awaitable[list[str]]]
+
 #: Which thread asks.
 this_thread: Final[Callable[[], int]] = get_ident
 
@@ -43,6 +47,15 @@ class Seams:
     random_bytes: Callable[[int], bytes] = os.urandom
     #: A float in [0, 1): jitter of back-off.
     unit: Callable[[], float] = random.random
+
+
+async def resolve_host(host: str) -> list[str]:
+    """Return the IP addresses of `host`, in the system's order of preference."""
+    with suppress(ValueError):
+        ipaddress.ip_address(host)
+        return [host]
+    found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return list(dict.fromkeys(address[0] for *_, address in found))
 
 
 async def open_tcp(host: str, port: int) -> ByteStream:
