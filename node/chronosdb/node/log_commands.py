@@ -32,6 +32,8 @@ from chronosdb.wal import (
 #: A data directory holds its logs this deep: worker-<n> / partitions / <topic id>-<partition>, the first if
 #: there are workers.
 _DEPTH_MAX: Final = 3
+#: At the root of a volume; it belongs to the file system, and only root may read it.
+_LOST_AND_FOUND: Final = "lost+found"
 
 _DIRECTORY: Final = click.Path(exists=True, file_okay=False)
 
@@ -94,7 +96,7 @@ def dump(
 def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:
     """Every directory at or below this one that holds segments, in order of name."""
     try:
-        names = sorted(disk.listdir(directory))
+        names = sorted(set(disk.listdir(directory)) - {_LOST_AND_FOUND})
     except NotADirectoryError:
         return []
     if any(layout.segment_base(name) is not None for name in names):

@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.client.cli.exits import Failure
 
-_NODE: Final = (sys.executable, "-m", "chronosdb.node")
+_NODE: Final = (sys.executable, "-P", "-m", "chronosdb.node")
 #: Ends the line by which a node says that it serves.
 _READY: Final = b" ready on "
 _ANY_PORT: Final = "127.0.0.1:0"

@@ -18,7 +18,8 @@ from chronosdb.node.workers.serving import SERVING, Serving
 
 logger = logging.getLogger(__name__)
 
-_COMMAND: Final = (sys.executable, "-m", "chronosdb.node.workers.worker")
+#: -P keeps the working directory off the import path.
+_COMMAND: Final = (sys.executable, "-P", "-m", "chronosdb.node.workers.worker")
 _LINE_BYTES: Final = 4096
 #: Before a worker is started again: twice as long after each that did not last.
 _PAUSE_MIN_S: Final = 0.05
