@@ -17,7 +17,7 @@ import trio
 
 from chronosdb.node.alarm import Alarm
 from chronosdb.node.clock import Clock
-from chronosdb.node.streams import Stream, TcpListener
+from chronosdb.node.streams import Stream, TcpListener, open_listeners
 from chronosdb.node.threads import WorkerThreads
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wal import Disk, KeyValue, LevelKV, OsDisk
@@ -83,7 +83,7 @@ class TcpNetwork:
 
     async def listen(self, host: str, port: int) -> Listeners:
         """See `Network.listen`."""
-        return [TcpListener(one) for one in await trio.open_tcp_listeners(port, host=host)]
+        return [TcpListener(one) for one in await open_listeners(host, port)]
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
         """See `Network.open_stream`."""

@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import logging
 import resource
+from typing import Final
 
 logger = logging.getLogger(__name__)
+
+#: The share of the limit that connections leave to logs, views and peers, and its bounds.
+_RESERVED_SHARE: Final = 8
+_RESERVED_MIN: Final = 32
+_RESERVED_MAX: Final = 4096
 
 
 def raise_limit() -> None:
@@ -20,3 +26,16 @@ def raise_limit() -> None:
     except (OSError, ValueError) as error:
         # Some systems say "unlimited" and do not mean it.
         logger.info("at most %d open files: the limit cannot be raised: %s", soft, error)
+
+
+def is_reserved(descriptor: int, *, monitoring: bool = False) -> bool:
+    """Tell whether a new connection must give this descriptor back, so that files can be opened.
+
+    The system hands out the lowest free number, so a high one means that all below it are in use.
+    `monitoring` connections may use half of the reserve: they must work while clients are refused.
+    """
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit == resource.RLIM_INFINITY:
+        return False
+    reserved = min(max(limit // _RESERVED_SHARE, _RESERVED_MIN), _RESERVED_MAX)
+    return descriptor >= limit - (reserved // 2 if monitoring else reserved)

@@ -7,10 +7,13 @@ streams ask first, and hear each time that there are none yet.
 
 from __future__ import annotations
 
+import ipaddress
 import socket
 from typing import final
 
 import trio
+
+from chronosdb.node import open_files
 
 _READ_BYTES = 64 * 1024
 
@@ -25,6 +28,10 @@ class Stream(trio.abc.HalfCloseableStream):
         """
         del data
         return 0
+
+    def uses_reserved_descriptor(self) -> bool:
+        """Tell whether the connection holds a file descriptor that is kept for the node's files."""
+        return False
 
 
 @final
@@ -43,6 +50,10 @@ class TcpStream(Stream):
             return self._socket.send(data)
         except OSError:
             return 0
+
+    def uses_reserved_descriptor(self) -> bool:
+        """See `Stream.uses_reserved_descriptor`."""
+        return open_files.is_reserved(self._socket.fileno())
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """See `trio.abc.SendStream`."""
@@ -117,3 +128,24 @@ class TcpListener(trio.abc.Listener[Stream]):
     async def aclose(self) -> None:
         """See `trio.abc.AsyncResource`."""
         await self._listener.aclose()
+
+
+async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
+    """Listen on every address of `host`; `::` accepts IPv4 too, which trio would turn off.
+
+    Raises:
+        OSError: the address cannot be bound.
+    """
+    if not _is_ipv6_wildcard(host) or not socket.has_dualstack_ipv6():
+        return await trio.open_tcp_listeners(port, host=host)
+    listening = socket.create_server(
+        (host, port), family=socket.AF_INET6, backlog=socket.SOMAXCONN, dualstack_ipv6=True
+    )
+    return [trio.SocketListener(trio.socket.from_stdlib_socket(listening))]
+
+
+def _is_ipv6_wildcard(host: str) -> bool:
+    try:
+        return ipaddress.IPv6Address(host).is_unspecified
+    except ValueError:
+        return False

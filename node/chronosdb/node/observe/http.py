@@ -5,18 +5,24 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 import hypercorn.trio.run
 import trio
 from hypercorn.config import Config as HypercornConfig
+from hypercorn.events import Closed, Event, RawData
 from hypercorn.trio.tcp_server import TCPServer
 
+from chronosdb.node import open_files
 from chronosdb.node.observe.metrics import CONTENT_TYPE, Metrics
+from chronosdb.node.peers.network import split_address
+from chronosdb.node.streams import open_listeners
 
 logger = logging.getLogger(__name__)
 
 TEXT: Final = "text/plain; charset=utf-8"
+#: A client that takes longer to read a response is disconnected.
+_SEND_TIMEOUT_S: Final = 30.0
 
 Scope = dict[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
@@ -83,10 +89,27 @@ class _Connection(TCPServer):
     """
 
     async def run(self) -> None:
+        descriptor = cast("trio.SocketStream", self.stream).socket.fileno()
+        if open_files.is_reserved(descriptor, monitoring=True):
+            logger.warning("an HTTP connection was refused: too many open files")
+            return
         try:
             await super().run()
         except* Exception as errors:  # noqa: BLE001 - whatever it is, others are served
             logger.warning("a request broke its HTTP connection: %r", errors)
+
+    async def protocol_send(self, event: Event) -> None:
+        """Send with a deadline. Hypercorn has none, and shields the send from the node's shutdown."""
+        if not isinstance(event, RawData):
+            await super().protocol_send(event)
+            return
+        async with self.send_lock:
+            try:
+                with trio.fail_after(_SEND_TIMEOUT_S):
+                    await self.stream.send_all(event.data)
+            except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
+                await trio.aclose_forcefully(self.stream)
+                await self.protocol.handle(Closed())
 
 
 # Hypercorn has no other way to be told.
@@ -111,7 +134,9 @@ async def serve(
         OSError: the address cannot be had.
     """
     config = HypercornConfig()
-    config.bind = [address]
+    # Bound here, so that an address means the same as for the other ports.
+    listeners = await open_listeners(*split_address(address))
+    config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
     config.accesslog = None
     config.errorlog = None
     config.graceful_timeout = 0.5

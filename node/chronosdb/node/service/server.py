@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 import trio
 
@@ -16,6 +17,9 @@ from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
 
 logger = logging.getLogger(__name__)
+
+#: So many are served even if logs have used up the descriptors: an operator must get in.
+_CONNECTIONS_MIN: Final = 8
 
 
 class Server:
@@ -57,6 +61,9 @@ class Server:
     async def _serve(self, stream: Stream) -> None:
         if len(self._connections) >= self._max_connections:
             await _turn_away(stream, f"{self._max_connections} connections are open, the limit")
+            return
+        if len(self._connections) >= _CONNECTIONS_MIN and stream.uses_reserved_descriptor():
+            await _turn_away(stream, "the node is near its limit of open files (ulimit -n)")
             return
         connection = self._connect(stream)
         self._connections[connection] = None

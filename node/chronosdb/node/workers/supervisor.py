@@ -141,5 +141,4 @@ def _dialled(address: str | None) -> str:
     where = Address(*split_address(address))
     if not where.is_wildcard:
         return address
-    # Who listens at every address of one kind listens at none of the other.
     return str(Address("::1" if ":" in where.host else "127.0.0.1", where.port))
