@@ -16,6 +16,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.clock import Clock
 from chronosdb.node.environment import Environment
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
@@ -30,6 +31,7 @@ from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.roster import Member
 from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.copies import Copies
+from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.messages import Fence, Fenced, decode, encode
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.quorum import quorum
@@ -98,7 +100,8 @@ class Life:
             host.name,
             calls=self.calls,
             peers=self.peers,
-            fences_path="/d/fences",
+            fences=Fences(host.disk, "/d/fences"),
+            watermarks=Watermarks(host.disk, "/d/watermarks"),
             propose=world.propose,
             lease=self.lease,
             options=world.options,

@@ -350,7 +350,7 @@ async def test_a_copy_that_is_dropped_is_closed_and_forgotten(autojump_clock: Mo
         await host.copies.drop(FIRST)
         assert host.copies.held() == []
         assert host.copies.status(FIRST) is None
-        assert host.disk.read_file("/d/fences") == b'{"format":1,"epochs":{},"parts":[],"held":[]}'
+        assert FIRST.directory.encode() not in host.disk.read_file("/d/fences")
         await host.copies.hold(FIRST, w.assignments[FIRST], host.plan(FIRST))
         assert host.copies.held() == [FIRST]
 

@@ -9,9 +9,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.integrity.quarantine import ASIDE
 from chronosdb.node.partition.views.epochs import Extent
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.replication.damaged import ASIDE
 from chronosdb.node.replication.mending import vouches
 from chronosdb.node.replication.messages import AppendItem, BeginItem, RecordAnswer, Status
 from chronosdb.wal import DamagedRecord, LogOptions, Record

@@ -1,4 +1,4 @@
-"""`chronos log`: look at a partition's log on disk, with or without a running node. Changes nothing."""
+"""`chronos log`: read a partition's log on disk, with or without a running node. Changes no record."""
 
 from __future__ import annotations
 
@@ -13,6 +13,14 @@ from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted, json_line
 from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time
+from chronosdb.node.integrity.quarantine import (
+    ASIDE,
+    Manifest,
+    is_republished,
+    mark_republished,
+    read_manifest,
+)
+from chronosdb.node.integrity.republish import Report, Republisher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.describing import describe
 from chronosdb.node.removal import is_going
@@ -40,7 +48,7 @@ _DIRECTORY: Final = click.Path(exists=True, file_okay=False)
 
 @click.group(cls=Group)
 def log() -> None:
-    """Verify and print logs on disk: of one partition, or of a whole data directory."""
+    """Verify, print and republish logs on disk: of one partition, or of a whole data directory."""
 
 
 @log.command("verify")
@@ -91,6 +99,74 @@ def dump(
             app.output.text([as_line(_described(record, payload=payload, text=not app.json))])
     except WalError as error:
         raise Failure(f'{error}; "chronos log verify {path}" tells more') from None
+
+
+@log.command()
+@click.argument("directory", metavar="DIR", type=_DIRECTORY)
+@click.option("--topic", help="Publish to this topic. Needed for a log that is not quarantined.")
+@pass_app
+def republish(app: App, directory: str, topic: str | None) -> None:
+    """Publish quarantined events to the cluster again, and clear the alert.
+
+    DIR is a node's data directory, for every log in it that awaits this, or one log. The node may be
+    running. Events keep their ids, keys, headers and due times; lost cancels and reschedules are
+    repeated. An interrupted run can be repeated. Exits with 1 if the cluster rejects anything.
+    """
+    disk = OsDisk()
+    chosen = _to_republish(disk, directory, topic)
+    if not chosen and not app.json:
+        app.output.text([f"no quarantined log in {directory} awaits republishing"])
+    rejected = 0
+    for path, manifest in chosen.items():
+        target = topic or manifest.topic
+        if not target:
+            raise click.UsageError(f"{path} does not name its topic: give that path and --topic.")
+        try:
+            report = _republish(app, disk, path, target, manifest.from_lsn)
+            if not report.rejected and read_manifest(disk, path) is not None:
+                mark_republished(disk, path)
+        except WalError as error:
+            raise Failure(f"cannot finish republishing {path}: {error}") from None
+        rejected += report.rejected
+        if app.json:
+            app.output.json({"directory": path, "topic": target, **asdict(report)})
+        else:
+            summary = (
+                f"{path}: {counted(report.published, 'event')} republished to {target},"
+                f" {report.duplicates:,} already there, {report.changed:,} cancelled or rescheduled"
+            )
+            app.output.text([summary, *(f"  rejected: {reason}" for reason in report.reasons)])
+    if rejected:
+        raise Failure(
+            f"{counted(rejected, 'event')} rejected; see them with `chronos log dump --payload`."
+            " Moving the quarantined directory away clears the alert"
+        )
+
+
+def _to_republish(disk: Disk, directory: str, topic: str | None) -> dict[str, Manifest]:
+    logs = _logs_or_fail(disk, directory)
+    if logs == [directory]:
+        return {directory: read_manifest(disk, directory) or Manifest("", 0, 0)}
+    if topic is not None:
+        raise click.UsageError("--topic needs the directory of one log, not a data directory.")
+    found = {path: read_manifest(disk, path) for path in logs if ASIDE in path.rpartition("/")[2]}
+    return {path: one for path, one in found.items() if one and not is_republished(disk, path)}
+
+
+def _republish(app: App, disk: Disk, path: str, topic: str, from_lsn: int) -> Report:
+    reader = Log.open(disk, path, LogOptions(), log_id=None, writable=False)
+    try:
+        with app.output.progress("republishing", reader.end_lsn - reader.start_lsn) as advance:
+            report = app.run(
+                lambda client: Republisher(client, topic, reader, from_lsn).run(
+                    lambda nbytes: advance(nbytes, "")
+                )
+            )
+        if reader.recovery.damage:
+            raise LogDamaged(reader.recovery)
+    finally:
+        reader.close()
+    return report
 
 
 def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:

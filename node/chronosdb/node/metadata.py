@@ -16,6 +16,7 @@ import trio
 from chronosdb.node import faults
 from chronosdb.node.clock import Signal
 from chronosdb.node.environment import Environment, Listeners
+from chronosdb.node.integrity.rollback import RollbackGuard
 from chronosdb.node.peers import forwarding
 from chronosdb.node.peers.barriers import Barriers
 from chronosdb.node.peers.calls import CallFailed, Calls
@@ -26,6 +27,7 @@ from chronosdb.node.peers.raft_channel import RaftChannel
 from chronosdb.node.peers.roster import Member, members_of, read_roster, write_roster
 from chronosdb.node.reply import Reply
 from chronosdb.node.upgrade.gate import require_level
+from chronosdb.node.workers.stamp import is_worker
 from chronosdb.raft import (
     ChangeVoters,
     ClusterView,
@@ -42,10 +44,12 @@ from chronosdb.raft import (
     Replica,
     Request,
     Result,
+    StorageDamagedError,
     decode,
     encode,
     required_level,
 )
+from chronosdb.wal.layout import parent
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 
 logger = logging.getLogger(__name__)
@@ -87,7 +91,12 @@ class Metadata:
     """Topics, groups and nodes, replicated; this node's view of them."""
 
     def __init__(
-        self, env: Environment, directory: str, node_id: str, cluster: Cluster | None = None
+        self,
+        env: Environment,
+        directory: str,
+        node_id: str,
+        cluster: Cluster | None = None,
+        guard: RollbackGuard | None = None,
     ) -> None:
         self._env = env
         self._directory = directory
@@ -95,7 +104,13 @@ class Metadata:
         self._cluster = cluster
         #: All other nodes; also those that the view does not show yet, after a restart.
         self._members: dict[str, Member] = {}
-        self._replica = self._open(cluster)
+        try:
+            self._replica = self._open(cluster)
+        except StorageDamagedError as error:
+            raise StorageDamagedError(f"{error}; {self._remedy()}") from None
+        self._guard = guard
+        if guard is not None:
+            guard.check_raft(self._replica)
         # A new name for each life: sequence numbers start again, and must not look like retries. The node's
         # is for people, and may be longer than there is room.
         self._client_id = f"{node_id[:_SHOWN_CHARS]}/{env.random.getrandbits(64):016x}"
@@ -114,6 +129,15 @@ class Metadata:
         #: Sequence numbers of requests without an outcome, in order.
         self._unanswered: dict[int, None] = {}
         self._answered = trio.Event()
+
+    def _remedy(self) -> str:
+        """Say what to do about corrupt metadata files."""
+        if not self._members or is_worker(self._env.disk, parent(self._directory)):
+            return "restore the whole data directory from a backup"
+        return (
+            "replace this node: start one with a new name and an empty data directory (`chronos"
+            f" cluster add`), then run `chronos cluster remove {self._node_id} --force`"
+        )
 
     def _open(self, cluster: Cluster | None) -> Replica:
         env = self._env
@@ -226,6 +250,8 @@ class Metadata:
 
     def _tick(self) -> None:
         self._replica.tick()
+        if self._guard is not None:
+            self._guard.track_raft(self._replica)
         self._ticked.set()
         self._ticked = trio.Event()
         view, leader = self._shown

@@ -49,7 +49,8 @@ def apply_size(data: bytearray, size: int) -> None:
 class Inode:
     """A file's content: as readers see it, as it is on the device, and what lies between."""
 
-    def __init__(self) -> None:
+    def __init__(self, number: int = 0) -> None:
+        self.number = number
         self.cached = bytearray()
         self.durable = bytearray()
         # Invariant: durable with all of these applied equals cached, unless an fdatasync failed.
@@ -225,6 +226,7 @@ class MemoryDisk:
         # directory. Those of one entry become durable together.
         self._pending_names: list[dict[str, Inode | None]] = []
         self._locked: set[str] = set()
+        self._created = 0
 
     def open(self, path: str, create: bool, *, writable: bool = True) -> MemoryFile:
         self.enter("open", path)
@@ -232,7 +234,8 @@ class MemoryDisk:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
             self._need_directory(layout.parent(path))
-            self._set_names({path: Inode()})
+            self._created += 1
+            self._set_names({path: Inode(self._created)})
         return MemoryFile(self, self._names[path], writable=writable)
 
     def exists(self, path: str) -> bool:
@@ -240,6 +243,9 @@ class MemoryDisk:
 
     def size(self, path: str) -> int:
         return len(self._inode(path).cached)
+
+    def file_identity(self, path: str) -> str:
+        return str(self._inode(path).number)
 
     def listdir(self, path: str) -> list[str]:
         self._need_directory(path)
@@ -400,9 +406,10 @@ class MemoryDisk:
         for i in kept_names:
             _apply_names(names, self._pending_names[i])
         other = MemoryDisk(self.capacity)
+        other._created = self._created
         other._directories = set(self._directories)
         for name, inode in names.items():
-            twin = Inode()
+            twin = Inode(inode.number)
             twin.durable[:] = twin.cached[:] = content(inode)
             other._names[name] = other._durable_names[name] = twin
         return other

@@ -12,6 +12,7 @@ from typing import NoReturn
 from chronosdb.raft.consensus.core import Core
 from chronosdb.raft.consensus.library import Random
 from chronosdb.raft.consensus.messages import check
+from chronosdb.raft.consensus.restricted_vote import RestrictedVote
 from chronosdb.raft.consensus.transport import Message, NoPeers, Transport
 from chronosdb.raft.disk.storage import Storage
 from chronosdb.raft.disk.store import Store
@@ -84,6 +85,11 @@ class Replica:
     def applied_index(self) -> int:
         """The log index up to which the view is complete. Never goes back in one life."""
         return self._core.applied_index
+
+    @property
+    def last_index(self) -> int:
+        """The index of the journal's last entry, committed or not."""
+        return self._store.journal.last_index
 
     @property
     def is_leader(self) -> bool:
@@ -172,6 +178,14 @@ class Replica:
         except Exception as error:  # noqa: BLE001 - whatever it is, it is final
             self._fail(error)
         self._outcomes.tell()
+
+    def restrict_vote(self) -> None:
+        """Stop trusting the local journal and vote, which may have been rolled back."""
+        self._core.restriction = RestrictedVote()
+
+    def restore_vote(self) -> None:
+        """Trust them again. Call once a command submitted since the start has been applied here."""
+        self._core.restriction = None
 
     def resume(self) -> None:
         """The owner could not tick for a while: nobody's silence meanwhile proves anything."""

@@ -70,6 +70,9 @@ class Disk(Protocol):
     def size(self, path: str) -> int:
         """Bytes in the file at this path."""
 
+    def file_identity(self, path: str) -> str:
+        """Return a token that is stable while a file is left alone, and differs for a copy of it."""
+
     def listdir(self, path: str) -> list[str]:
         """The names in a directory, sorted."""
 

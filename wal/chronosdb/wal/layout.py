@@ -101,6 +101,11 @@ class DataDir:
         return join(self.path, "identity")
 
     @property
+    def watermarks(self) -> str:
+        """How far the logs and the metadata of a cluster node had got."""
+        return join(self.path, "watermarks")
+
+    @property
     def raft(self) -> str:
         """The directory of the metadata journal and its snapshots."""
         return join(self.path, "raft")

@@ -40,7 +40,7 @@ from chronosdb.wal.survey import survey
 from chronosdb.wal.view import Segment, View
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from chronosdb.wal.disk import Disk
     from chronosdb.wal.options import LogOptions
@@ -60,6 +60,8 @@ class Log(ReadableLog):
     ) -> None:
         self.recovery: Recovery = found.recovery
         """What opening found and did."""
+        self.on_synced: Callable[[int], None] | None = None
+        """Called by ``sync`` with the new ``synced_lsn``, in the writing thread."""
         self._fail_stop = FailStop(directory)
         self._disk = disk
         self._directory = directory
@@ -226,6 +228,8 @@ class Log(ReadableLog):
             return
         with self._fail_stop.watch():
             segment.sync()
+            if self.on_synced is not None:
+                self.on_synced(end_lsn)
         self._synced_lsn = end_lsn
 
     def drop_before(self, lsn: int) -> None:

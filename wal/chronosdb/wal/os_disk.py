@@ -9,6 +9,7 @@ import errno
 import fcntl
 import mmap
 import os
+import sys
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, final
@@ -25,6 +26,8 @@ _DIRECT: int = getattr(os, "O_DIRECT", 0)
 # Appends to a file wait for a direct read of it, so one read is kept short.
 _DIRECT_BYTES = 256 * 1024
 _CANNOT_ALLOCATE = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
+#: FS_IOC_GETVERSION of 64-bit Linux: reads an inode's generation number.
+_GET_GENERATION = 0x80087601
 
 
 @final
@@ -119,6 +122,18 @@ class OsDisk:
     def size(self, path: str) -> int:
         """The file's size."""
         return Path(path).stat().st_size
+
+    def file_identity(self, path: str) -> str:
+        """Return the inode number, which gets reused, with the inode's generation.
+
+        File systems without generations give the change time, which chmod and chown also alter.
+        """
+        with Path(path).open("rb") as file:
+            stat, generation = os.fstat(file.fileno()), 0
+            if sys.platform == "linux":
+                with suppress(OSError):
+                    generation = int.from_bytes(fcntl.ioctl(file, _GET_GENERATION, bytes(8)))
+        return f"{stat.st_ino}:{generation or stat.st_ctime_ns}"
 
     def listdir(self, path: str) -> list[str]:
         """The names, sorted."""

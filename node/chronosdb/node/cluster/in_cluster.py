@@ -15,7 +15,7 @@ from chronosdb.node.cluster.disk_room import DiskRoom
 from chronosdb.node.cluster.figures import copy_figures, count_copies, node_figures
 from chronosdb.node.cluster.member import Administration, Duties
 from chronosdb.node.cluster.overview import Overview, Readings
-from chronosdb.node.cluster.set_up import others, read_secret
+from chronosdb.node.cluster.set_up import charter_path, others, read_secret
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.consumers import Consumers
 from chronosdb.node.controller.controller import Controller
@@ -33,6 +33,9 @@ from chronosdb.node.health.replicas import corrupt_replicas, replica_sizes, unse
 from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.holding.opener import Opener
 from chronosdb.node.holding.placed import Placed, assignment_of
+from chronosdb.node.integrity.monitor import QuarantineMonitor
+from chronosdb.node.integrity.rollback import RollbackGuard
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.members.assigned import Assigned
 from chronosdb.node.members.assigner import Assigner
 from chronosdb.node.members.reporter import Reporter
@@ -46,11 +49,12 @@ from chronosdb.node.peers.peers import Peers
 from chronosdb.node.recurring.schedules import Schedules
 from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.copies import Copies
+from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.upgrade.finalizer import Finalizer
 from chronosdb.node.workers.stamp import is_worker
 from chronosdb.raft import NOBODY, AdmitNode, TopicInfo
-from chronosdb.wal.layout import join
+from chronosdb.wal.layout import DataDir, join
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
@@ -81,7 +85,13 @@ class InCluster:
             max_clock_skew_ms=config.max_clock_skew_ms,
             voters=config.voters,
         )
-        self.metadata = metadata = Metadata(env, directory, me, cluster)
+        data_dir = DataDir(config.data_dir)
+        fences = Fences(env.disk, join(directory, "fences"))
+        watermarks = Watermarks(env.disk, data_dir.watermarks)
+        file_identity = env.disk.file_identity(charter_path(data_dir))
+        self._guard = RollbackGuard(env, watermarks, fences, file_identity)
+        self._quarantine = QuarantineMonitor(env, data_dir.partitions)
+        self.metadata = metadata = Metadata(env, directory, me, cluster, self._guard)
         self._finalizer = Finalizer(env, config, metadata, cluster)
         self.controller = Controller(env, me, metadata, calls, options)
         self.heart = Heart(
@@ -94,7 +104,8 @@ class InCluster:
             me,
             calls=calls,
             peers=cluster.peers,
-            fences_path=join(directory, "fences"),
+            fences=fences,
+            watermarks=watermarks,
             propose=self._propose,
             lease=self.heart,
             options=ReplicationOptions(config.replica_lag_max_ms, config.catch_up_bytes),
@@ -169,6 +180,7 @@ class InCluster:
         )
         overview.add_check(self._storage)
         overview.add_check(partial(corrupt_replicas, self.copies))
+        overview.add_check(self._quarantine.problems)
         return Administration(
             overview,
             Operations(self.metadata, of_workers=of_workers, voters_max=self._config.voters),
@@ -192,6 +204,7 @@ class InCluster:
     async def begin_life(self, address: str) -> None:
         """See `Member.begin_life`: what this node led before, others may lead from now on."""
         self._incarnation = await self._registered(address)
+        self._guard.finish(self.metadata.view, self._me, DataDir(self._config.data_dir))
 
     async def be_counted(self) -> None:
         """See `Member.be_counted`; returns when this node may lead, or after a while.
@@ -240,6 +253,7 @@ class InCluster:
             nursery.start_soon(self._assigner.run)
             nursery.start_soon(self._reporter.run)
             nursery.start_soon(self._room.run)
+            nursery.start_soon(self._quarantine.run)
 
     async def hand_over(self) -> None:
         """See `Member.hand_over`; not for long: whoever takes over can do so without us, too."""
@@ -254,7 +268,9 @@ class InCluster:
         while True:
             try:
                 await self._finalizer.finalize_at_start(single_program=of_workers)
-                incarnation = await begin_life(self.metadata, self._me, address)
+                incarnation = await begin_life(
+                    self.metadata, self._me, address, self._guard.check_incarnation
+                )
                 rack, known = self._config.rack, self.metadata.view.nodes[self._me]
                 if rack not in {"", known.rack}:
                     where = self._cluster.charter.address
@@ -283,6 +299,11 @@ class InCluster:
             for name, address in {**charter.peers, **self._cluster.named}.items()
             if not self._cluster.peers.is_up(name)
         ]
+        if missing and self._guard.is_suspect:
+            return (
+                "this node may have been rolled back, so it does not count towards one;"
+                f" no connection to {', '.join(missing)}"
+            )
         if missing:
             return f"no connection to {', '.join(missing)}"
         return (

@@ -112,8 +112,8 @@ class Elections:
         self._vacant = (self._vacant | {seat.key for seat in left}) - {seat.key for seat in elected}
         if news:
             logger.warning(
-                "%d partitions have no leader, such as %s/%d: too few of the in-sync replicas answer,"
-                " %s",
+                "%d partitions have no leader, such as %s/%d: too few of the in-sync replicas answer"
+                " with an intact log, %s",
                 len(self._vacant),
                 news[0].topic,
                 news[0].partition,

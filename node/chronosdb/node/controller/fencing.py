@@ -17,6 +17,7 @@ from chronosdb.node.replication.messages import (
     BadMessage,
     Fence,
     Fenced,
+    Trust,
     decode,
     encode,
 )
@@ -59,9 +60,10 @@ class Fencing:
         asked = {(topic_id, partition) for topic_id, partition, _ in fence.wants}
         with trio.move_on_after(_TIMEOUT_S + _PER_COPY_S * len(asked)):
             fenced = await self._answer(node, fence)
-            for topic_id, partition, last_epoch, end_lsn in fenced.standings:
+            witnesses = [(*row, Trust.WITNESS) for row in fenced.standings]
+            for topic_id, partition, last_epoch, end_lsn, trust in witnesses + fenced.suspects:
                 if (topic_id, partition) in asked:
-                    found[topic_id, partition][node] = Standing(last_epoch, end_lsn)
+                    found[topic_id, partition][node] = Standing(last_epoch, end_lsn, trust)
 
     async def _answer(self, node: str, fence: Fence) -> Fenced:
         try:

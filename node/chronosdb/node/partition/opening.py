@@ -7,7 +7,9 @@ a partition that serves is made of it later, when this node has become the leade
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Final
 
 from chronosdb.node.environment import Environment
 from chronosdb.node.partition.dispatcher import DeadLetter
@@ -15,13 +17,16 @@ from chronosdb.node.partition.partition import Partition, max_batch_bytes, open_
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored.reader import RecordCache
 from chronosdb.node.partition.trimming.retirement import FOR_EVER, RetentionLimits
-from chronosdb.node.partition.views.epochs import EpochHistory
+from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing.acks import Replication
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.wal import DamagedRecord, KeyValue, Log, LogOptions
+from chronosdb.wal import DamagedRecord, KeyValue, Log, LogOptions, OutOfRange
+
+#: The newest epochs whose fingerprints are read when a replica opens, at one small read each.
+_FINGERPRINTS: Final = 16
 
 
 @dataclass(slots=True)
@@ -90,8 +95,11 @@ class OpenPartition:
         try:
             state.recover(min(committed_lsn, log.end_lsn))
             epochs = EpochHistory(state.epochs.reigns)
+            for reign in epochs.reigns[-_FINGERPRINTS:]:
+                with suppress(DamagedRecord, OutOfRange):
+                    epochs.fingerprints[reign.epoch] = fingerprint(log.read(reign.lsn))
             for record in log.scan(state.applied_lsn):
-                epochs.note(record.epoch, record.lsn)
+                epochs.note_record(record)
         except DamagedRecord:
             log.close()
             raise

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 import trio
 
 from chronosdb.node.environment import Environment
+from chronosdb.node.integrity.watermarks import LogWatermarks, Watermarks
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
@@ -37,6 +38,7 @@ from chronosdb.node.replication.messages import (
     RecordAnswer,
     RecordItem,
     Status,
+    Trust,
     decode,
     encode,
 )
@@ -62,6 +64,8 @@ _PER_COPY_S: Final = 0.001
 _UNAPPLIED_BYTES: Final = 16 * 1024 * 1024
 #: So often it is looked whether damage was met.
 _MEND_S: Final = 1.0
+#: A power cut can take back the watermarks of this long.
+_WATERMARK_SYNC_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,23 +93,22 @@ class Copies:
         *,
         calls: Calls,
         peers: Peers,
-        fences_path: str,
+        fences: Fences,
+        watermarks: Watermarks,
         propose: Propose,
         lease: LeaseView,
         options: ReplicationOptions | None = None,
     ) -> None:
-        """Read what this node has promised.
-
-        Raises:
-            ConfigError: the file of promises cannot be read.
-        """
         self._env = env
         self._calls = calls
         self._peers = peers
         self._lease = lease
         self._options = options or ReplicationOptions()
-        self._fences = Fences(env.disk, fences_path)
+        self._fences = fences
+        self._watermarks = watermarks
         self._promising = trio.Lock()
+        #: Held while a thread writes the watermarks of many replicas.
+        self._recording = trio.Lock()
         self._copies: dict[tuple[int, int], Copy] = {}
         self._senders: dict[str, Sender] = {}
         self._nursery: trio.Nursery | None = None
@@ -131,8 +134,9 @@ class Copies:
             self._options.lag_max_ms / 1000,
             self._fences,
             self._promising,
-            set(),
+            {},
             Mender(me, calls, env.threads),
+            watermarks,
         )
         lease.watch(self._lease_changed)
         peers.watch(self._peer_is_up, lambda _peer: None)
@@ -152,6 +156,7 @@ class Copies:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._mend_noticed)
+            nursery.start_soon(self._sync_watermarks)
             task_status.started()
             await self._stopping.wait()
             nursery.cancel_scope.cancel()
@@ -188,6 +193,8 @@ class Copies:
         copy = self._copies.pop(_key(identity))
         copy.drop()
         await copy.closed.wait()
+        async with self._recording:
+            self._watermarks.release(identity.log_id)
         # What cannot be written now is remembered for nothing.
         async with self._promising:
             with suppress(DiskFull):
@@ -234,8 +241,11 @@ class Copies:
                 await self._env.threads.run(self._fences.promise, wants)
             except DiskFull:
                 return Fenced([])
-        standings = await _promptly(_standing, held, None)
-        return Fenced([standing for standing in standings if standing is not None])
+        rows = [row for row in await _promptly(_standing, held, None) if row is not None]
+        return Fenced(
+            [row[:4] for row in rows if row[4] is Trust.WITNESS],
+            [row for row in rows if row[4] is not Trust.WITNESS],
+        )
 
     async def handover(self, handover: Handover) -> bool:
         """Let another node become level with this leader, and write nothing more for a second.
@@ -282,6 +292,20 @@ class Copies:
                     await copy.mend_record(opened, opened.log.damage.lsn)
                     # In vain or not: whoever meets it again will make it known.
                     opened.log.forget_damage()
+
+    async def _sync_watermarks(self) -> None:
+        """Record the last commits of idle replicas and sync the watermarks, until cancelled."""
+        while True:
+            await trio.sleep(_WATERMARK_SYNC_S)
+            async with self._recording:
+                behind = [c.watermarks for c in self._copies.values() if c.watermarks.is_behind]
+                if behind or self._watermarks.is_dirty:
+                    await self._env.threads.run(self._write_watermarks, behind)
+
+    def _write_watermarks(self, behind: Sequence[LogWatermarks]) -> None:
+        for watermarks in behind:
+            watermarks.record_committed()
+        self._watermarks.sync()
 
     async def _begin(self, item: BeginItem) -> BeginAnswer:
         copy = self._copies.get((item.topic_id, item.partition))
@@ -330,7 +354,7 @@ def _method(kind: type[Q], work: Callable[[Q], Awaitable[A]]) -> Method:
     return method
 
 
-async def _standing(want: tuple[Copy, int]) -> tuple[int, int, int, int] | None:
+async def _standing(want: tuple[Copy, int]) -> tuple[int, int, int, int, Trust] | None:
     copy, epoch = want
     found = await copy.standing(epoch)
     return None if found is None else (copy.identity.topic_id, copy.identity.partition, *found)

@@ -13,11 +13,13 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.integrity.quarantine import Manifest, move_aside, quarantine
+from chronosdb.node.integrity.watermarks import LogWatermarks
 from chronosdb.node.partition.opening import OpenCopy, OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.epochs import Extent
 from chronosdb.node.replication.assignment import Assignment
-from chronosdb.node.replication.damaged import Trouble, mend_closed, set_aside, until_damaged
+from chronosdb.node.replication.damaged import Trouble, mend_closed, until_damaged
 from chronosdb.node.replication.follower import CommittedLost, Follower
 from chronosdb.node.replication.leader import Leadership
 from chronosdb.node.replication.mending import place_of
@@ -27,6 +29,7 @@ from chronosdb.node.replication.messages import (
     BeginAnswer,
     BeginItem,
     Status,
+    Trust,
 )
 from chronosdb.node.replication.owner import CopyOwner
 from chronosdb.wal import DamagedRecord, DiskFull, Log, LogDamaged, Point
@@ -61,6 +64,7 @@ class Copy:
         self._changed = trio.Event()
         self._stopping = False
         self._high_watermark = 0
+        self.watermarks = LogWatermarks(owner.watermarks, identity.log_id, self._committed_lsn)
         #: What keeps it from following and leading: its log cannot be opened (then there is none), or
         #: read where the term had to, has no room for a term's first record, or has what its leader lost.
         self._trouble: Trouble | None = None
@@ -79,7 +83,7 @@ class Copy:
             if was_lost and self._owner.term.me in self.assignment.isr:
                 await self._owner.note_part(self._key)  # what it counts for may be gone
             await self._open_log(0)
-            await self._owner.note_held(self._key)
+            await self._owner.note_held(self._key, self.identity.topic)
         except DiskFull as error:
             await self._shut()
             self._trouble = error
@@ -113,7 +117,7 @@ class Copy:
                 term.assign(assignment)
             else:
                 term.depose(f"epoch {assignment.epoch} is led by {assignment.leader or 'nobody'}")
-        elif assignment.epoch <= self._led:
+        elif assignment.epoch <= self._used_epoch:
             # It had promised this epoch before it was restarted, and was elected in it only now.
             self._call_election()
         self.see(assignment.epoch)
@@ -166,10 +170,13 @@ class Copy:
     @property
     def high_watermark(self) -> int:
         """Below this everything is known to be committed. Invariant: falls only with all the log."""
-        role = self._leadership or self._follower
-        if role is not None:
-            self._high_watermark = max(self._high_watermark, role.high_watermark)
+        self._high_watermark = max(self._high_watermark, self._committed_lsn())
         return self._high_watermark
+
+    def _committed_lsn(self) -> int:
+        """Return the high watermark of the current role. Safe in any thread."""
+        role = self._leadership or self._follower
+        return 0 if role is None else role.high_watermark
 
     # What other nodes want.
 
@@ -205,7 +212,11 @@ class Copy:
             if self._follower is None:
                 return AppendAnswer(Status.AGAIN, self.floor)
             try:
+                if item.regressed:
+                    await self._owner.note_unverified(self._key)
                 answer = await self._follower.append(item)
+            except DiskFull:
+                return AppendAnswer(Status.FULL, self.floor)
             except CommittedLost as error:
                 self._follower.end_session()
                 self._trouble, self._wanted_by = error, item.epoch
@@ -217,13 +228,11 @@ class Copy:
                 self._change()
             return answer
 
-    async def standing(self, epoch: int) -> tuple[int, int] | None:
-        """The epoch of the last record, and the end of what is durable; leaders below `epoch` are refused.
+    async def standing(self, epoch: int) -> tuple[int, int, Trust] | None:
+        """Return the last record's epoch, the durable end, and how far they can be relied on.
 
-        None: this copy is no witness for what was committed.
+        Leaders below `epoch` are refused by then. None: the log is not usable now.
         """
-        if self._owner.fences.is_part(self._key):
-            return None
         while self._leadership is not None and self._leadership.epoch < epoch:
             await self._changed.wait()
         async with self._lock:
@@ -232,7 +241,8 @@ class Copy:
                 return None
             periodic = self._plan.options.fsync == "periodic"
             log = self._open.log
-            return self._open.epochs.last, log.end_lsn if periodic else log.synced_lsn
+            trust = self._owner.fences.trust(self._key)
+            return self._open.epochs.last, log.end_lsn if periodic else log.synced_lsn, trust
 
     # How it becomes what.
 
@@ -240,7 +250,12 @@ class Copy:
     def _may_lead(self) -> bool:
         one = self.assignment
         is_mine = one.leader == self._owner.term.me
-        return is_mine and one.epoch > self._led and one.epoch >= self.floor
+        return is_mine and one.epoch > self._used_epoch and one.epoch >= self.floor
+
+    @property
+    def _used_epoch(self) -> int:
+        """The newest epoch that this replica must not lead: it has had a leader, or may have."""
+        return max(self._led, 0 if self._open is None else self._open.epochs.last)
 
     def _change(self) -> None:
         self._changed.set()
@@ -344,6 +359,9 @@ class Copy:
         if isinstance(trouble, CommittedLost):
             if self._wanted_by < self.floor:
                 self._trouble = None  # the next leader may have it
+                if self._open is None:  # a full disk interrupted the quarantine
+                    async with self._lock:
+                        await self._open_log(self.high_watermark)
                 return
         elif await self._is_mended(trouble):
             if self.assignment.epoch <= self._led:
@@ -385,9 +403,14 @@ class Copy:
             async with self._lock:
                 if self._wanted_by < self.floor:
                     return False
-                await self._owner.note_part(self._key)
+                # A replica that diverged has lost nothing that the leader lacks. Marked incomplete,
+                # two of them would block every election.
+                diverged = isinstance(why, CommittedLost)
+                await (self._owner.note_unverified if diverged else self._owner.note_part)(
+                    self._key
+                )
                 await self._shut()
-                aside = await threads.run(set_aside, self._plan)
+                aside = await threads.run(self._move_aside, why)
                 self._high_watermark = 0
                 self._owner.mender.mended.set_aside += 1
                 logger.error("%s: %s; set aside as %s, and copied anew", self._name, why, aside)
@@ -396,6 +419,17 @@ class Copy:
             logger.warning("%s: %s", self._name, error)
             return False
         return True
+
+    def _move_aside(self, why: Exception) -> str:
+        """Move the closed log out of the way, and return its new path. Blocks."""
+        env, directory = self._plan.env, self._plan.directory
+        if isinstance(why, CommittedLost):
+            manifest = Manifest(self.identity.topic, why.lsn, env.clock.now_ms())
+            aside = quarantine(env.disk, directory, manifest)
+        else:
+            aside = move_aside(env.disk, directory, env.clock.now_ms())
+        self.watermarks.lower(0)
+        return aside
 
     async def _shut(self) -> None:
         """Close the log, and forget what was known from it."""
@@ -420,12 +454,35 @@ class Copy:
         self._open = self._follower = None
         try:
             opened = await self._owner.threads.run(self._plan.open_copy, known_lsn)
+            await self._check_length(opened.log)
         except (LogDamaged, DamagedRecord, DiskFull) as error:
             logger.warning("%s: it cannot be opened now: %s", self._name, error)
             self._trouble = error
         else:
             self._trouble = None
             self._follow_from(opened, known_lsn)
+
+    async def _check_length(self, log: Log) -> None:
+        """Mark the replica incomplete if its log is shorter than it was, then track its syncs.
+
+        Raises:
+            DiskFull: the mark could not be written; the log is closed.
+        """
+        synced_lsn = self.watermarks.synced.value
+        if log.end_lsn < synced_lsn and self._owner.fences.trust(self._key) is Trust.WITNESS:
+            logger.warning(
+                "%s: the log ends at lsn %d, but was synced up to %d; this replica does not count in"
+                " elections until it has caught up",
+                self._name,
+                log.end_lsn,
+                synced_lsn,
+            )
+            try:
+                await self._owner.note_part(self._key)
+            except DiskFull:
+                await self._owner.threads.run(log.close)
+                raise
+        await self._owner.threads.run(self.watermarks.track, log)
 
     def _follow_from(self, opened: OpenCopy, known_lsn: int) -> None:
         self._open = opened
@@ -435,6 +492,7 @@ class Copy:
             name=self._name,
             lock=self._lock,
             high_watermark=max(known_lsn, opened.state.applied_lsn),
+            watermarks=self.watermarks,
         )
 
     async def _close(self) -> None:

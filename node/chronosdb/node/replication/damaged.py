@@ -24,12 +24,9 @@ from chronosdb.wal import (
     OutOfRange,
     UnreadableRecord,
 )
-from chronosdb.wal.layout import parent
 
 #: What keeps a copy from following and leading.
 Trouble: TypeAlias = LogDamaged | DamagedRecord | CommittedLost | DiskFull
-#: In the name of a folder that was set aside, before the time at which it was.
-ASIDE: Final = ".aside-"
 #: A log with read errors is quarantined only after they have lasted this long.
 _READ_ERROR_GRACE_S: Final = 30.0
 
@@ -116,17 +113,6 @@ def _open_for_repair(plan: OpenPartition) -> Log:
         return _open(plan, writable=True)
     except LogDamaged:
         return _open(plan, writable=False)
-
-
-def set_aside(plan: OpenPartition) -> str:
-    """Give the folder of a log that is closed another name, durably; the name. Blocks."""
-    disk = plan.env.disk
-    aside = f"{plan.directory}{ASIDE}{plan.env.clock.now_ms()}"
-    while disk.exists(aside):
-        aside += "+"
-    disk.rename(plan.directory, aside)
-    disk.fsync_dir(parent(plan.directory))
-    return aside
 
 
 def _open(plan: OpenPartition, *, writable: bool) -> Log:

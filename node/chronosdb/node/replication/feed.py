@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from chronosdb.node.environment import Threads
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.views.epochs import EpochHistory, Extent, agreement
+from chronosdb.node.partition.views.epochs import EpochHistory, Extent, agreement, before_fork
 from chronosdb.node.replication.messages import (
     AppendAnswer,
     AppendItem,
@@ -80,6 +80,9 @@ class Feed:
         self._session: int | None = None
         self._next_lsn = 0
         self._reset: PlainPoint | None = None
+        self._forked_lsn: int | None = None
+        #: The end of the follower's log in its last acknowledgement.
+        self._acked_lsn = 0
         #: What is left of a record that is sent in pieces.
         self._rest = b""
         #: What it knows to be committed; -1: it has to be sent something before it counts.
@@ -143,12 +146,14 @@ class Feed:
         if answer.status is not Status.OK:
             self.failed()
             return
-        log = self._term.log
-        mine = Extent(log.start_lsn, log.end_lsn, self._term.epochs.reigns)
-        lsn = agreement(mine, Extent(answer.start_lsn, answer.end_lsn, answer.reigns))
+        log, epochs = self._term.log, self._term.epochs
+        mine = Extent(log.start_lsn, log.end_lsn, epochs.reigns, epochs.fingerprints)
+        theirs = Extent(answer.start_lsn, answer.end_lsn, answer.reigns, answer.fingerprints)
+        lsn = agreement(mine, before_fork(mine, theirs))
         start = log.segments()[0].start
-        self._reset = None
+        self._reset = self._forked_lsn = None
         if lsn is None or lsn < start.lsn:
+            self._forked_lsn = epochs.reigns[0].lsn if lsn is None else lsn
             lsn = start.lsn
             self._reset = PlainPoint(start.lsn, start.offset, start.position, start.ts_ms)
         self._term.begun(self.node, lsn)
@@ -183,6 +188,8 @@ class Feed:
             self._reset,
             not self._rest,
             piece,
+            self._forked_lsn,
+            regressed=self._next_lsn < self._acked_lsn,
         )
 
     def appended(
@@ -196,7 +203,7 @@ class Feed:
             return
         if item.whole:  # else it may yet be refused, as by a full disk
             self._pause_s = _PAUSE_MIN_S
-            self._next_lsn = answer.end_lsn
+            self._next_lsn = self._acked_lsn = answer.end_lsn
             self._told_lsn = item.high_watermark
             self._told_start_lsn = item.start_lsn
             self._term.reached(self.node, answer.end_lsn, sent_lsn, sent_s)

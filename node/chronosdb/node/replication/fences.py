@@ -4,6 +4,7 @@
 anyone is told of it; what a quorum was promised cannot be overtaken, for an old leader finds nobody to
 commit with. *Parts*: which copies lack something that was committed, and must not be asked who leads. *Held*:
 which copies there are, so that one that was lost is not taken for one that never was.
+*Unverified*: which replicas may have been rolled back, and have not caught up since.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from chronosdb.node.replication.messages import Trust
 from chronosdb.node.setup_file import read_setup
 from chronosdb.wal import Disk
 
@@ -26,6 +28,9 @@ class _File(msgspec.Struct, frozen=True):
     parts: frozenset[str]
     #: Missing in older files: each copy is noted when it is opened.
     held: frozenset[str] = frozenset()
+    unverified: frozenset[str] = frozenset()
+    #: The topic name of each held replica.
+    topics: Mapping[str, str] = {}
 
 
 _DECODER: Final = msgspec.json.Decoder(_File)
@@ -45,6 +50,22 @@ class Fences:
         #: Invariant: it is on disk.
         self._file = _read(disk, path)
 
+    @property
+    def exists(self) -> bool:
+        """Whether the file is on disk."""
+        return self._disk.exists(self._path)
+
+    @property
+    def topics(self) -> Mapping[str, str]:
+        """The topic name of each held replica, by directory name."""
+        return self._file.topics
+
+    def trust(self, name: str) -> Trust:
+        """Return how far an election can rely on a replica."""
+        if self.is_part(name):
+            return Trust.INCOMPLETE
+        return Trust.UNVERIFIED if name in self._file.unverified else Trust.WITNESS
+
     def epoch(self, name: str) -> int:
         """What the partition was last promised to; 0: nothing."""
         return self._file.epochs.get(name, 0)
@@ -57,10 +78,9 @@ class Fences:
         """Whether there was a copy once, which may have acknowledged something."""
         return name in self._file.held
 
-    def hold(self, names: Collection[str]) -> None:
+    def hold(self, topics: Mapping[str, str]) -> None:
         """Note that there are these copies from now on. Durable on return; raises DiskFull."""
-        if not self._file.held.issuperset(names):
-            self._write(held=self._file.held.union(names))
+        self._write(held=self._file.held.union(topics), topics={**self.topics, **topics})
 
     def promise(self, wants: Mapping[str, int]) -> None:
         """Refuse everything below these epochs, for ever. Durable on return.
@@ -72,17 +92,31 @@ class Fences:
         if raised:
             self._write(epochs={**self._file.epochs, **raised})
 
-    def mark_part(self, name: str, is_part: bool) -> None:
-        """Note that a copy lacks something, or no more. Durable on return; raises DiskFull."""
-        if is_part != self.is_part(name):
-            self._write(parts=self._file.parts ^ {name})
+    def mark_part(self, name: str) -> None:
+        """Note that a replica has lost records. Durable on return; raises DiskFull."""
+        if not self.is_part(name):
+            self._write(parts=self._file.parts | {name})
+
+    def mark_unverified(self, names: Collection[str]) -> None:
+        """Note that replicas may have lost records. Durable on return; raises DiskFull."""
+        if not self._file.unverified.issuperset(names):
+            self._write(unverified=self._file.unverified.union(names))
+
+    def mark_whole(self, name: str) -> None:
+        """Note that a replica has caught up. Durable on return; raises DiskFull."""
+        self._write(parts=self._file.parts - {name}, unverified=self._file.unverified - {name})
 
     def forget(self, name: str) -> None:
         """The partition is not held here any more. Raises DiskFull: it is not forgotten."""
-        if name in self._file.epochs or self.is_part(name) or self.was_held(name):
-            epochs = {other: e for other, e in self._file.epochs.items() if other != name}
-            own = {name}
-            self._write(epochs=epochs, parts=self._file.parts - own, held=self._file.held - own)
+        file = self._file
+        if name in file.epochs or self.trust(name) is not Trust.WITNESS or self.was_held(name):
+            self._write(
+                epochs={other: epoch for other, epoch in file.epochs.items() if other != name},
+                topics={other: topic for other, topic in file.topics.items() if other != name},
+                parts=file.parts - {name},
+                held=file.held - {name},
+                unverified=file.unverified - {name},
+            )
 
     def _write(self, **changed: Any) -> None:
         file = msgspec.structs.replace(self._file, **changed)

@@ -14,6 +14,8 @@ from typing import Final
 import trio
 
 from chronosdb.node.clock import Signal
+from chronosdb.node.integrity.quarantine import save_tail
+from chronosdb.node.integrity.watermarks import LogWatermarks
 from chronosdb.node.partition.opening import OpenCopy, OpenPartition
 from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.trimming.prefix import Forgettable, what_goes
@@ -40,6 +42,11 @@ _DAMAGE_PAUSE_S: Final = 1.0
 class CommittedLost(Exception):
     """The leader lacks what this copy knows to be committed."""
 
+    def __init__(self, message: str, lsn: int) -> None:
+        super().__init__(message)
+        #: The leader lacks the records from here on.
+        self.lsn = lsn
+
 
 class Follower:
     """One copy, while another node leads, or nobody does."""
@@ -52,7 +59,9 @@ class Follower:
         name: str,
         lock: trio.Lock,
         high_watermark: int,
+        watermarks: LogWatermarks,
     ) -> None:
+        self._watermarks = watermarks
         self._plan = plan
         self._env = plan.env
         self._copy = copy
@@ -150,7 +159,11 @@ class Follower:
         self._pieces.clear()
         self._agreed = False
         reigns = [(reign.epoch, reign.lsn) for reign in self._copy.epochs.reigns[-REIGNS_MAX:]]
-        return BeginAnswer(Status.OK, epoch, self._session, log.start_lsn, log.end_lsn, reigns)
+        known = self._copy.epochs.fingerprints
+        fingerprints = {number: known[number] for number, _ in reigns if number in known}
+        return BeginAnswer(
+            Status.OK, epoch, self._session, log.start_lsn, log.end_lsn, reigns, fingerprints
+        )
 
     def end_session(self) -> None:
         """Take no append before another beginning."""
@@ -206,17 +219,26 @@ class Follower:
 
     def _check_committed(self, item: AppendItem) -> None:
         """That the leader has what is committed."""
-        if item.lsn < self.high_watermark:
+        committed_lsn = max(self.high_watermark, self._watermarks.committed.value)
+        shared_lsn = item.lsn if item.forked_lsn is None else min(item.lsn, item.forked_lsn)
+        if shared_lsn < committed_lsn:
             raise CommittedLost(
                 f"{self._name}: the leader of epoch {item.epoch} shares this copy's log only up to"
-                f" lsn {item.lsn}, but everything up to {self.high_watermark} was committed: a replica"
-                " was elected that was not in sync, or power cuts met fsync = periodic"
+                f" lsn {shared_lsn}, but everything up to {committed_lsn} was committed: a node was"
+                " rolled back, an election was unclean, or power cuts met fsync = periodic",
+                shared_lsn,
             )
 
     async def _cut(self, item: AppendItem) -> None:
         """Take back what the leader does not have."""
         log = self._copy.log
         if item.lsn < log.end_lsn:
+            saved = await self._env.threads.run(save_tail, self._plan, log, item.lsn)
+            if saved is not None:
+                logger.warning(
+                    "%s: records not known to be committed are saved in %s", self._name, saved
+                )
+            await self._env.threads.run(self._watermarks.lower, item.lsn)
             logger.info(
                 "%s: cut back from lsn %d to %d, where it left the log of epoch %d",
                 self._name,
@@ -242,7 +264,7 @@ class Follower:
         if not sync:
             self._unsynced.set()
         for record in records:
-            self._copy.epochs.note(record.epoch, record.lsn)
+            self._copy.epochs.note_record(record)
         self._applier.written(records)
         return bool(records) and records[-1].next_lsn == item.lsn + len(raw)
 

@@ -26,7 +26,7 @@ from chronosdb.node.replication.assignment import Assignment, LeaseView
 from chronosdb.node.replication.feed import Feed
 from chronosdb.node.replication.insync import InSync
 from chronosdb.node.replication.sender import Sender
-from chronosdb.wal import DamagedRecord, DiskFull, Log
+from chronosdb.wal import DamagedRecord, DiskFull, Log, Record
 from chronosdb.wire.errors import ChronosError, NotLeader
 
 logger = logging.getLogger(__name__)
@@ -229,13 +229,13 @@ class Leadership:
         begin_lsn = self.log.end_lsn
         self._in_sync.begin(begin_lsn)
         try:
-            await self._plan.env.threads.run(self._write_epoch)
+            record = await self._plan.env.threads.run(self._write_epoch)
         except DiskFull as error:
             # Whoever has room should lead; waiting for it here, nobody would be looked for.
             self.trouble = error
             self.depose(f"it cannot begin: {error}")
             self._check()
-        self.epochs.note(self.epoch, begin_lsn)
+        self.epochs.note_record(record)
         self._epoch_end_lsn = self.log.end_lsn
         logger.info("%s: epoch %d begins here, at lsn %d", self._name, self.epoch, begin_lsn)
         self._feed_replicas()
@@ -249,11 +249,11 @@ class Leadership:
             await applier.apply_up_to(self._epoch_end_lsn)
         self._check()
 
-    def _write_epoch(self) -> None:
+    def _write_epoch(self) -> Record:
         """In a thread. Raises DiskFull: nothing was written."""
         keep_room(self.log, self._owner.me)
         now_ms = self._plan.env.clock.now_ms()
-        self.log.append([records.epoch_begins(self._owner.me, now_ms, self.epoch)])
+        return self.log.append([records.epoch_begins(self._owner.me, now_ms, self.epoch)])[0]
 
     async def _serve(self) -> None:
         """Be the partition's leader, for all to see."""

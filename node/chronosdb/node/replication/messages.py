@@ -44,6 +44,16 @@ class Status(IntEnum):
     ABSENT = 4
 
 
+class Trust(IntEnum):
+    """How far an election can rely on a replica to hold everything that it acknowledged."""
+
+    WITNESS = 0
+    #: It may have been rolled back. It counts only if every in-sync replica responds.
+    UNVERIFIED = 1
+    #: It is known to have lost records, and never counts.
+    INCOMPLETE = 2
+
+
 class BeginItem(Struct, frozen=True, array_like=True):
     """A leader wants to send its log."""
 
@@ -65,6 +75,8 @@ class BeginAnswer(Struct, frozen=True, array_like=True):
     start_lsn: _Number = 0
     end_lsn: _Number = 0
     reigns: Annotated[list[_Reign], Meta(max_length=REIGNS_MAX)] = []
+    #: By epoch; tell two uses of one epoch number apart.
+    fingerprints: Annotated[dict[_Epoch, _Number], Meta(max_length=REIGNS_MAX)] = {}
 
 
 class PlainPoint(Struct, frozen=True, array_like=True):
@@ -94,6 +106,10 @@ class AppendItem(Struct, frozen=True, array_like=True):
     #: Whether the records end with these bytes; else the next append continues them.
     whole: bool
     raw: bytes
+    #: With `reset`: from here on the follower's records never were the leader's.
+    forked_lsn: _Number | None = None
+    #: The follower has less than it acknowledged to this leader.
+    regressed: bool = False
 
 
 class AppendAnswer(Struct, frozen=True, array_like=True):
@@ -143,6 +159,10 @@ class Fenced(Struct, frozen=True, array_like=True):
     standings: Annotated[
         list[tuple[_Number, _Number, _Epoch, _Number]], Meta(max_length=FENCES_MAX)
     ]
+    #: The same for replicas that are no witnesses, each with the reason.
+    suspects: Annotated[
+        list[tuple[_Number, _Number, _Epoch, _Number, Trust]], Meta(max_length=FENCES_MAX)
+    ] = []
 
 
 class Handover(Struct, frozen=True, array_like=True):

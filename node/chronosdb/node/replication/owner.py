@@ -10,12 +10,14 @@ from typing import Final
 import trio
 
 from chronosdb.node.environment import Threads
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.assignment import Assignment, Propose
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.insync import InSync
 from chronosdb.node.replication.leader import TermOwner, keep_room
 from chronosdb.node.replication.mending import Mender
+from chronosdb.node.replication.messages import Trust
 from chronosdb.wal import DiskFull, Log
 
 #: Between two looks whether a full disk has room.
@@ -34,8 +36,9 @@ class CopyOwner:
     #: Held by who changes the fences.
     promising: trio.Lock
     #: Copies that are being opened and of which the fences do not know yet.
-    arriving: set[str]
+    arriving: dict[str, str]
     mender: Mender
+    watermarks: Watermarks
 
     def in_sync(self, identity: PartitionId, assignment: Assignment, name: str) -> InSync:
         """The ISR during a term that begins here."""
@@ -61,30 +64,35 @@ class CopyOwner:
                     await self.threads.run(keep_room, log, self.term.me)
                     return
 
-    async def note_held(self, name: str) -> None:
+    async def note_held(self, name: str, topic: str) -> None:
         """Note that there is this copy, before it acknowledges anything. Those that come together cost one write.
 
         Raises:
             DiskFull: it is not noted.
         """
-        if self.fences.was_held(name):
+        if name in self.fences.topics:
             return
-        self.arriving.add(name)
+        self.arriving[name] = topic
         try:
             async with self.promising:
-                if not self.fences.was_held(name):
-                    await self.threads.run(self.fences.hold, frozenset(self.arriving))
+                if name not in self.fences.topics:
+                    await self.threads.run(self.fences.hold, dict(self.arriving))
         finally:
-            self.arriving.discard(name)
+            self.arriving.pop(name, None)
 
     async def note_part(self, name: str) -> None:
         """Note that a copy is about to lack something that was committed. Raises DiskFull: it is not noted."""
         async with self.promising:
-            await self.threads.run(self.fences.mark_part, name, True)
+            await self.threads.run(self.fences.mark_part, name)
+
+    async def note_unverified(self, name: str) -> None:
+        """Note that a replica may lack records that it acknowledged. Raises DiskFull."""
+        async with self.promising:
+            await self.threads.run(self.fences.mark_unverified, [name])
 
     async def note_whole(self, name: str) -> None:
         """Note that a copy has everything that was committed; on a full disk that is noted later."""
-        if self.fences.is_part(name):
+        if self.fences.trust(name) is not Trust.WITNESS:
             async with self.promising:
                 with suppress(DiskFull):
-                    await self.threads.run(self.fences.mark_part, name, False)
+                    await self.threads.run(self.fences.mark_whole, name)

@@ -14,6 +14,7 @@ from chronosdb.raft.consensus.canvass import Canvass
 from chronosdb.raft.consensus.facades import JournalFacade, SnapshotFacade
 from chronosdb.raft.consensus.library import Library, Random
 from chronosdb.raft.consensus.membership import Membership
+from chronosdb.raft.consensus.restricted_vote import RestrictedVote
 from chronosdb.raft.consensus.transport import Message, Transport
 from chronosdb.raft.disk.snapshot import Snapshot
 from chronosdb.raft.disk.store import Store
@@ -33,6 +34,9 @@ from chronosdb.raft.options import Options
 _STEPS_MAX = 4
 #: A node may lack so many entries when it gets a vote: those are on their way.
 _LEVEL_ENTRIES = 64
+#: After this many election timeouts without a leader, a candidate skips up to that many terms.
+_ABSENT_TIMEOUTS = 3
+_SKIPPED_TERMS_MAX = 4096
 #: Messages that PySyncObj knows nothing of.
 _OURS = frozenset({"pre_vote", "pre_vote_answer", "outdated"})
 
@@ -60,6 +64,10 @@ class Core:
         self._rng = rng
         self._options = options
         self._canvass = Canvass()
+        #: Set while this node may have forgotten entries or votes.
+        self.restriction: RestrictedVote | None = None
+        #: When this node last led or followed; unlike `_heard_at`, a restart or a stall is no contact.
+        self._contact_at = -inf
         #: When a leader was last heard of. A node that starts waits as if one had been just now.
         self._heard_at = clock()
         #: When silence was last forgiven, since this node itself had been standing still.
@@ -146,6 +154,8 @@ class Core:
         until nothing moves, and let followers hear at once what the leader took in or committed.
         """
         self._library.enter()
+        if self.is_leader:
+            self._contact_at = self._clock()
         for _ in range(_STEPS_MAX):
             before = self._progress()
             self._library.tick(elect=self._is_to_elect())
@@ -212,9 +222,17 @@ class Core:
     def deliver(self, peer: str, message: Message) -> None:
         """Process a message that was checked (`messages.check`)."""
         self._library.enter()
+        if self.restriction is not None:
+            self.restriction.hear(peer, message)
         if message["type"] in _OURS:
             self._deliver_ours(peer, message)
         elif self._is_for_library(peer, message):
+            if guards.contradicts_applied(message, self._journal, self.applied_index):
+                raise StorageDamagedError(
+                    f"leader {peer} lacks metadata that this node knows to be committed: another node"
+                    " was rolled back. Start this node again; if that fails too, keep its data"
+                    " directory for `chronos log republish` and replace the node"
+                )
             guarded = guards.incoming(message, self.term, self._journal)
             if guarded is not None:
                 self._library.receive(peer, guarded)
@@ -231,7 +249,9 @@ class Core:
             case "next_node_idx":
                 return self._library.matching(peer) is not None
             case "timeout_now":
-                return self.votes
+                return self.votes and self.restriction is None
+            case "request_vote":
+                return self._may_vote_for(message)
             case "append_entries":
                 return self._hears_leader(peer, message["term"])
             case _:
@@ -242,9 +262,39 @@ class Core:
             # It would never learn by itself that this node is ahead, nor this node what it commits.
             self._send(peer, {"type": "outdated", "term": self.term})
             return False
-        self._heard_at = self._clock()
+        restriction = self.restriction
+        if restriction and self.votes and not restriction.may_follow(term, self._others()):
+            self._ask_for_terms()
+            return False
+        self._contact_at = self._heard_at = self._clock()
         self._canvass.end()
         return True
+
+    def _ask_for_terms(self) -> None:
+        """Send every peer a pre-vote whose outcome is ignored: the response carries its term."""
+        question = Canvass().begin(self._node_id, self.term + 1, self._last())
+        for peer in sorted(self._connected):
+            self._send(peer, question)
+
+    def _may_vote_for(self, request: Message) -> bool:
+        return self._may_elect(request["term"], request["last_log_index"], request["last_log_term"])
+
+    def _may_elect(self, term: int, last_index: int, last_term: int) -> bool:
+        log = last_term, last_index
+        return self.restriction is None or self.restriction.may_elect(term, log, self._others())
+
+    def _stand(self, peer: str) -> None:
+        """Begin an election, after `peer` completed the pre-vote.
+
+        A node that was out of contact may have missed terms, which a voter that was rolled back
+        unnoticed would grant again. Different entries with equal index and term would never be
+        told apart, so such a candidate picks its term at random from a wide range.
+        """
+        self._canvass.end()
+        absent_s = self._clock() - self._contact_at
+        if self.term and absent_s > _ABSENT_TIMEOUTS * self._options.election_max_s:
+            self._enter_term(peer, self.term + int(_SKIPPED_TERMS_MAX * self._rng.random()))
+        self._library.election_deadline_s = -inf
 
     def _deliver_ours(self, peer: str, message: Message) -> None:
         term = message["term"]
@@ -253,11 +303,12 @@ class Core:
                 lately = self._clock() - self._heard_at < self._options.election_min_s
                 heard = self.is_leader or lately
                 said = canvass.answer(message, self.term, self._last(), leader_is_heard=heard)
-                self._send(peer, said)
+                granted = said["granted"] and self._may_vote_for(message)
+                self._send(peer, {**said, "granted": granted})
             case "pre_vote_answer" if term <= self.term:
-                if self._canvass.is_won(peer, message, self.voters.names) and self.votes:
-                    self._canvass.end()
-                    self._library.election_deadline_s = -inf
+                is_won = self._canvass.is_won(peer, message, self.voters.names)
+                if is_won and self.votes and self._may_elect(self.term + 1, *self._last()):
+                    self._stand(peer)
             case _:
                 self._enter_term(peer, term)
 
@@ -308,8 +359,10 @@ class Core:
             self._track()
 
     def _track(self) -> None:
-        others = [name for name in self.voters.names if name != self._node_id]
-        self._library.track(others, self._connected)
+        self._library.track(self._others(), self._connected)
+
+    def _others(self) -> list[str]:
+        return [name for name in self.voters.names if name != self._node_id]
 
     def _send(self, peer: str, message: Message) -> bool:
         if message["type"] == "apply_command":

@@ -56,6 +56,20 @@ def incoming(message: Message, term: int, log: LogTerms) -> Message | None:
     return _without_matching(message, log)
 
 
+def contradicts_applied(message: Message, log: LogTerms, applied_index: int) -> bool:
+    """Tell whether a leader's entries differ from ones applied here; PySyncObj would only log that."""
+    if message.get("prevLogTerm") is None or message["prevLogIdx"] is None:
+        return False
+    newest = log.term_at(applied_index)
+    theirs = [(message["prevLogIdx"], message["prevLogTerm"])]
+    theirs += [(index, term) for _, index, term in message["entries"]]
+    return newest is not None and any(
+        term > newest or log.term_at(index) not in {None, term}
+        for index, term in theirs
+        if index <= applied_index
+    )
+
+
 def _without_matching(message: Message, log: LogTerms) -> Message:
     """G2: PySyncObj truncates behind `prevLogIdx` even what matches. Begin behind what matches."""
     previous, entries = message["prevLogIdx"], message["entries"]

@@ -94,8 +94,7 @@ def scan(data: bytes, path: str) -> Scan:
     durable = max(durable, _synced_behind(data, position))
     if position < durable:
         raise StorageDamagedError(
-            f"{path}: damaged at byte {position}, though {durable} bytes had been synced;"
-            " restore the metadata directory from a backup or another node"
+            f"{path}: damaged at byte {position}, though {durable} bytes had been synced"
         )
     return Scan(entries, position, durable)
 

@@ -74,5 +74,5 @@ def _what_is_missing(directory: str, found: tuple[bool, bool, bool]) -> str:
     there = [name for name, exists in zip(names, found, strict=True) if exists]
     return (
         f"{directory}: found only {', '.join(there)}; a node that lost one of its metadata files"
-        " must not vote again: restore the directory, or start anew under another node id"
+        " must not vote again"
     )

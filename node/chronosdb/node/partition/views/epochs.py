@@ -2,14 +2,18 @@
 
 Every record carries the epoch of the leader that wrote it, a leader writes its records one after the
 other, and each epoch has one leader. So two logs that both hold records of an epoch are equal up to
-where the first of them leaves it.
+where the first of them leaves it. Only an undetected rollback of a node can issue an epoch twice; a
+fingerprint of each epoch's first record exposes that.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
+
+from chronosdb.wal import Record
+from chronosdb.wal.crc import crc32c
 
 
 class Reign(NamedTuple):
@@ -26,6 +30,8 @@ class EpochHistory:
     def __init__(self, reigns: Iterable[tuple[int, int]] = ()) -> None:
         #: Invariant: epochs and lsns ascend strictly.
         self.reigns = [Reign(*reign) for reign in reigns]
+        #: By epoch; known for the newest ones.
+        self.fingerprints: dict[int, int] = {}
 
     @property
     def last(self) -> int:
@@ -38,20 +44,29 @@ class EpochHistory:
             assert epoch > self.last, (epoch, self.last)
             self.reigns.append(Reign(epoch, lsn))
 
+    def note_record(self, record: Record) -> None:
+        """Note a record at the end of the log, with its fingerprint if it begins an epoch."""
+        if record.epoch != self.last:
+            self.note(record.epoch, record.lsn)
+            self.fingerprints[record.epoch] = fingerprint(record)
+
     def truncate(self, lsn: int) -> None:
         """The log ends at `lsn` from now on."""
         while self.reigns and self.reigns[-1].lsn >= lsn:
-            self.reigns.pop()
+            self.fingerprints.pop(self.reigns.pop().epoch, None)
 
     def begin_at(self, lsn: int) -> None:
         """The log begins at `lsn` from now on."""
         gone = bisect_right(self.reigns, lsn, key=lambda reign: reign.lsn) - 1
         if gone > 0:
+            for reign in self.reigns[:gone]:
+                self.fingerprints.pop(reign.epoch, None)
             del self.reigns[:gone]
 
     def clear(self) -> None:
         """There are no records."""
         self.reigns.clear()
+        self.fingerprints.clear()
 
 
 class Extent(NamedTuple):
@@ -60,6 +75,28 @@ class Extent(NamedTuple):
     start_lsn: int
     end_lsn: int
     reigns: Sequence[tuple[int, int]]
+    fingerprints: Mapping[int, int] = {}
+
+
+def fingerprint(record: Record) -> int:
+    """Identify an epoch by its first record, which holds the leader's name and the time."""
+    return crc32c(record.ts_ms.to_bytes(8, signed=True) + record.body)
+
+
+def before_fork(leader: Extent, follower: Extent) -> Extent:
+    """Return the follower's log up to the first epoch that the two logs know as different ones."""
+    starts = dict(leader.reigns)
+    for number, (epoch, lsn) in enumerate(follower.reigns):
+        if epoch in starts and _is_whole(leader, starts[epoch]) and _is_whole(follower, lsn):
+            known = {log.fingerprints.get(epoch) for log in (leader, follower)} - {None}
+            if lsn != starts[epoch] or len(known) > 1:
+                return Extent(follower.start_lsn, lsn, follower.reigns[:number])
+    return follower
+
+
+def _is_whole(log: Extent, lsn: int) -> bool:
+    """Tell whether an epoch first seen at `lsn` began there, and not in a deleted segment."""
+    return lsn > log.start_lsn or lsn == 0
 
 
 def agreement(leader: Extent, follower: Extent) -> int | None:

@@ -1,0 +1,47 @@
+"""Keeps the alert for quarantined logs in step with the disk, and expires saved tails."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from chronosdb.node.environment import Environment
+from chronosdb.node.integrity.quarantine import awaiting_republish, expire_tails
+from chronosdb.wire.messages import Problem
+from chronosdb.wire.problems import ProblemKind
+
+_EXPIRY_INTERVAL_S: Final = 3600.0
+
+
+class QuarantineMonitor:
+    """Reads the disk on demand: `chronos log republish` and operators change it from outside."""
+
+    def __init__(self, env: Environment, partitions: str) -> None:
+        self._env = env
+        self._partitions = partitions
+
+    async def problems(self) -> list[Problem]:
+        """Return a problem for each quarantined log that has not been republished."""
+        kind = ProblemKind.QUARANTINED_RECORDS
+        try:
+            found = await self._env.threads.run(
+                awaiting_republish, self._env.disk, self._partitions
+            )
+        except OSError as error:
+            return [kind.problem(f"cannot look for quarantined logs: {error}")]
+        return [
+            kind.problem(
+                "the cluster has lost committed records that this node keeps in quarantine; on its"
+                f" machine, run `chronos log republish {path}`",
+                topic=manifest.topic,
+            )
+            for path, manifest in found.items()
+        ]
+
+    async def run(self) -> None:
+        """Expire saved tails, until cancelled."""
+        env = self._env
+        while True:
+            await trio.sleep(_EXPIRY_INTERVAL_S)
+            await env.threads.run(expire_tails, env.disk, self._partitions, env.clock.now_ms())

@@ -1,0 +1,143 @@
+"""Records that a replica had to give up, kept beside its log for `chronos log republish`.
+
+A *quarantined* log holds records that were committed and that the cluster has lost. It raises an alert
+until it is republished, and only an operator deletes it. A *saved tail* holds records that a new leader
+replaced and that were not known to be committed. That is routine after a crash, so it raises no alert and
+expires; it is kept because a replica learns of a commit later than the publisher does.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from chronosdb.node.partition.opening import OpenPartition
+from chronosdb.node.partition.stored.records import Kind
+from chronosdb.wal import DamagedRecord, Disk, Log, layout
+from chronosdb.wal.disk import full_disk_is_clean
+
+logger = logging.getLogger(__name__)
+
+#: Separate the name of a partition's directory from a time.
+ASIDE: Final = ".aside-"
+TAIL: Final = ".tail-"
+TAIL_LIFETIME_MS: Final = 7 * 86_400_000
+
+_MANIFEST: Final = "quarantine.json"
+#: An empty file, so that the node need not be able to read what another user created.
+_REPUBLISHED: Final = "republished"
+_COPY_BYTES: Final = 1024 * 1024
+_REPUBLISHABLE: Final = frozenset({Kind.PUBLISH, Kind.CANCEL, Kind.MOVE})
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    """Describes the log in whose directory it lies."""
+
+    #: Empty if unknown.
+    topic: str
+    #: The cluster lacks the records from here on.
+    from_lsn: int
+    created_ms: int
+
+
+_DECODER: Final = msgspec.json.Decoder(Manifest)
+
+
+def write_manifest(disk: Disk, directory: str, manifest: Manifest) -> None:
+    """Write a manifest durably. Raises DiskFull."""
+    disk.write_file_atomic(layout.join(directory, _MANIFEST), msgspec.json.encode(manifest))
+
+
+def read_manifest(disk: Disk, directory: str) -> Manifest | None:
+    """Return a directory's manifest, if any. An unreadable one must not silence the alert."""
+    try:
+        data = disk.read_file(layout.join(directory, _MANIFEST))
+        return _DECODER.decode(data)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        return Manifest("", 0, 0)
+
+
+def mark_republished(disk: Disk, directory: str) -> None:
+    """Clear the alert for a quarantined log. Raises DiskFull."""
+    disk.write_file_atomic(layout.join(directory, _REPUBLISHED), b"")
+
+
+def is_republished(disk: Disk, directory: str) -> bool:
+    """Tell whether a quarantined log has been republished completely."""
+    return disk.exists(layout.join(directory, _REPUBLISHED))
+
+
+def move_aside(disk: Disk, directory: str, now_ms: int) -> str:
+    """Rename the directory of a closed log durably, and return its new path."""
+    aside = f"{directory}{ASIDE}{now_ms}"
+    while disk.exists(aside):
+        aside += "+"
+    disk.rename(directory, aside)
+    disk.fsync_dir(layout.parent(directory))
+    return aside
+
+
+def quarantine(disk: Disk, directory: str, manifest: Manifest) -> str:
+    """Quarantine a closed log, and return its new path. Raises DiskFull: nothing changed."""
+    write_manifest(disk, directory, manifest)
+    aside = move_aside(disk, directory, manifest.created_ms)
+    logger.error(
+        "the cluster has lost committed records of topic %r; they are quarantined on this node:"
+        " run `chronos log republish %s`",
+        manifest.topic,
+        aside,
+    )
+    return aside
+
+
+def awaiting_republish(disk: Disk, partitions: str) -> dict[str, Manifest]:
+    """Return the quarantined logs that have not been republished, by path."""
+    found = _manifests(disk, partitions, ASIDE)
+    return {path: manifest for path, manifest in found.items() if not is_republished(disk, path)}
+
+
+def save_tail(plan: OpenPartition, log: Log, lsn: int) -> str | None:
+    """Copy the records from `lsn` on into a log of their own, if any can be republished.
+
+    Raises:
+        DiskFull: they are not saved, and must not be cut yet.
+    """
+    with suppress(DamagedRecord):
+        if not any(record.kind in _REPUBLISHABLE for record in log.scan(lsn)):
+            return None
+    disk, start = plan.env.disk, log.point(lsn)
+    # A retry after a crash or a full disk arrives at the same name and overwrites it.
+    directory = f"{plan.directory}{TAIL}{log.last_ts_ms}-{lsn}"
+    with full_disk_is_clean(f"create {directory}"):
+        disk.mkdir(directory)
+    write_manifest(disk, directory, Manifest(plan.identity.topic, lsn, plan.env.clock.now_ms()))
+    tail = Log.open(disk, directory, plan.log_options, log_id=plan.identity.log_id)
+    try:
+        tail.reset(start)
+        with suppress(DamagedRecord):  # no other replica could repair it
+            while tail.end_lsn < log.end_lsn:
+                tail.copy(log.raw(tail.end_lsn, _COPY_BYTES))
+    finally:
+        tail.close()
+    return directory
+
+
+def expire_tails(disk: Disk, partitions: str, now_ms: int) -> None:
+    """Delete the saved tails that have outlived `TAIL_LIFETIME_MS`."""
+    for path, manifest in _manifests(disk, partitions, TAIL).items():
+        if 0 < manifest.created_ms < now_ms - TAIL_LIFETIME_MS:
+            with suppress(OSError):  # an operator may be deleting it too
+                for name in disk.listdir(path):
+                    disk.unlink(layout.join(path, name))
+                disk.fsync_dir(path)
+                disk.rmdir(path)
+
+
+def _manifests(disk: Disk, partitions: str, infix: str) -> dict[str, Manifest]:
+    paths = (layout.join(partitions, name) for name in disk.listdir(partitions) if infix in name)
+    return {path: manifest for path in paths if (manifest := read_manifest(disk, path))}

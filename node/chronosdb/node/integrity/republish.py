@@ -1,0 +1,156 @@
+"""Publishes the events of a quarantined log again, and repeats its cancels and reschedules.
+
+Events keep their ids, so a run that was interrupted can be repeated: what is stored already is a
+duplicate. Consumers' acks are not repeated, so an event that had been delivered is delivered again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from chronosdb.client import Client
+from chronosdb.client.meta import decode_meta
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.records import Kind
+from chronosdb.wal import Log, Record
+from chronosdb.wire import Event, EventBatch
+from chronosdb.wire.errors import Conflict, InvalidArgument
+
+_BATCH_EVENTS: Final = 1000
+_BATCH_BYTES: Final = 4 * 1024 * 1024
+_REASONS_MAX: Final = 10
+
+
+@dataclass(slots=True)
+class Report:
+    """The outcome for one log."""
+
+    published: int = 0
+    duplicates: int = 0
+    #: Cancels and reschedules that took effect on events the cluster still had.
+    changed: int = 0
+    rejected: int = 0
+    #: Of the first few rejections.
+    reasons: list[str] = field(default_factory=list)
+
+    def reject(self, what: str, why: object) -> None:
+        """Count something that could not be repeated."""
+        self.rejected += 1
+        if len(self.reasons) < _REASONS_MAX:
+            self.reasons.append(f"{what}: {why}")
+
+
+class Republisher:
+    """Repeats the records of one log from `from_lsn` on."""
+
+    def __init__(self, client: Client, topic: str, log: Log, from_lsn: int) -> None:
+        self._client = client
+        self._topic = topic
+        self._log = log
+        self._start = log.point(max(from_lsn, log.start_lsn))
+        #: Events below this offset are in the cluster. If retention deleted the fork, any may not be.
+        self._first_lost = self._start.offset if from_lsn >= log.start_lsn else 0
+        #: The last due time of each changed event, by offset; None: cancelled.
+        self._changes: dict[int, int | None] = {}
+        self._report = Report()
+
+    async def run(self, advance: Callable[[int], None]) -> Report:
+        """Republish, calling `advance` with the bytes of log done.
+
+        Raises:
+            ChronosError: the cluster is unavailable, or the topic does not exist.
+            DamagedRecord: the log is corrupt.
+        """
+        self._read_changes()
+        unmatched = set(self._changes)
+        # A change names an offset; the id of an older event is further back in the log.
+        reaches_back = any(offset < self._start.offset for offset in unmatched)
+        from_lsn = self._log.start_lsn if reaches_back else self._start.lsn
+        advance(from_lsn - self._log.start_lsn)
+        events: list[Event] = []
+        nbytes = 0
+        for record in self._log.scan(from_lsn):
+            for offset, batch, index, logged_due_ms in _events_in(record):
+                due_ms = self._changes.get(offset, logged_due_ms)
+                if offset in unmatched:
+                    unmatched.remove(offset)
+                    await self._change(batch, index, due_ms)
+                if offset >= self._first_lost and (event := _event(batch, index, due_ms)):
+                    events.append(event)
+            nbytes += record.nbytes
+            if len(events) >= _BATCH_EVENTS or nbytes >= _BATCH_BYTES:
+                await self._publish(events)
+                advance(nbytes)
+                events, nbytes = [], 0
+        await self._publish(events)
+        advance(nbytes)
+        for offset in sorted(unmatched):
+            self._report.reject(f"offset {offset}", "cancelled or rescheduled, but not in this log")
+        return self._report
+
+    def _read_changes(self) -> None:
+        for record in self._log.scan(self._start.lsn):
+            if record.kind == Kind.CANCEL:
+                self._changes.update(dict.fromkeys(records.read_cancel(record).tolist()))
+            elif record.kind == Kind.MOVE:
+                due = records.read_due(record)
+                self._changes.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
+
+    async def _change(self, batch: EventBatch, index: int, due_ms: int | None) -> None:
+        message_id, key = batch.message_id(index).decode(), batch.key(index)
+        try:
+            if due_ms is None:
+                result = await self._client.cancel(self._topic, message_id, key=key)
+            else:
+                result = await self._client.reschedule(self._topic, message_id, at=due_ms, key=key)
+        except InvalidArgument as error:
+            self._report.reject(message_id, error)
+        else:
+            self._report.changed += result.outcome in {"cancelled", "rescheduled"}
+
+    async def _publish(self, events: Sequence[Event]) -> None:
+        """Publish events; halve a rejected batch, so that one event does not hold back the rest."""
+        try:
+            results = await self._client.publish_many(self._topic, events, acks="quorum")
+        except (Conflict, InvalidArgument) as error:
+            if len(events) == 1:
+                self._report.reject(str(events[0].message_id), error)
+            else:
+                await self._publish(events[: len(events) // 2])
+                await self._publish(events[len(events) // 2 :])
+        else:
+            duplicates = sum(result.duplicate for result in results)
+            self._report.duplicates += duplicates
+            self._report.published += len(results) - duplicates
+
+
+def _events_in(record: Record) -> Iterator[tuple[int, EventBatch, int, int]]:
+    """Yield the offset, batch, index in the batch and due time of each event in a record."""
+    if record.kind == Kind.PUBLISH:
+        batch = records.read_batch(record)
+        for index in range(batch.count):
+            yield record.offset + index, batch, index, batch.due[index]
+    elif record.kind == Kind.CARRY:
+        carried = Carry(record)
+        for index, offset in enumerate(carried.offsets.tolist()):
+            yield offset, carried.batch, index, int(carried.due_ms[index])
+
+
+def _event(batch: EventBatch, index: int, due_ms: int | None) -> Event | None:
+    """Rebuild an event; None if it was cancelled or expired before it was due."""
+    expires_ms = batch.expires(index)
+    if due_ms is None or (expires_ms is not None and expires_ms <= due_ms):
+        return None
+    return Event(
+        payload=batch.payload(index),
+        schedule_ts=due_ms,
+        message_id=batch.message_id(index).decode(),
+        key=batch.key(index),
+        meta=decode_meta(batch.meta(index)),
+        # The publisher may have stored it again meanwhile, with another time: that is no conflict.
+        relative=True,
+        expires_ts=expires_ms,
+    )

@@ -1,0 +1,154 @@
+"""The watermark file: how far each log had got, recorded outside that log.
+
+A truncated log looks like one that was never longer, so the evidence has to be kept elsewhere. A
+watermark is written after the fact that it records, without an fsync: it survives `kill -9` at once, and
+a power cut after the next `sync`. A stale or torn value is too low, never too high, so a crash alone
+never makes a replica suspect. For the same reason a watermark is lowered durably *before* its log is cut.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from enum import IntEnum
+from typing import Final
+
+from chronosdb.wal import Disk, DiskFull, Log, layout
+from chronosdb.wal.crc import crc32c
+from chronosdb.wal.disk import full_disk_is_clean
+
+#: Log id, kind, value. A checksum follows.
+_CELL: Final = struct.Struct("<16sIQ")
+_CELL_BYTES: Final = _CELL.size + 4
+#: Stands in for the log id in cells that describe the whole node.
+NODE: Final = b"\xff" * 16
+
+
+class Mark(IntEnum):
+    """The meaning of a cell. The numbers are stored."""
+
+    SYNCED_LSN = 1
+    COMMITTED_LSN = 2
+    DIRECTORY = 3
+    INCARNATION = 4
+    RAFT_TERM = 5
+    RAFT_INDEX = 6
+
+
+class Cell:
+    """One number at a fixed place in the file. Threads may write different cells concurrently."""
+
+    def __init__(self, file: Watermarks, key: tuple[bytes, int], position: int, value: int) -> None:
+        self._file = file
+        self._key = key
+        self.position = position
+        self.value = value
+
+    def set(self, value: int) -> None:
+        """Write a value, without an fsync."""
+        if value != self.value:
+            self.value = value
+            self._file.write(_encode(*self._key, value), self.position)
+
+
+class Watermarks:
+    """All cells of one node. A cell that is missing or corrupt reads as 0."""
+
+    def __init__(self, disk: Disk, path: str) -> None:
+        self.path = path
+        self._file = disk.open(path, create=True)
+        disk.fsync_dir(layout.parent(path))
+        self._cells: dict[tuple[bytes, int], Cell] = {}
+        self._free: list[int] = []
+        self.is_dirty = False
+        data = disk.read_file(path)
+        self._end = len(data) - len(data) % _CELL_BYTES
+        for position in range(0, self._end, _CELL_BYTES):
+            log_id, kind, value = _CELL.unpack_from(data, position)
+            is_valid = data.startswith(_encode(log_id, kind, value), position)
+            if is_valid and (log_id, kind) not in self._cells:
+                self._cells[log_id, kind] = Cell(self, (log_id, kind), position, value)
+            else:
+                self._free.append(position)
+
+    @property
+    def log_ids(self) -> set[bytes]:
+        """The logs that have cells."""
+        return {log_id for log_id, _ in self._cells} - {NODE}
+
+    def cell(self, log_id: bytes, kind: Mark) -> Cell:
+        """Return a cell, assigning it a place on first use. Call on the event loop only."""
+        key = log_id, kind
+        if key not in self._cells:
+            if not self._free:
+                self._free.append(self._end)
+                self._end += _CELL_BYTES
+            self._cells[key] = Cell(self, key, self._free.pop(), 0)
+        return self._cells[key]
+
+    def release(self, log_id: bytes) -> None:
+        """Erase the cells of a log that this node no longer holds. Call on the event loop only."""
+        for kind in Mark:
+            if (cell := self._cells.pop((log_id, kind), None)) is not None:
+                self.write(bytes(_CELL_BYTES), cell.position)
+                self._free.append(cell.position)
+
+    def retain(self, log_ids: Collection[bytes]) -> None:
+        """Erase the cells of all other logs."""
+        for log_id in sorted(self.log_ids.difference(log_ids)):
+            self.release(log_id)
+
+    def write(self, data: bytes, position: int) -> None:
+        """Write one cell. A full disk leaves it stale rather than stopping the node."""
+        with suppress(DiskFull), full_disk_is_clean("write a watermark"):
+            self._file.pwrite([data], position)
+        self.is_dirty = True
+
+    def sync(self) -> None:
+        """Make all cells durable."""
+        self.is_dirty = False
+        with suppress(DiskFull), full_disk_is_clean("sync the watermarks"):
+            self._file.fdatasync()
+
+
+class LogWatermarks:
+    """The watermarks of one replica. Methods block."""
+
+    def __init__(self, file: Watermarks, log_id: bytes, high_watermark: Callable[[], int]) -> None:
+        self._file = file
+        self._high_watermark = high_watermark
+        self.synced = file.cell(log_id, Mark.SYNCED_LSN)
+        self.committed = file.cell(log_id, Mark.COMMITTED_LSN)
+
+    def track(self, log: Log) -> None:
+        """Record every sync of a log that was just opened, before it can be acknowledged."""
+        self.lower(log.end_lsn)
+        self.synced.set(log.end_lsn)
+        log.on_synced = self._record_sync
+
+    def _record_sync(self, lsn: int) -> None:
+        self.synced.set(lsn)
+        self.record_committed()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the replica knows more to be committed than is recorded."""
+        return self._high_watermark() > self.committed.value
+
+    def record_committed(self) -> None:
+        """Record the replica's high watermark."""
+        self.committed.set(max(self.committed.value, self._high_watermark()))
+
+    def lower(self, lsn: int) -> None:
+        """Withdraw, durably, every claim beyond `lsn`."""
+        beyond = [cell for cell in (self.synced, self.committed) if cell.value > lsn]
+        for cell in beyond:
+            cell.set(lsn)
+        if beyond:
+            self._file.sync()
+
+
+def _encode(log_id: bytes, kind: int, value: int) -> bytes:
+    body = _CELL.pack(log_id, kind, value)
+    return body + crc32c(body).to_bytes(4, "little")

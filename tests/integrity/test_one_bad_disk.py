@@ -1,0 +1,271 @@
+"""I18 on whole in-process nodes: one node loses synced data while another has missed it."""
+
+import pytest
+import trio
+
+from chronosdb.node.integrity import quarantine
+from chronosdb.node.integrity.republish import Republisher
+from chronosdb.raft import MetadataFailedError
+from chronosdb.wal import Log, LogOptions
+from tests.support.data_loss import FileCopy, Snapshot, truncate_journal, truncate_logs
+from tests.support.in_cluster import cluster
+
+PARTITIONS = "/data/partitions"
+#: The absent node stays in the in-sync set.
+PATIENT = {"replica_lag_max_ms": 600_000, "heartbeat_interval_ms": 250}
+
+
+async def roles(c):
+    """Create topic t with one event; return its leader and the two followers."""
+    leader = (await c.topic("t", 1)).leaders[0]
+    await publish(c, "old")
+    await trio.sleep(1.5)
+    return c[leader], *(node for node in c.running if node.name != leader)
+
+
+async def publish(c, *ids, topic="t"):
+    async with c.library() as db:
+        for name in ids:
+            await db.publish(topic, name.encode(), message_id=name)
+
+
+async def stored(c, topic="t"):
+    async with c.library() as db:
+        return sorted([event.message_id async for event in db.replay(topic, by="offset")])
+
+
+async def kill(*nodes):
+    """End processes as kill -9 does: the page cache survives."""
+    for node in nodes:
+        await node.end_process()
+        node.disk.abandon()
+
+
+async def start(*nodes):
+    for node in nodes:
+        node.launch()
+    await trio.sleep(7)
+
+
+def awaiting(node):
+    return quarantine.awaiting_republish(node.disk, PARTITIONS)
+
+
+async def republish(c, node, path):
+    manifest = quarantine.read_manifest(node.disk, path)
+    log = Log.open(node.disk, path, LogOptions(), log_id=None, writable=False)
+    async with c.library() as db:
+        return await Republisher(db, manifest.topic, log, manifest.from_lsn).run(lambda _: None)
+
+
+async def roll_back_unnoticed(snapshot, intact, hurt, away):
+    await trio.sleep(1.5)
+    await kill(intact, hurt)
+    snapshot.restore()
+    await start(hurt, away)
+
+
+def truncated(node):
+    return lambda: truncate_logs(node.disk, 0.5)
+
+
+def truncated_without_watermarks(node):
+    return lambda: (truncate_logs(node.disk, 0.5), node.disk.unlink("/data/watermarks"))
+
+
+def directory_restored(node):
+    return FileCopy(node).restore
+
+
+def logs_restored(node):
+    return FileCopy(node, PARTITIONS).restore
+
+
+@pytest.mark.parametrize(
+    "loss", [truncated, truncated_without_watermarks, directory_restored, logs_restored]
+)
+async def test_the_cluster_waits_for_the_intact_replica(autojump_clock, loss):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        lose = loss(hurt)
+        await kill(away)
+        await publish(c, "a", "b", "c")
+        await kill(intact, hurt)
+        lose()
+        await start(hurt, away)
+        await kill(hurt)  # the suspicion survives a restart
+        await start(hurt)
+        await start(intact)
+        assert await stored(c) == ["a", "b", "c", "old"]
+        await kill(intact)  # it has caught up, and counts again
+        assert await stored(c) == ["a", "b", "c", "old"]
+
+
+async def test_a_snapshot_from_before_a_restart_is_detected(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        snapshot = Snapshot(hurt)
+        await kill(hurt)
+        await start(hurt)
+        await kill(away)
+        await publish(c, "a")
+        await roll_back_unnoticed(snapshot, intact, hurt, away)
+        await start(intact)
+        assert await stored(c) == ["a", "old"]
+
+
+async def test_a_truncated_journal_costs_no_metadata(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        await kill(away)
+        await c.topic("new", 1, replication=2)
+        await kill(intact, hurt)
+        truncate_journal(hurt.disk, 0.5)
+        await start(hurt, away)
+        await start(intact)
+        assert all("new" in node.view.topics for node in (intact, hurt, away))
+
+
+async def test_a_power_cut_of_all_nodes_makes_none_suspect(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        nodes = await roles(c)
+        await publish(c, "a")
+        for node in nodes:
+            await node.kill()
+        await start(*nodes[1:])
+        assert await stored(c) == ["a", "old"]
+
+
+async def test_a_cluster_restored_as_a_whole_serves(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        nodes = await roles(c)
+        await kill(*nodes)
+        for node in nodes:
+            FileCopy(node).restore()
+        await start(*nodes)
+        assert await stored(c) == ["old"]
+
+
+async def test_an_undetectable_rollback_is_quarantined_and_republished(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        due = intact.now_ms + 3_600_000
+        async with c.library() as db:
+            for name in ("old-cancelled", "old-moved"):
+                await db.publish("t", b"", message_id=name, at=due)
+            await trio.sleep(0.5)
+            snapshot = Snapshot(hurt)
+            await kill(away)
+            for name in ("cancelled", "moved", "reused"):
+                await db.publish("t", b"", message_id=name, at=due)
+            await db.publish("t", b"p", message_id="kept", at=due, key=b"k", meta={"n": 1})
+            for prefix in ("", "old-"):
+                await db.cancel("t", f"{prefix}cancelled")
+                await db.reschedule("t", f"{prefix}moved", at=due + 5)
+        await roll_back_unnoticed(snapshot, intact, hurt, away)
+        await publish(c, "reused")
+        await start(intact)
+        [path] = awaiting(intact)
+        report = await republish(c, intact, path)
+        assert (report.published, report.changed, report.rejected) == (2, 2, 1)
+        assert (await republish(c, intact, path)).published == 0
+        async with c.library() as db:
+            pending = {e.message_id: e async for e in db.pending("t")}
+            assert "quarantined_records" in {p.kind for p in (await db.cluster.status()).problems}
+            quarantine.mark_republished(intact.disk, path)
+            await trio.sleep(6)
+            assert not (await db.cluster.status()).problems
+        assert {name: e.schedule_ts - due for name, e in pending.items()} == {
+            "kept": 0,
+            "moved": 5,
+            "old-moved": 5,
+        }
+        assert (pending["kept"].payload, pending["kept"].key, pending["kept"].meta) == (
+            b"p",
+            b"k",
+            {"n": 1},
+        )
+
+
+async def test_a_commit_that_the_replica_had_not_recorded_is_saved_for_a_week(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        snapshot = Snapshot(hurt)
+        await kill(away)
+        await publish(c, "last")
+        await intact.kill()
+        await roll_back_unnoticed(snapshot, intact, hurt, away)
+        await start(intact)
+        quarantine.expire_tails(intact.disk, PARTITIONS, intact.now_ms)
+        [name] = [name for name in intact.disk.listdir(PARTITIONS) if quarantine.TAIL in name]
+        await republish(c, intact, f"{PARTITIONS}/{name}")
+        assert await stored(c) == ["last", "old"]
+        quarantine.expire_tails(
+            intact.disk, PARTITIONS, intact.now_ms + quarantine.TAIL_LIFETIME_MS
+        )
+        assert name not in intact.disk.listdir(PARTITIONS)
+
+
+@pytest.mark.parametrize("lost_elections", [1, 2, 4])
+async def test_an_epoch_issued_twice_does_not_stop_the_partition(autojump_clock, lost_elections):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = nodes = await roles(c)
+        snapshot = Snapshot(hurt)
+        await kill(away)
+        await trio.sleep(5)
+        ids = [f"lost-{number}" for number in range(lost_elections)]
+        for number, name in enumerate(ids):
+            async with c.library() as db:
+                await db.cluster.transfer((hurt, intact)[number % 2].name, topic="t")
+            await publish(c, name)
+        await roll_back_unnoticed(snapshot, intact, hurt, away)
+        await publish(c, "new")
+        await start(intact)
+        for node in nodes:
+            for path in awaiting(node):
+                await republish(c, node, path)
+        assert await stored(c) == [*ids, "new", "old"]
+        await trio.sleep(1)
+        logs = [
+            Log.open(n.disk, f"{PARTITIONS}/1-0", LogOptions(), log_id=None, writable=False)
+            for n in nodes
+        ]
+        assert len({log.raw(0, 1 << 20) for log in logs}) == 1
+
+
+async def test_a_topic_that_the_metadata_lost_is_quarantined_under_its_name(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        snapshot = Snapshot(hurt)
+        await kill(away)
+        await trio.sleep(5)
+        await c.topic("lost", 1, replication=2)
+        await publish(c, "a", topic="lost")
+        await roll_back_unnoticed(snapshot, intact, hurt, away)
+        await c.topic("same-id", 1, replication=2)
+        await start(intact)
+        [path] = [path for path, one in awaiting(intact).items() if one.topic == "lost"]
+        await c.topic("lost", 1)
+        await republish(c, intact, path)
+        assert await stored(c, "lost") == ["a"]
+
+
+async def test_a_running_node_stops_rather_than_mix_two_metadata_histories(autojump_clock):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        snapshot = Snapshot(hurt)
+        await kill(away)
+        await trio.sleep(5)
+        await c.topic("lost", 1, replication=2)
+        c.hosts.isolate(intact.name, [hurt.name, away.name])
+        await kill(hurt)
+        snapshot.restore()
+        await start(hurt, away)
+        c.hosts.heal()
+        with trio.fail_after(30):
+            error, *_ = await intact.failure()
+        assert isinstance(error, MetadataFailedError)
+        assert "rolled back" in str(error)
+        await kill(intact)
+        await start(intact)
+        assert intact.view.topics == hurt.view.topics

@@ -1,0 +1,74 @@
+"""Ways for a stopped in-memory machine to lose data that it had synced."""
+
+from __future__ import annotations
+
+from chronosdb.raft.disk import record
+from chronosdb.testing.machine import DATA_DIR, Machine
+from chronosdb.testing.memory_disk import MemoryDisk
+from chronosdb.wal import layout
+from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
+
+
+def truncate_logs(disk: MemoryDisk, share: float) -> None:
+    """Keep only this share of the records' bytes in the newest segment of each log."""
+    newest = {layout.parent(path): path for path in disk.files() if path.endswith(".log")}
+    for path in newest.values():
+        _truncate(disk, path, SEGMENT_HEADER_BYTES, share)
+
+
+def truncate_journal(disk: MemoryDisk, share: float) -> None:
+    """Keep only this share of what was appended to the metadata journal."""
+    path = f"{DATA_DIR}/raft/journal"
+    _truncate(disk, path, record._sealed_length(disk.read_file(path), path), share)
+
+
+def _truncate(disk: MemoryDisk, path: str, header: int, share: float) -> None:
+    written = max(0, len(disk.read_file(path).rstrip(b"\0")) - header)
+    disk.resize(path, header + int(share * written))
+
+
+class Snapshot:
+    """A snapshot of the volume: restoring it leaves no trace on the machine."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._disk = machine.disk.copy()
+        self._views = list(machine.views.store.scan())
+
+    def restore(self) -> None:
+        self._machine.disk = self._disk
+        self._restore_views()
+
+    def _restore_views(self) -> None:
+        self._machine.views.discard()
+        self._machine.views.store.write(self._views)
+
+
+class FileCopy(Snapshot):
+    """A copy of a directory, restored as new files, as `cp` or `tar` would."""
+
+    def __init__(self, machine: Machine, directory: str = DATA_DIR) -> None:
+        super().__init__(machine)
+        self._directory = directory
+
+    def restore(self) -> None:
+        disk = self._machine.disk
+        capacity, disk.capacity = disk.capacity, 1 << 40
+        _remove(disk, self._directory)
+        for path in self._disk.files():
+            if path.startswith(f"{self._directory}/"):
+                disk.mkdir(layout.parent(path))
+                disk.write_file_atomic(path, self._disk.read_file(path))
+        disk.capacity = capacity
+        if self._directory == DATA_DIR:
+            self._restore_views()
+
+
+def _remove(disk: MemoryDisk, path: str) -> None:
+    if path in disk.files():
+        disk.unlink(path)
+    elif disk.exists(path):
+        for name in disk.listdir(path):
+            _remove(disk, layout.join(path, name))
+        disk.fsync_dir(path)
+        disk.rmdir(path)
