@@ -12,6 +12,7 @@ from chronosdb.client.consuming.credits import Credits, Line
 from chronosdb.client.consuming.leases import Leases
 from chronosdb.client.consuming.presence import Presence
 from chronosdb.client.runtime.errors import to_error, to_failed
+from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError
 
 
@@ -29,6 +30,10 @@ class Inbox:
         self._failure: ChronosError | None = None
         #: Fires, and is renewed, when deliveries arrive or end.
         self._news = anyio.Event()
+        #: The ack timeout of the latest deliveries.
+        self._lease_s = 0.0
+        #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
+        self._shortened = Signal()
 
     def drop(self, line: Line) -> None:
         """Forget what a node has sent and was not handed out: it is delivered again."""
@@ -57,6 +62,9 @@ class Inbox:
         """
         self.credits.receive(chunk.attachment.line, chunk.batch.count)
         self._chunks.append(chunk)
+        if chunk.lease_s < self._lease_s:
+            self._shortened.fire()
+        self._lease_s = chunk.lease_s
         self.leases.begin(chunk, chunk.attachment.connection.heard_s)
         self._announce()
 
@@ -105,11 +113,12 @@ class Inbox:
         self.presence.expect(until_s)
         self.leases.extend(chunk, until_s)
 
-    async def leased(self) -> float:
-        """Wait until there are leases to look after; how long to wait then until the next look."""
+    async def until_next_look(self) -> None:
+        """Wait until there are leases, and then until it is time to look at them."""
         while (pace_s := self.leases.pace_s) is None:
             await self._news.wait()
-        return pace_s
+        with anyio.move_on_after(pace_s):
+            await self._shortened.wait()
 
     def look(self, now_s: float) -> None:
         """Give up what is leased no more.

@@ -216,7 +216,7 @@ class Membership:
     async def _keep_leases(self) -> None:
         """Renew the leases of what waits in the inbox, and have those given up that are lost."""
         while True:
-            await anyio.sleep(await self._inbox.leased())
+            await self._inbox.until_next_look()
             now_s = anyio.current_time()
             self._inbox.look(now_s)
             self.return_credits()
