@@ -152,6 +152,13 @@ class ClusterLoad:
         nodes = self.cluster.nodes.values()
         return {node.name: Holder(OsDisk(), str(node.process.data_dir)) for node in nodes}
 
+    async def disturb(self) -> None:
+        """Inject the faults. The load ends when this returns."""
+        plan = self._plan
+        strikes = max(1, math.floor(plan.seconds / plan.every_s))
+        nemesis = Nemesis(self.world, self.cluster, self.pulse, plan.healed_ms)
+        await nemesis.run(strikes, plan.every_s, plan.replacements)
+
     async def _work(self) -> None:
         world, plan = self.world, self._plan
         hasty, singles = plan.rate * 0.15, min(plan.rate * 0.05, _SINGLES_PER_S)
@@ -166,9 +173,7 @@ class ClusterLoad:
             for worker in (Repeater(world), Changer(world)):
                 workers.start_soon(steps, world, worker.step, type(worker).__name__.lower(), 30.0)
             workers.start_soon(self.pulse.run)
-            strikes = max(1, math.floor(plan.seconds / plan.every_s))
-            nemesis = Nemesis(world, self.cluster, self.pulse, plan.healed_ms)
-            await nemesis.run(strikes, plan.every_s, plan.replacements)
+            await self.disturb()
             world.finishing.set()
 
     async def _drain(self) -> None:
@@ -198,14 +203,17 @@ class ClusterLoad:
 
 
 def cluster_load(
-    directory: Path, plan: Plan, tell: Callable[[World, float], None]
+    directory: Path,
+    plan: Plan,
+    tell: Callable[[World, float], None],
+    make_load: Callable[[Path, Plan, Recorder], ClusterLoad] = ClusterLoad,
 ) -> tuple[Result, Verdict]:
     """One run in `directory`."""
     collect_rarely()
     began_s = time.monotonic()
     history = directory / "history.jsonl"
     with recording(history, time.monotonic_ns, now_ms) as recorder:
-        load = ClusterLoad(directory, plan, recorder)
+        load = make_load(directory, plan, recorder)
         trio.run(load.run, tell)
         file_traces(recorder, {path.stem: path for path in directory.glob("nodes/*.log")})
         dump_cluster(recorder, load.directories())

@@ -62,6 +62,8 @@ class Cluster:
     ) -> None:
         """With `cables`, what nodes say to each other can be cut."""
         self.cables = cables
+        #: The command prefix of new nodes; see `NodeProcess`.
+        self.wrapper: tuple[str, ...] = ()
         self.nodes: dict[str, ClusterNode] = {}
         self._directory = directory
         self._options = tuple(options)
@@ -149,6 +151,7 @@ class Cluster:
 
     async def _add(self, name: str) -> ClusterNode:
         node = ClusterNode(self._directory, name, forwarded=self.cables is not None)
+        node.process.wrapper = self.wrapper
         self.nodes[name] = node
         if self.cables is not None:
             await self.cables.forward(name, node.advertised_port, node.peer_port)

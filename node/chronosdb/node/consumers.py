@@ -140,7 +140,6 @@ class Consumers:
         await self._broker.begin(topic)
         led = self._led_of(topic)
         is_new = await self._broker.put_group(topic, group, mode)
-        policy = self._broker.retry_policy(topic)
         with trio.move_on_after(_PATIENCE_S):
             while True:
                 replies = [
@@ -155,6 +154,7 @@ class Consumers:
                 # Others may be led here by now, or a late end of the group was committed in one of them.
                 if led == before and all(group in partition.state.groups for partition in led):
                     break
+        policy = self._broker.retry_policy(topic)
         opened = [p for p in self._led_of(topic) if group in p.state.groups]
         for partition in opened:
             partition.dispatcher.open_group(group, policy)

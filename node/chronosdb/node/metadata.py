@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -33,6 +34,7 @@ from chronosdb.raft import (
     ClusterView,
     Command,
     EnrollNode,
+    FeatureLevel,
     Message,
     Noop,
     NotLeadingError,
@@ -63,6 +65,8 @@ _CATCH_UP_PASSES: Final = 8
 _SUBMIT_TIMEOUT_S: Final = 10.0
 #: One attempt at a leader; then another, or the same again.
 _ATTEMPT_S: Final = 3.0
+#: The longest wait for another node to apply a change.
+_PROPAGATE_S: Final = 1.0
 _RETRY_MIN_S: Final = 0.02
 _RETRY_MAX_S: Final = 0.3
 #: Requests from the oldest open one on; the metadata remembers answers to so many, for retries.
@@ -156,6 +160,7 @@ class Metadata:
         cluster.peers.watch(self._peer_up, self._peer_down)
         cluster.calls.serve("submit", self._serve_submit)
         cluster.calls.serve("transfer", self._serve_transfer)
+        cluster.calls.serve("await_applied", self._serve_await_applied)
         return Replica(
             env.disk,
             self._directory,
@@ -302,6 +307,20 @@ class Metadata:
         await self._barriers.pass_one()
         return self.view
 
+    async def propagate(self) -> None:
+        """Wait briefly until every reachable node has applied as much as this one."""
+        cluster, index = self._cluster, self.applied_index.to_bytes(8, "big")
+        if cluster is None or self.view.feature_level < FeatureLevel.V1:
+            return
+
+        async def wait_for(node: str) -> None:
+            with suppress(CallFailed), trio.move_on_after(_PROPAGATE_S):
+                await cluster.calls.ask(node, "await_applied", index)
+
+        async with trio.open_nursery() as nursery:
+            for node in self._members:
+                nursery.start_soon(wait_for, node)
+
     async def change_voters(self, *, add: str = "", remove: str = "") -> Result:
         """Give a node a vote, once it is level, or take one. A leader must be relieved first.
 
@@ -410,6 +429,12 @@ class Metadata:
         except RefusedError as error:
             logger.info("leadership stays here: %s", error)
         self._wake.set()
+        return b""
+
+    async def _serve_await_applied(self, _peer: str, body: bytes) -> bytes:
+        with trio.move_on_after(_PROPAGATE_S):
+            while self.applied_index < int.from_bytes(body[:8], "big"):
+                await self._ticked.wait()
         return b""
 
     def _found(self) -> None:

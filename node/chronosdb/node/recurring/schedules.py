@@ -177,6 +177,17 @@ class Schedules:
                 f"schedule {name!r} never occurs from now on: no such day, or ended"
             )
 
+    def check_max_delay(self, topic: str, max_delay_ms: int) -> None:
+        """Raise InvalidArgument if this limit would make a topic refuse the events of its schedules."""
+        for info in self._metadata.view.schedules.values():
+            if info.topic == topic:
+                lead_ms = LEAD_MS + spec_of(info).timetable.jitter_ms
+                if 0 < max_delay_ms < lead_ms:
+                    raise InvalidArgument(
+                        f"schedule {info.name!r} publishes up to {lead_ms} ms ahead, more than"
+                        f" max_delay_ms={max_delay_ms}: raise the limit, or delete the schedule"
+                    )
+
     def _check_lead(self, spec: m.ScheduleSpec) -> None:
         """That the topic takes events as far ahead as they are made."""
         most_ms = self._broker.max_delay_ms(spec.topic)
