@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from chronosdb.client import NodeStats
 from chronosdb.client.cli import cluster as commands
@@ -18,6 +19,7 @@ from chronosdb.client.cli.cluster_files import Plan, node_file, parse_nodes
 from chronosdb.client.cli.exits import Exit
 from chronosdb.node.configuration.config import Config, load_config
 from chronosdb.wire.messages import ClusterState, CopyState, NodeState, PartitionState
+from chronosdb.wire.problems import ProblemKind
 from tests.cli.stand_in import StandIn
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "cluster"
@@ -169,6 +171,38 @@ def test_what_is_wrong_is_said(
         "0\tn1\t3\tn1, n2",
         "1\tnobody\t4\tn1 (not in sync), n2 (not in sync, leaving, 2.0 KiB behind), n3",
     ]
+
+
+SINGLE = ProblemKind.SINGLE_REPLICA.problem("add replicas", topic="t")
+
+
+@pytest.mark.parametrize("state", [HEALTHY, ALONE], ids=["cluster", "standalone"])
+@pytest.mark.parametrize(
+    ("problems", "flags", "code"),
+    [
+        ([], "--check", Exit.OK),
+        ([SINGLE], "", Exit.OK),
+        ([SINGLE], "--check", Exit.UNHEALTHY),
+        ([SINGLE], "--check --json", Exit.UNHEALTHY),
+        ([SINGLE], "--check --ignore single_replica", Exit.OK),
+        ([SINGLE], "--check --ignore node_down", Exit.UNHEALTHY),
+        ([], "--check --ignore typo", Exit.USAGE),
+        ([], "--ignore node_down", Exit.USAGE),
+        (None, "--check", Exit.ERROR),
+    ],
+)
+def test_problems_are_shown_and_fail_the_check(
+    chronos, operator, capsys, *, state, problems, flags, code
+):
+    operator.state = replace(state, problems=problems)
+    assert chronos("status", *flags.split()) is code
+    assert ("add replicas" in capsys.readouterr().out) == bool(problems)
+
+
+def test_stale_counts_are_not_shown_as_health(chronos, operator, capsys):
+    operator.state = replace(HEALTHY, nodes=HURT.nodes)
+    chronos("status")
+    assert "6: unknown, there is no majority" in capsys.readouterr().out
 
 
 def test_a_program_gets_all_of_it(

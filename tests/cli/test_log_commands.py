@@ -222,3 +222,20 @@ def test_dump_wants_one_log(data_dir: Path, capsys: pytest.CaptureFixture[str]) 
     err = capsys.readouterr().err
     assert "holds 2 logs; name one:" in err
     assert "partitions/1-0" in err
+
+
+@pytest.mark.parametrize(("name", "code"), [("lost+found", Exit.OK), ("worker-2", Exit.ERROR)])
+def test_verify_skips_lost_and_found_but_no_other_unreadable_folder(
+    name, code, tmp_path, monkeypatch
+):
+    write_log(tmp_path / "partitions" / "1-0")
+    (tmp_path / name).mkdir()
+    listdir = OsDisk.listdir
+
+    def denied(disk, path):  # Permission bits would not stop root.
+        if path.endswith(name):
+            raise PermissionError(path)
+        return listdir(disk, path)
+
+    monkeypatch.setattr(OsDisk, "listdir", denied)
+    assert run(["log", "verify", str(tmp_path)]) is code

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 import anyio
 import pytest
 from anyio.abc import SocketAttribute, SocketListener, SocketStream
@@ -49,6 +51,29 @@ def test_a_port_where_nobody_listens_is_a_lost_connection(backend: str) -> None:
         with pytest.raises(ConnectionLost, match=f"connecting to 127.0.0.1:{port}"):
             async with connect(f"127.0.0.1:{port}"):
                 raise AssertionError("not reached")
+
+    anyio.run(check, backend=backend)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_every_address_of_a_name_is_tried(backend, monkeypatch):
+    """The first accepts and stays silent, the second refuses, the third serves."""
+
+    async def resolve(*_, **__):
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (f"127.0.0.{n}", 0)) for n in (3, 2, 1)]
+
+    async def check():
+        listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
+        port = listener.extra(SocketAttribute.local_port)
+        monkeypatch.setattr(anyio, "getaddrinfo", resolve)
+        async with listener, anyio.create_task_group() as tasks:
+            tasks.start_soon(listener.serve, serve)
+            with socket.create_server(("127.0.0.3", port)):
+                async with connect(f"nodes.test:{port}") as db:
+                    assert await db.ping() > 0
+            tasks.cancel_scope.cancel()
+        with pytest.raises(ConnectionLost, match=f"connecting to nodes.test:{port}"):
+            await connect(f"nodes.test:{port}").__aenter__()
 
     anyio.run(check, backend=backend)
 

@@ -110,6 +110,21 @@ async def test_a_cluster_that_has_moved_as_a_whole_finds_itself(clock: MockClock
         await until_healthy(db, 3)
 
 
+@pytest.mark.parametrize("dead", [False, True])
+async def test_three_nodes_vote_as_soon_as_a_voter_is_removed(clock, dead):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await db.cluster.add("n4", "n4:9001")
+        await latecomer(nodes, "n4").start()
+        await until_healthy(db, 4)
+        if dead:
+            await nodes["n3"].kill()
+            await trio.sleep(5)
+        assert await db.cluster.remove("n3", force=dead) == 0
+        assert nodes["n1"].view.voters == ("n1", "n2", "n4")
+        if not dead:
+            await nodes["n3"].end_process()
+
+
 async def _replace(nodes: Cluster, db: Client, old: Sequence[str], new: Sequence[str]) -> None:
     """As an operator does: first the new ones come, then the old ones go, one by one."""
     for name in new:

@@ -39,3 +39,37 @@ async def test_a_request_that_breaks_its_connection_breaks_nothing_else(
                     pass
         assert await http_get(address, "/health") == (200, "OK")
         nursery.cancel_scope.cancel()
+
+
+class LargePage(http.Pages):
+    """A page that does not fit into the socket buffers."""
+
+    def __init__(self):
+        self.sent = trio.Event()
+
+    async def answer(self, _path):
+        return 200, http.TEXT, bytes(32 * 1024 * 1024)
+
+    async def _respond(self, scope, send):
+        try:
+            await super()._respond(scope, send)
+        finally:
+            self.sent.set()
+
+
+@pytest.mark.parametrize("ended_by", ["shutdown", "timeout"])
+async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypatch):
+    monkeypatch.setattr(http, "_SEND_TIMEOUT_S", 0.2 if ended_by == "timeout" else 600)
+    page = LargePage()
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(http.serve, page, "127.0.0.1:0")
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+            while (data := await stream.receive_some(1024)) and b"\0" not in data:
+                pass
+            if ended_by == "shutdown":
+                nursery.cancel_scope.cancel()
+            with trio.move_on_after(10, shield=True):
+                await page.sent.wait()
+            assert page.sent.is_set()
+        nursery.cancel_scope.cancel()

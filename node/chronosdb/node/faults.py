@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chronosdb.raft import Outcome, RefusedError, Result, Status
-from chronosdb.wal import DiskFull, LogClosed, UnreadableRecord, WalError
+from chronosdb.wal import DiskFull, LogClosed, OutOfFiles, UnreadableRecord, WalError
 from chronosdb.wire.errors import (
     ChronosError,
     Conflict,
@@ -30,6 +30,8 @@ def of_log(error: WalError) -> ChronosError:
             return Overloaded("the node is shutting down; try again when it is back")
         case DiskFull():
             return Overloaded(f"no disk space: {error}")
+        case OutOfFiles():
+            return Overloaded(str(error))
         case UnreadableRecord():
             return ChronosError(f"reading the log failed: {error}")
         case _:

@@ -157,12 +157,13 @@ class MemoryFile:
         self._inode.remap(len(data), pos)
         self._inode.write(pos, data)
 
-    def allocate(self, pos: int, n: int) -> None:
+    def allocate(self, pos: int, n: int) -> bool:
         with full_disk_is_clean(f"reserve {n} bytes"):
             self._enter("allocate", pos, n)
             self._disk.take_space(pos + n - len(self._inode.cached))
         if pos + n > len(self._inode.cached):
             self._inode.resize(pos + n)
+        return True
 
     def fdatasync(self) -> None:
         try:

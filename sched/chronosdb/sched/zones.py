@@ -1,7 +1,7 @@
 """Time zones, from the `tzdata` package and from nowhere else.
 
 The host's own files would be found first by `zoneinfo`; they differ from host to host and change under
-a running system. The package is pinned and the same for every node, so all agree on every local time.
+a running system. Nodes agree on local times if they have the same release; cluster status compares them.
 """
 
 from __future__ import annotations

@@ -31,8 +31,10 @@ class File(Protocol):
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
         """Writes all buffers back to back at ``pos``, or raises."""
 
-    def allocate(self, pos: int, n: int) -> None:
+    def allocate(self, pos: int, n: int) -> bool:
         """Reserves space and extends the file with zeros to ``pos + n``, where the disk can.
+
+        Returns False if the file system cannot reserve space: others may still take it.
 
         Raises:
             DiskFull: there is no room; what the file held is unchanged.

@@ -64,6 +64,10 @@ class UnreadableRecord(DamagedRecord):
     """The disk failed to read what lies at ``lsn`` (see ``__cause__``); it may be whole."""
 
 
+class OutOfFiles(WalError):
+    """A segment cannot be opened for lack of file descriptors; the log itself is intact."""
+
+
 class BadCopy(WalError):
     """These bytes are not the records that belong here; nothing was written."""
 

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from contextlib import suppress
+from errno import EMFILE, ENFILE
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, TypeVar
 
 from chronosdb.wal import layout
 from chronosdb.wal.copying import cut_out
-from chronosdb.wal.errors import DamagedRecord, LogClosed, OutOfRange, UnreadableRecord
+from chronosdb.wal.errors import DamagedRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
 from chronosdb.wal.repairing import Surroundings
 from chronosdb.wal.sectors import SectorReader
@@ -386,6 +387,11 @@ class LogReader:
         try:
             return ask(self._file(base_lsn))
         except OSError as error:
+            if error.errno in {EMFILE, ENFILE}:
+                raise OutOfFiles(
+                    f"cannot read {self._directory}: too many open files; raise the limit"
+                    " (ulimit -n, or LimitNOFILE of systemd)"
+                ) from error
             raise UnreadableRecord(lsn, f"the disk cannot be read: {error}") from error
 
     def _open_file(self, base_lsn: int) -> File:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, final
 
 from chronosdb.wal.disk import BLOCK_BYTES, full_disk_is_clean, replace_file
 from chronosdb.wal.errors import Locked
+from chronosdb.wal.quota import quota_left
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,6 +26,7 @@ _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
 _DIRECT: int = getattr(os, "O_DIRECT", 0)
 # Appends to a file wait for a direct read of it, so one read is kept short.
 _DIRECT_BYTES = 256 * 1024
+_STAT_BLOCK_BYTES = 512
 _CANNOT_ALLOCATE = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 #: FS_IOC_GETVERSION of 64-bit Linux: reads an inode's generation number.
 _GET_GENERATION = 0x80087601
@@ -64,7 +66,7 @@ class OsFile:
                 pos += step
         return pos
 
-    def allocate(self, pos: int, n: int) -> None:
+    def allocate(self, pos: int, n: int) -> bool:
         """posix_fallocate, where the file system has it."""
         with full_disk_is_clean(f"reserve {n} bytes"):
             try:
@@ -72,6 +74,8 @@ class OsFile:
             except OSError as error:
                 if error.errno not in _CANNOT_ALLOCATE:
                     raise
+        # ZFS reports success, but only makes a sparse file.
+        return os.fstat(self._fd).st_blocks * _STAT_BLOCK_BYTES >= pos + n
 
     def fdatasync(self) -> None:
         """Waits for the device."""
@@ -174,9 +178,11 @@ class OsDisk:
             os.close(fd)
 
     def free_bytes(self, path: str) -> int:
-        """What an unprivileged process may use."""
+        """What an unprivileged process may use, within its quota."""
         stats = os.statvfs(path)
-        return stats.f_bavail * stats.f_frsize
+        free = stats.f_bavail * stats.f_frsize
+        left = quota_left(path)
+        return free if left is None else min(free, left)
 
     def read_file(self, path: str) -> bytes:
         """Reads it whole."""

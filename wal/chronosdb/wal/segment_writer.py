@@ -36,7 +36,16 @@ def allocation(need: int, step: int, limit: int, spendable: int) -> int:
 class SegmentWriter:
     """The only writer of one segment's file. Raises whatever the file raises."""
 
-    __slots__ = ("_allocated", "_end", "_file", "_options", "_size", "_step", "base_lsn")
+    __slots__ = (
+        "_allocated",
+        "_end",
+        "_file",
+        "_options",
+        "_reserves",
+        "_size",
+        "_step",
+        "base_lsn",
+    )
 
     def __init__(self, file: File, base_lsn: int, end_lsn: int, options: LogOptions) -> None:
         self._file = file
@@ -47,6 +56,8 @@ class SegmentWriter:
         self._end = self._allocated = file_position(base_lsn, end_lsn)
         self._step = options.allocate_min_bytes
         self._size = options.segment_bytes
+        # False once the file system turns out not to reserve: then every group checks free space.
+        self._reserves = True
 
     @property
     def room(self) -> int:
@@ -69,8 +80,8 @@ class SegmentWriter:
             return
         limit = self._size - self._allocated
         n = allocation(need, self._step, limit, spendable())
-        self._file.allocate(self._allocated, n)
-        self._allocated += n
+        self._reserves = self._reserves and self._file.allocate(self._allocated, n)
+        self._allocated += n if self._reserves else need
         self._step = min(2 * self._step, self._options.allocate_max_bytes)
 
     def write(self, buffers: Sequence[bytes | memoryview], nbytes: int) -> None:

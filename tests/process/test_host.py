@@ -1,0 +1,95 @@
+"""Real nodes on a host with little disk space, few descriptors, names and two IP versions."""
+
+import json
+import resource
+import shutil
+import socket
+import subprocess
+import sys
+from contextlib import AsyncExitStack
+
+import pytest
+import trio
+
+from chronosdb.client import ConnectionLost, connect
+from chronosdb.node.demo import child
+from chronosdb.node.workers import supervised
+from tests.node.test_problems import alerting
+from tests.process.harness import TOPIC, chronos, client, free_port, http_get
+from tests.tidy.repository import read
+
+BOTH_IP_VERSIONS = """
+import trio
+from chronosdb.node.environment import TcpNetwork
+from chronosdb.node.observe import http
+
+async def main():
+    listeners = await TcpNetwork().listen("::", 9000)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(http.serve, http.Health(), "[::]:8080")
+        for host in ("127.0.0.1", "::1"):
+            for port in (9000, 8080):
+                await (await trio.open_tcp_stream(host, port)).aclose()
+        nursery.cancel_scope.cancel()
+
+trio.run(main)
+"""
+
+
+async def test_check_metrics_and_alerts_agree_on_a_full_disk(start_node, tmp_path):
+    if shutil.disk_usage(tmp_path).free > 2**40:
+        pytest.skip("more space is free than can be reserved")
+    http = f"127.0.0.1:{free_port()}"
+    node = await start_node("--http", http, "--disk-reserve", "1TiB")
+    done = await chronos("cluster", "status", "--check", "--json", node=node)
+    reported = {one["kind"]: one["severity"] for one in json.loads(done.out)["problems"]}
+    _, page = await http_get(http, "/metrics")
+    assert done.code == 7
+    assert reported == alerting(page) == {"disk_full": "critical"}
+
+
+async def test_idle_connections_leave_descriptors_for_logs_and_monitoring(start_node):
+    http = f"127.0.0.1:{free_port()}"
+    node = await start_node("--http", http, "--handshake-timeout", "1m")
+    resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (128, 128))
+    host, port = node.address.split(":")
+    async with client(node) as db, AsyncExitStack() as idle:
+        for _ in range(150):
+            await idle.enter_async_context(await trio.open_tcp_stream(host, int(port)))
+        with pytest.raises(ConnectionLost):
+            await idle.enter_async_context(connect(node.address))
+        assert (await db.publish(TOPIC, b"x")).offset == 0
+        assert await http_get(http, "/health") == (200, "OK")
+
+
+async def test_a_node_advertises_its_name_not_the_address_behind_it(start_node):
+    peer, listen = f"localhost:{free_port()}", f"localhost:{free_port()}"
+    await start_node(
+        *("--node-id", "n1", "--initial-cluster", f"n1={peer}"),
+        *("--peer-listen", peer, "--listen", listen),
+    )
+    async with connect(listen) as db:
+        with trio.fail_after(30):
+            while not (node := (await db.cluster.status()).nodes[0]).peer_address:  # noqa: ASYNC110
+                await trio.sleep(0.05)
+    assert (node.peer_address, node.address) == (peer, listen)
+
+
+@pytest.mark.parametrize("command", [supervised._COMMAND, child._NODE], ids=["worker", "demo"])
+def test_child_processes_import_nothing_from_the_working_directory(command, tmp_path):
+    (tmp_path / "queue.py").write_text("raise SystemExit('shadowed')")
+    done = subprocess.run([*command, "--help"], cwd=tmp_path, capture_output=True, check=False)
+    assert done.stderr == b""
+
+
+def test_the_ipv6_wildcard_accepts_both_ip_versions_on_every_port():
+    isolated = ["unshare", "-Urn", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    if not shutil.which("unshare") or subprocess.call([*isolated, "true"]):
+        pytest.skip("needs a network namespace")
+    if not socket.has_dualstack_ipv6():
+        pytest.skip("needs IPv6")
+    assert subprocess.call([*isolated, sys.executable, "-c", BOTH_IP_VERSIONS]) == 0
+
+
+def test_the_documented_unit_pulls_in_the_network_that_it_waits_for():
+    assert "Wants=network-online.target\nAfter=network-online.target" in read("docs/operations.md")
