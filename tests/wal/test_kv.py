@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import resource
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
@@ -190,11 +191,56 @@ def test_damage_inside_a_table_is_an_error_and_never_wrong_bytes(tmp_path: Path)
         data[len(data) // 3] ^= 0xFF
         table.write_bytes(data)
     kv = LevelKV.open_or_rebuild(str(path))
-    with pytest.raises(ViewsDamaged, match="rebuild the view from the log"):
+    with pytest.raises(ViewsDamaged, match="rebuilds them from the logs"):
         list(kv.scan())
     with pytest.raises(ViewsDamaged):
         kv.get_many(b"%06d" % n for n in range(20_000))
     kv.close()
+
+
+def test_a_store_without_current_is_emptied(tmp_path):
+    filled(tmp_path)
+    (tmp_path / "CURRENT").unlink()
+    with closing(LevelKV.open_or_rebuild(str(tmp_path))) as kv:
+        assert kv.rebuilt
+        assert list(kv.scan()) == []
+
+
+def test_a_store_with_an_unreadable_manifest_is_emptied(tmp_path):
+    filled(tmp_path)
+    [manifest] = tmp_path.glob("MANIFEST-*")
+    manifest.unlink()
+    manifest.symlink_to("/proc/self/mem")  # Address 0 is unmapped: EIO, as from a bad sector.
+    with closing(LevelKV.open_or_rebuild(str(tmp_path))) as kv:
+        assert kv.rebuilt
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [lambda kv: list(kv.scan()), lambda kv: kv.last(), lambda kv: kv.delete_range(b"")],
+    ids=["scan", "last", "delete_range"],
+)
+@pytest.mark.parametrize("rows", [1, 3])
+def test_a_corrupt_last_block_is_raised_and_reported(tmp_path, rows, operation):
+    with closing(LevelKV.open_or_rebuild(str(tmp_path))) as kv:
+        kv.write((b"ns%d" % n, b"v" * 5000) for n in range(rows))
+    LevelKV.open_or_rebuild(str(tmp_path)).close()  # Opening turns LevelDB's log into a table.
+    [table] = tmp_path.glob("*.ldb")
+    table.write_bytes(b"vvvw".join(table.read_bytes().rsplit(b"vvvv", 1)))
+    reported = []
+    with closing(LevelKV.open_or_rebuild(str(tmp_path))) as kv:
+        kv.on_damage(reported.append)
+        with pytest.raises(ViewsDamaged, match="checksum") as raised:
+            operation(kv.namespaced(b"ns"))
+    assert reported == [raised.value]
+
+
+def test_a_deleted_namespace_is_compacted(tmp_path):
+    filled(tmp_path)
+    with closing(LevelKV.open_or_rebuild(str(tmp_path))) as kv:
+        kv.namespaced(b"0").delete_range(b"")
+        assert list(kv.scan()) == []
+    assert sum(file.stat().st_size for file in tmp_path.glob("0*")) < 1000
 
 
 def test_a_view_in_use_is_not_destroyed(tmp_path: Path) -> None:
@@ -282,7 +328,7 @@ def test_every_batch_is_synced_so_that_none_is_lost_before_another(
         return begin(sync=sync, **options)
 
     monkeypatch.setattr(
-        kv, "_db", SimpleNamespace(write_batch=write_batch, iterator=kv._db.iterator)
+        kv, "_db", SimpleNamespace(write_batch=write_batch, raw_iterator=kv._db.raw_iterator)
     )
     kv.namespaced(b"x").write([(b"a", b"1")])
     kv.delete_range(b"")
@@ -295,5 +341,5 @@ def test_no_error_of_plyvel_leaves_the_adapter() -> None:
             raise plyvel.IOError("gone")
 
     kv = LevelKV(Broken(), owner=False, rebuilt=False)
-    with pytest.raises(ViewsDamaged, match="cannot get: gone"):
+    with pytest.raises(ViewsDamaged, match="cannot read the views: gone"):
         kv.get(b"a")

@@ -6,11 +6,13 @@ forbids going round). Replace them, and a whole node runs inside one process und
 
 from __future__ import annotations
 
+import faulthandler
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol, TypeVar, TypeVarTuple
 
 import trio
@@ -101,6 +103,22 @@ def _open_level_kv(path: str, write_buffer_bytes: int) -> KeyValue:
     return store
 
 
+@contextmanager
+def _record_crashes(path: str) -> Iterator[None]:
+    """Send faulthandler's report to a file that only a killed process leaves behind."""
+    with ExitStack() as stack:
+        with suppress(OSError):  # The report then goes to standard error.
+            faulthandler.enable(stack.enter_context(Path(path).open("wb")))
+            stack.callback(_stop_recording_crashes, path)
+        yield
+
+
+def _stop_recording_crashes(path: str) -> None:
+    faulthandler.enable()
+    with suppress(OSError):
+        Path(path).unlink()
+
+
 @dataclass(frozen=True, slots=True)
 class Environment:
     """The world as a node sees it. The defaults are the real one."""
@@ -117,3 +135,5 @@ class Environment:
     open_views: Callable[[str, int], KeyValue] = _open_level_kv
     #: Removes the view store at a path.
     discard_views: Callable[[str], None] = LevelKV.destroy
+    #: Inside this context, a fatal signal such as SIGBUS leaves a report in the file at a path.
+    record_crashes: Callable[[str], AbstractContextManager[object]] = _record_crashes

@@ -7,6 +7,7 @@ views and network are in memory, threads run inline, chance is seeded.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from typing import Any, Final, final
 
 import trio
@@ -123,6 +124,7 @@ class Machine:
             random=self.random,
             open_views=self.views.open,
             discard_views=self.views.discard,
+            record_crashes=nullcontext,
         )
 
     async def start(self) -> None:

@@ -10,7 +10,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
+
+    from chronosdb.wal.errors import ViewsDamaged
 
 
 class KeyValue(Protocol):
@@ -36,6 +38,9 @@ class KeyValue(Protocol):
 
     def namespaced(self, prefix: bytes) -> KeyValue:
         """The part of this view whose keys begin with ``prefix``, which callers of it never see."""
+
+    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
+        """Calls ``listener``, in the failing thread, before any namespace raises ViewsDamaged."""
 
     def close(self) -> None:
         """Gives the files back. Closing a namespace does nothing."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
-from errno import EDQUOT, EMFILE, ENFILE, ENOSPC
+import shutil
+from contextlib import suppress
+from errno import EBADMSG, EDQUOT, EIO, EMFILE, ENFILE, ENOSPC
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, final
 
 try:  # The same binding under two names; the platform decides which is installed.
@@ -15,16 +17,22 @@ except ModuleNotFoundError:
     import plyvel
 
 from chronosdb.wal.errors import ViewsDamaged, ViewsUnavailable
+from chronosdb.wal.kv import after_prefix
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 WRITE_BUFFER_BYTES = 8 * 1024 * 1024
 
 _BLOOM_FILTER_BITS = 10
 _DELETES_PER_BATCH = 10_000
-# What LevelDB says last when the system has no more files or space to give: its own are sound then.
-_WANT = tuple(map(os.strerror, (EMFILE, ENFILE, ENOSPC, EDQUOT)))
+# An iterator steps over this many tombstones in about 0.2 ms.
+_COMPACT_MIN_DELETES = 1000
+# A compaction that fills the disk makes LevelDB refuse all later writes.
+_COMPACT_MIN_FREE_BYTES = 256 * 1024 * 1024
+# LevelDB reports no errno, but its messages end with the text of one.
+_OUT_OF_RESOURCES = tuple(map(os.strerror, (EMFILE, ENFILE, ENOSPC, EDQUOT)))
+_UNREADABLE = tuple(map(os.strerror, (EIO, EBADMSG)))
 
 
 @final
@@ -36,6 +44,8 @@ class LevelKV:
         # Not plyvel's prefixed_db: nested twice, that makes a get take three times as long.
         self._prefix = prefix
         self._owner = owner
+        #: One list for a database and all its namespaces.
+        self._damage_listeners: list[Callable[[ViewsDamaged], None]] = []
         self.rebuilt = rebuilt
         """Whether opening threw damaged files away: what was in the view is gone."""
 
@@ -45,20 +55,19 @@ class LevelKV:
 
         Raises:
             ViewsUnavailable: its files cannot be opened, read or written now; they may be sound.
-            ViewsDamaged: it is damaged, and cannot be emptied.
         """
         try:
-            return cls(_open(path, write_buffer_bytes), owner=True, rebuilt=False)
-        except plyvel.IOError as error:
+            had_files = any(Path(path).glob("*"))
+            if (db := _open_if_intact(path, write_buffer_bytes)) is not None:
+                return cls(db, owner=True, rebuilt=False)
+            plyvel.destroy_db(path)
+            return cls(_open(path, write_buffer_bytes, create=True), owner=True, rebuilt=had_files)
+        except (plyvel.Error, OSError) as error:
             raise ViewsUnavailable(
-                f"cannot open the views in {path}: {_said(error)}; they are left as they are. Remove"
+                f"cannot open the views in {path}: {_message(error)}; they are left as they are. Remove"
                 " the cause (a full disk, too few open files allowed, another process) and try again;"
                 " if the disk has lost them, delete that folder: it is built again from the logs"
             ) from error
-        except plyvel.Error:
-            with _damage_reported(f"rebuild {path}"):
-                plyvel.destroy_db(path)
-                return cls(_open(path, write_buffer_bytes), owner=True, rebuilt=True)
 
     @staticmethod
     def destroy(path: str) -> None:
@@ -67,74 +76,145 @@ class LevelKV:
         Raises:
             ViewsDamaged: it cannot be removed.
         """
-        with _damage_reported(f"remove {path}"):
+        try:
             plyvel.destroy_db(path)
+        except plyvel.Error as error:
+            raise _translate(error, "remove") from error
 
     def get(self, key: bytes) -> bytes | None:
         """The value, or None."""
-        with _damage_reported("get"):
+        try:
             value: bytes | None = self._db.get(self._prefix + key, verify_checksums=True)
-            return value
+        except plyvel.Error as error:
+            raise self._report(error, "read") from error
+        return value
 
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
         """One value, or None, for each key."""
         get, prefix = partial(self._db.get, verify_checksums=True), self._prefix
-        with _damage_reported("get"):
+        try:
             return [get(prefix + key) for key in keys]
+        except plyvel.Error as error:
+            raise self._report(error, "read") from error
 
     def last(self) -> bytes | None:
         """The highest key, or None."""
-        with _damage_reported("get"), self._iterator(reverse=True, include_value=False) as keys:
-            key: bytes | None = next(keys, None)
-            return key
+        prefix = self._prefix
+        try:
+            with self._cursor() as cursor:
+                if (end := after_prefix(prefix)) is not None:
+                    cursor.seek(end)
+                if cursor.valid():
+                    cursor.prev()
+                else:
+                    cursor.seek_to_last()
+                key: bytes | None = cursor.key() if cursor.valid() else None
+        except plyvel.Error as error:
+            raise self._report(error, "read") from error
+        return key[len(prefix) :] if key is not None and key.startswith(prefix) else None
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
         """Applies all puts, then all deletes, or nothing."""
         # Synced, for LevelDB begins a new log file without syncing the old one: a power cut could take
         # this batch, and leave the next.
-        with (
-            _damage_reported("write"),
-            self._db.write_batch(transaction=True, sync=True) as batch,
-        ):
-            put, delete, prefix = batch.put, batch.delete, self._prefix
-            for key, value in puts:
-                put(prefix + key, value)
-            for key in deletes:
-                delete(prefix + key)
+        try:
+            with self._db.write_batch(transaction=True, sync=True) as batch:
+                put, delete, prefix = batch.put, batch.delete, self._prefix
+                for key, value in puts:
+                    put(prefix + key, value)
+                for key in deletes:
+                    delete(prefix + key)
+        except plyvel.Error as error:
+            raise self._report(error, "write") from error
 
     def scan(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
         """The pairs with ``start`` <= key < ``stop``, in key order, as they were at the first step."""
-        with _damage_reported("scan"), self._iterator(start=start, stop=stop) as pairs:
-            yield from pairs
+        end = after_prefix(self._prefix) if stop is None else self._prefix + stop
+        prefix_bytes = len(self._prefix)
+        try:
+            with self._cursor() as cursor:
+                cursor.seek(self._prefix + start)
+                while cursor.valid():
+                    key = cursor.key()
+                    if end is not None and key >= end:
+                        return
+                    yield key[prefix_bytes:], cursor.value()
+                    cursor.next()
+        except plyvel.Error as error:
+            raise self._report(error, "read") from error
 
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
-        """Removes what scan would give, in batches."""
-        with (
-            _damage_reported("delete"),
-            self._iterator(start=start, stop=stop, include_value=False) as keys,
-        ):
-            while some := list(islice(keys, _DELETES_PER_BATCH)):
-                self.write((), some)
+        """Removes what scan would give, in batches.
+
+        A scan of the preceding range steps over all tombstones up to the next live key. So the first
+        key is deleted last, and a large range without ``stop`` (a whole partition) is compacted.
+        """
+        keys = (key for key, _ in self.scan(start, stop))
+        if (first := next(keys, None)) is None:
+            return
+        batch = list(islice(keys, _COMPACT_MIN_DELETES))
+        if len(batch) == _COMPACT_MIN_DELETES:
+            while batch:
+                self.write((), batch)
+                last, batch = batch[-1], list(islice(keys, _DELETES_PER_BATCH))
+            if stop is None:
+                self._compact(first, last)
+        self.write((), [first, *batch])
 
     def namespaced(self, prefix: bytes) -> LevelKV:
         """The part of this view whose keys begin with ``prefix``."""
-        return LevelKV(self._db, owner=False, rebuilt=self.rebuilt, prefix=self._prefix + prefix)
+        part = LevelKV(self._db, owner=False, rebuilt=self.rebuilt, prefix=self._prefix + prefix)
+        part._damage_listeners = self._damage_listeners
+        return part
+
+    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
+        """See `KeyValue.on_damage`."""
+        self._damage_listeners.append(listener)
 
     def close(self) -> None:
         """Closes the database; a namespace leaves that to the view it came from."""
         if self._owner:
             self._db.close()
 
-    def _iterator(self, **options: Any) -> Any:
-        """plyvel's, which takes and gives keys without the prefix."""
-        part = self._db.prefixed_db(self._prefix) if self._prefix else self._db
-        return part.iterator(verify_checksums=True, **options)
+    def _cursor(self) -> Any:
+        """Create a raw iterator, which checks LevelDB's status after every move.
+
+        plyvel's ordinary iterator mistakes an unreadable last block for the end of the data.
+        """
+        return self._db.raw_iterator(verify_checksums=True)
+
+    def _compact(self, first: bytes, last: bytes) -> None:
+        with suppress(OSError):  # Optional work: LevelDB drops the tombstones later by itself.
+            if shutil.disk_usage(self._db.name).free >= _COMPACT_MIN_FREE_BYTES:
+                self._db.compact_range(start=self._prefix + first, stop=self._prefix + last)
+
+    def _report(self, error: Exception, action: str) -> ViewsDamaged | ViewsUnavailable:
+        """Translate an error, and notify the listeners if it means damage."""
+        translated = _translate(error, action)
+        if isinstance(translated, ViewsDamaged):
+            for listener in self._damage_listeners:
+                listener(translated)
+        return translated
 
 
-def _open(path: str, write_buffer_bytes: int) -> Any:
+def _open_if_intact(path: str, write_buffer_bytes: int) -> Any | None:
+    """Open an existing database; return None if it is missing, corrupt or unreadable.
+
+    With ``create_if_missing`` and no file CURRENT, LevelDB would keep its log and drop its tables.
+    """
+    try:
+        return _open(path, write_buffer_bytes, create=False)
+    except plyvel.Error as error:
+        if isinstance(error, plyvel.IOError) and not _message(error).endswith(_UNREADABLE):
+            raise
+        return None
+
+
+def _open(path: str, write_buffer_bytes: int, *, create: bool) -> Any:
     return plyvel.DB(
         path,
-        create_if_missing=True,
+        create_if_missing=create,
+        error_if_exists=create,
         paranoid_checks=True,
         write_buffer_size=write_buffer_bytes,
         bloom_filter_bits=_BLOOM_FILTER_BITS,
@@ -143,23 +223,17 @@ def _open(path: str, write_buffer_bytes: int) -> Any:
     )
 
 
-@contextmanager
-def _damage_reported(what: str) -> Iterator[None]:
-    """The border: no plyvel error leaves this file."""
-    try:
-        yield
-    except plyvel.Error as error:
-        if _said(error).endswith(_WANT):
-            raise ViewsUnavailable(
-                f"cannot {what}: {_said(error)}; the views are left as they are: see to that, and start"
-                " again"
-            ) from error
-        raise ViewsDamaged(
-            f"cannot {what}: {_said(error)}; rebuild the view from the log"
-        ) from error
+def _translate(error: Exception, action: str) -> ViewsDamaged | ViewsUnavailable:
+    """Convert a plyvel error: none leaves this module."""
+    problem = f"cannot {action} the views: {_message(error)}"
+    if problem.endswith(_OUT_OF_RESOURCES):
+        return ViewsUnavailable(
+            f"{problem}; they are intact: remove the cause and restart the node"
+        )
+    return ViewsDamaged(f"{problem}; the next start of the node rebuilds them from the logs")
 
 
-def _said(error: plyvel.Error) -> str:
-    """Its message, which LevelDB gives as bytes."""
+def _message(error: Exception) -> str:
+    """Return an error's message, which LevelDB gives as bytes."""
     message = error.args[0] if error.args else ""
-    return message.decode(errors="replace") if isinstance(message, bytes) else str(message)
+    return message.decode(errors="replace") if isinstance(message, bytes) else str(error)

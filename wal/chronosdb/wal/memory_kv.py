@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, final
 from chronosdb.wal.kv import after_prefix
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
+
+    from chronosdb.wal.errors import ViewsDamaged
 
 
 @final
@@ -56,6 +58,9 @@ class MemoryKV:
     def namespaced(self, prefix: bytes) -> _Namespace:
         """The part of this view whose keys begin with ``prefix``."""
         return _Namespace(self, prefix)
+
+    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
+        """Does nothing: this store never raises ViewsDamaged."""
 
     def close(self) -> None:
         """Nothing to give back: the view stays readable, as a file would."""
@@ -110,6 +115,9 @@ class _Namespace:
     def namespaced(self, prefix: bytes) -> _Namespace:
         """A part of this part."""
         return _Namespace(self._whole, self._prefix + prefix)
+
+    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
+        """Does nothing: this store never raises ViewsDamaged."""
 
     def close(self) -> None:
         """Nothing: the whole view is closed by its owner."""

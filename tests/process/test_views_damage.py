@@ -1,0 +1,47 @@
+"""Views that go bad under a running node stop it once, and the next start rebuilds them."""
+
+import os
+import signal
+
+import pytest
+import trio
+
+from chronosdb.client import ChronosError
+from tests.process.harness import TOPIC, client, events, now_ms
+
+
+def corrupt(table):
+    with table.open("r+b") as file:
+        file.write(table.read_bytes().replace(b"event-", b"evenT-"))
+
+
+def truncate(table):
+    """Make the mapped pages unreadable, as a bad sector does."""
+    os.truncate(table, 0)
+
+
+async def fail_to_get(db):
+    with pytest.raises(ChronosError):
+        await db.get(TOPIC, "event-5")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("damage", "exit_code"), [(corrupt, 1), (truncate, -signal.SIGBUS)])
+async def test_damage_met_by_a_request_ends_in_a_rebuild(start_node, damage, exit_code):
+    node = await start_node(wrapper=("sh", "-c", 'ulimit -c 0; exec "$@"', "sh"))
+    async with client(node) as db:
+        await db.publish_many(TOPIC, events(100, now_ms() + 3_600_000))
+    await node.stop()
+    await node.start()  # LevelDB turns its log into a table.
+    async with client(node) as db, trio.open_nursery() as nursery:
+        for table in (node.data_dir / "views").glob("*.ldb"):
+            damage(table)
+        nursery.start_soon(fail_to_get, db)
+        assert await node.ended() == exit_code
+        nursery.cancel_scope.cancel()
+    await node.start()
+    assert "rebuilt from the logs" in node.said()
+    assert ("Bus error" in node.said()) == (damage is truncate)
+    async with client(node) as db:
+        assert (await db.get(TOPIC, "event-5")).state == "pending"
+        assert await db.count_pending(TOPIC) == 100
