@@ -22,6 +22,8 @@ _STEP_NS: Final = 5_000_000
 #: Who waits for longer than this is woken before, and waits again: a deadline of its own for each wait
 #: would be a tenth of what a single publish costs a node. Two checks fit in.
 _SOON_MS: Final = 1000
+#: A step forward up to this size may be time that really passed, as on a suspended host.
+CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
 
 
 class Signal:
@@ -72,10 +74,24 @@ class Clock:
         self._waiting: dict[Signal, float] = {}
         #: Somebody does `watch`.
         self._watched = False
+        #: Wall time minus monotonic time when `watch` began.
+        self._first_offset_ns: int | None = None
 
     def now_ms(self) -> int:
         """Milliseconds since the epoch, rounded down: a time shown here has truly come."""
         return self._wall_ns() // 1_000_000
+
+    def credible_ms(self) -> int:
+        """Return the time to delete by: `now_ms`, less an implausible step forward since the start."""
+        now_ms = self.now_ms()
+        if self._first_offset_ns is None:
+            return now_ms
+        steady_ms = self._first_offset_ns // 1_000_000 + self.monotonic_ms()
+        return steady_ms if now_ms > steady_ms + CREDIBLE_STEP_MS else now_ms
+
+    def monotonic_ms(self) -> int:
+        """Return milliseconds since an arbitrary moment; setting the clock does not change them."""
+        return int(trio.current_time() * 1000)
 
     async def wait(self, signal: Signal, until_ms: int | None) -> None:
         """Return when `signal` is raised or the wall clock reads `until_ms`, or earlier after a step.
@@ -111,7 +127,7 @@ class Clock:
             await self._look_again_and_again()
 
     async def _look_again_and_again(self) -> None:
-        offset = self._offset_ns()
+        offset = self._first_offset_ns = self._offset_ns()
         self._watched = True
         try:
             while True:

@@ -3,31 +3,37 @@
 First the copy is on disk there, then the original is settled here: a crash in between repeats the
 copy, and its id, made from the group's life and the position, makes the repetition a duplicate. An
 event therefore is never in neither place.
+
+Letters wait in *lanes*, one per source partition, group and target partition, each with its own task:
+an unreachable target delays only its own letters. Their memory is charged to the group, whose dispatcher
+pauses it at a limit.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-import math
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice, takewhile
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 import trio
 
 from chronosdb.node import faults
 from chronosdb.node.clock import Signal
-from chronosdb.node.fanout.routes import Routes, told_in_time
+from chronosdb.node.fanout.routes import Routes
 from chronosdb.node.partition.dispatcher import DeadLetter
+from chronosdb.node.partition.letter_queue import LetterQueue
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.reply import told
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE
-from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict
 from chronosdb.wire.letters import SUFFIX, Facts, with_facts
 
 logger = logging.getLogger(__name__)
@@ -49,43 +55,28 @@ class Topics(Protocol):
         ...
 
 
-class _Queue:
-    """The letters of one partition, in the order in which they are tried."""
+class _Route(NamedTuple):
+    source: Partition
+    group: str
+    since_ms: int
+    #: The partition of the dead-letter topic; None until the event's key has been read.
+    target: int | None
 
-    def __init__(self, source: Partition) -> None:
-        self.source = source
-        #: Bounded by the leases in flight: each letter is a position that no one is sent any more.
-        self.letters: deque[DeadLetter] = deque()
-        #: Not tried before this time of trio's clock.
-        self.again_s = 0.0
-        #: How many go together: fewer after a refusal, which may be the fault of one of them.
-        self._together = _TOGETHER
-        #: How many of the first were tried last.
-        self.tried = 1
 
-    def first(self) -> list[DeadLetter]:
-        """The next ones, all from one life of a group."""
-        life = self.letters[0].group, self.letters[0].since_ms
-        some = islice(self.letters, self._together)
-        return list(takewhile(lambda letter: (letter.group, letter.since_ms) == life, some))
+@dataclass(slots=True)
+class _Lane:
+    route: _Route
+    #: Shared by all lanes to one target, so that an unreachable one ties up a single request.
+    turn: trio.Lock
+    letters: LetterQueue = field(default_factory=LetterQueue)
+    batch_size: int = _TOGETHER
+    charged_bytes: int = 0
 
-    def arrived(self) -> None:
-        """Those that were tried are where they belong."""
-        for _ in range(self.tried):
-            self.letters.popleft()
-        self._together = min(2 * self._together, _TOGETHER)
-
-    def refused(self) -> None:
-        """Half of them go next, at once; when one alone is refused, the others go first."""
-        if self._together > 1:
-            self._together //= 2
-            self.again_s = 0.0
-        else:
-            self.letters.rotate(-1)
-
-    def kept(self) -> None:
-        """The others go first: they may belong to a partition that can be reached."""
-        self.letters.rotate(-self.tried)
+    def charge(self) -> None:
+        """Report the change in memory to the group's dispatcher."""
+        source, group, since_ms, _ = self.route
+        source.dispatcher.charge_letters(group, since_ms, self.letters.nbytes - self.charged_bytes)
+        self.charged_bytes = self.letters.nbytes
 
 
 class DeadLetterOffice:
@@ -94,15 +85,18 @@ class DeadLetterOffice:
     def __init__(self, topics: Topics, routes: Routes) -> None:
         self._topics = topics
         self._routes = routes
-        #: Each partition in turn. Invariant: none is empty.
-        self._queues: dict[Partition, _Queue] = {}
+        #: Invariant: each has a task, or is in `_unstarted`.
+        self._lanes: dict[_Route, _Lane] = {}
+        self._unstarted: deque[_Lane] = deque()
+        self._turns: WeakValueDictionary[tuple[str, int | None], trio.Lock] = WeakValueDictionary()
+        #: Lets only one lane read its events in each pass of the event loop.
+        self._reading = trio.Lock()
         self._wake = Signal()
         self._stopping = False
 
     def post(self, partition: Partition, letters: Sequence[DeadLetter]) -> None:
-        """Take these letters over; they are settled when they have arrived."""
-        self._queues.setdefault(partition, _Queue(partition)).letters.extend(letters)
-        self._wake.set()
+        """Take over letters of one group; they are settled when they have arrived."""
+        self._enqueue(_Route(partition, letters[0].group, letters[0].since_ms, None), letters)
 
     def stop(self) -> None:
         """Let `run` return; what is left is found again after a restart."""
@@ -111,92 +105,103 @@ class DeadLetterOffice:
 
     async def run(self) -> None:
         """Deliver until stopped."""
-        while not self._stopping:
-            queue = self._next()
-            if queue is None:
-                await self._pause()
-                continue
+        async with trio.open_nursery() as nursery:
+            while not self._stopping:
+                while self._unstarted:
+                    nursery.start_soon(self._drain, self._unstarted.popleft())
+                await self._wake.wait()
+            nursery.cancel_scope.cancel()
+
+    def _enqueue(self, route: _Route, letters: Sequence[DeadLetter]) -> None:
+        lane = self._lanes.get(route)
+        if lane is None:
+            turn = self._turns.setdefault((route.source.id.topic, route.target), trio.Lock())
+            lane = self._lanes[route] = _Lane(route, turn)
+            self._unstarted.append(lane)
+            self._wake.set()
+        lane.letters.extend(letters)
+        lane.charge()
+
+    async def _drain(self, lane: _Lane) -> None:
+        """Empty a lane. If its source stops first, the next leader delivers the events again."""
+        source = lane.route.source
+        while lane.letters and not source.stopping:
             try:
-                await self._deliver(queue)
+                async with lane.turn:
+                    arrived = await self._send_batch(lane)
+                if arrived:
+                    await told(partial(source.dispatcher.dead_lettered, arrived))
+                for letter in arrived:
+                    _log(source, letter, source.id.topic + SUFFIX)
             except ChronosError as error:
-                if not self._stopping and not queue.source.stopping:
-                    logger.warning("dead letters of %s wait: %s", queue.source.id.topic, error)
-                queue.again_s = trio.current_time() + _RETRY_S
-                if error.retryable:
-                    queue.kept()
-                else:  # It is a letter itself.
-                    queue.refused()
-            else:
-                queue.arrived()
-            del self._queues[queue.source]
-            if queue.letters:  # behind the others
-                self._queues[queue.source] = queue
+                if not source.stopping:
+                    logger.warning("dead letters of %s wait: %s", source.id.topic, error)
+                    await trio.sleep(_RETRY_S)
+            lane.charge()
+        del self._lanes[lane.route]
 
-    def _next(self) -> _Queue | None:
-        """The queue whose turn it is."""
-        for source in [source for source in self._queues if source.stopping]:
-            # Its topic was deleted, or it is led elsewhere or later, and whoever leads it then finds
-            # these letters again.
-            del self._queues[source]
-        now_s = trio.current_time()
-        ready = (queue for queue in self._queues.values() if queue.again_s <= now_s)
-        return next(ready, None)
-
-    async def _pause(self) -> None:
-        again_s = min((queue.again_s for queue in self._queues.values()), default=math.inf)
-        with trio.move_on_at(again_s):
-            await self._wake.wait()
-
-    async def _deliver(self, queue: _Queue) -> None:
-        """Copy the first letters, then settle them.
+    async def _send_batch(self, lane: _Lane) -> list[DeadLetter]:
+        """Publish the next letters of a lane, and return those that have arrived.
 
         Raises:
-            ChronosError: some have not arrived; the others are settled.
+            ChronosError: none has arrived; they stay in the lane.
         """
-        source, letters = queue.source, queue.first()
-        queue.tried = 1
-        name = source.id.topic + SUFFIX
-        topic = await self._topics.dead_letter_topic(name)
-        if self._stopping or source.stopping:
-            raise Overloaded("the node is shutting down, and the partition may be closed by now")
-        rows = _copies(source, letters)
-        queue.tried = len(rows)
-        by_index: defaultdict[int, list[tuple[DeadLetter, Row]]] = defaultdict(list)
+        source, _, _, target = lane.route
+        if source.stopping:  # Its topic may be deleted: do not create a dead-letter topic for it.
+            return []
+        topic = await self._topics.dead_letter_topic(source.id.topic + SUFFIX)
+        async with self._reading:
+            batch = {} if source.stopping else self._take_batch(lane, topic.partitions)
+        if target is None or not batch:
+            return []
+        letters = list(batch)
+        try:
+            await self._routes.publish(
+                topic.name, target, EventBatch(encode_batch([*batch.values()]))
+            )
+        except ChronosError as error:
+            if (
+                error.retryable
+            ):  # Probe with one letter: requests that time out pile up at the target.
+                lane.batch_size = 1
+                lane.letters.put_back(letters)
+                raise
+            if len(letters) > 1:  # Bisect to find the letter that is refused.
+                lane.batch_size = len(letters) // 2
+                lane.letters.put_back(letters)
+                return []
+            # A conflict means that it was stored before a crash, with another reason.
+            if not isinstance(error, Conflict):
+                lane.letters.extend(letters)
+                raise
+        lane.batch_size = min(2 * lane.batch_size, _TOGETHER)
+        return letters
+
+    def _take_batch(self, lane: _Lane, partitions: int) -> dict[DeadLetter, Row]:
+        """Take the next letters: return those for this lane's target, and move the others to theirs.
+
+        Raises:
+            ChronosError: the first event cannot be read; its letter is now the last of the lane.
+        """
+        route, letters = lane.route, lane.letters.take(lane.batch_size)
+        if route.target is None and partitions == 1:  # No need to read the keys.
+            self._enqueue(route._replace(target=0), letters)
+            return {}
+        try:
+            rows = _copies(route.source, letters)
+        except ChronosError:
+            lane.letters.put_back(letters[1:])
+            lane.letters.extend(letters[:1])
+            raise
+        lane.letters.put_back(letters[len(rows) :])
+        by_target: defaultdict[int | None, dict[DeadLetter, Row]] = defaultdict(dict)
         for letter, row in zip(letters, rows, strict=False):
             if row is not None:
-                index = partition_for(row.key or None, row.message_id, topic.partitions)
-                by_index[index].append((letter, row))
-        arrived, refusals = await self._copy_all(name, by_index)
-        if arrived:
-            await told_in_time(partial(source.dispatcher.dead_lettered, arrived))
-        for letter in arrived:
-            _log(source, letter, name)
-        if refusals:  # Who has arrived is passed over the next time.
-            raise min(refusals, key=lambda error: error.retryable)
-
-    async def _copy_all(
-        self, name: str, by_index: Mapping[int, Sequence[tuple[DeadLetter, Row]]]
-    ) -> tuple[list[DeadLetter], list[ChronosError]]:
-        """Those that have arrived, and why the others have not."""
-        arrived: list[DeadLetter] = []
-        refusals: list[ChronosError] = []
-
-        async def copy(index: int, some: Sequence[tuple[DeadLetter, Row]]) -> None:
-            batch = EventBatch(encode_batch([row for _, row in some]))
-            try:
-                await self._routes.publish(name, index, batch)
-            except ChronosError as error:
-                # A conflict of one alone: it is there, for another reason, from before a crash.
-                if len(some) > 1 or not isinstance(error, Conflict):
-                    refusals.append(error)
-                    return
-            arrived.extend(letter for letter, _ in some)
-
-        # At once: each partition that does not answer takes seconds.
-        async with trio.open_nursery() as nursery:
-            for index, some in by_index.items():
-                nursery.start_soon(copy, index, some)
-        return arrived, refusals
+                by_target[partition_for(row.key or None, row.message_id, partitions)][letter] = row
+        batch = by_target.pop(route.target, {})
+        for target, others in by_target.items():
+            self._enqueue(route._replace(target=target), list(others))
+        return batch
 
 
 def _log(source: Partition, letter: DeadLetter, name: str) -> None:

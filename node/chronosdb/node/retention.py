@@ -50,7 +50,7 @@ class Retention:
         self._wake.set()
 
     async def _look_at(self, retirement: Retirement, ended: trio.Event) -> None:
-        await retirement.run(self._env.clock.now_ms())
+        await retirement.run(self._env.clock.credible_ms())
         ended.set()
 
     def _limited(self) -> list[Retirement]:

@@ -13,13 +13,15 @@ from chronosdb.sched.lease import Lease, LeaseTable
 from chronosdb.sched.pending import PendingSet
 from chronosdb.sched.recurrence import Recurrence
 from chronosdb.sched.retry import ATTEMPTS_MAX, RetryPolicy
-from chronosdb.sched.retry_queue import Retry, RetryQueue
-from chronosdb.sched.runs import Run, RunMap, RunSet, within
+from chronosdb.sched.retry_queue import RetryQueue
+from chronosdb.sched.retry_table import RETRY_ROW, Retry, RetryRows, RetryTable
+from chronosdb.sched.runs import Run, RunMap, RunSet
 from chronosdb.sched.wheel import Wheel
 from chronosdb.sched.zones import RELEASE as TZDATA_RELEASE
 
 __all__ = [
     "ATTEMPTS_MAX",
+    "RETRY_ROW",
     "TZDATA_RELEASE",
     "CatchUp",
     "CorruptStateError",
@@ -36,6 +38,8 @@ __all__ = [
     "Retry",
     "RetryPolicy",
     "RetryQueue",
+    "RetryRows",
+    "RetryTable",
     "Run",
     "RunMap",
     "RunSet",
@@ -44,5 +48,4 @@ __all__ = [
     "Wheel",
     "assign",
     "wanted",
-    "within",
 ]

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import numpy as np
+
 from chronosdb.sched import varint
 from chronosdb.sched.errors import CorruptStateError
 from chronosdb.sched.runs import RunSet, count
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from chronosdb.sched.runs import Run
 
 VERSION: Final = 1
@@ -55,9 +55,9 @@ class Cursor:
         """Everything below is settled; this position is not."""
         return self._low
 
-    def above(self) -> Iterator[Run]:
-        """The settled runs above the low mark, in order."""
-        return iter(self._above)
+    def above(self) -> RunSet:
+        """Return a copy of the settled runs above the low mark."""
+        return self._above.copy()
 
     def settle(self, start: int, stop: int) -> list[Run]:
         """Settle `[start, stop)`; return the runs of it that were not settled before."""
@@ -88,11 +88,7 @@ class Cursor:
 
     def to_bytes(self) -> bytes:
         """The cursor in the format of this module's docstring."""
-        numbers = [self._low]
-        reached = self._low
-        for start, stop in self._above:
-            numbers += start - reached, stop - start
-            reached = stop
+        numbers = np.diff(self._above.edges(), prepend=(0, self._low)).tolist()
         return bytes([VERSION]) + varint.encode(numbers)
 
     @classmethod

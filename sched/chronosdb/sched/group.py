@@ -22,8 +22,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from chronosdb.sched.lease import Lease, LeaseTable, Piece
-from chronosdb.sched.retry import ATTEMPTS_MAX
-from chronosdb.sched.retry_queue import Retry, RetryQueue
+from chronosdb.sched.retry import ATTEMPTS_MAX, DURATION_MAX_MS
+from chronosdb.sched.retry_queue import RetryQueue
+from chronosdb.sched.retry_table import Retry, RetryRows, RetryTable
 from chronosdb.sched.runs import RunSet
 
 if TYPE_CHECKING:
@@ -84,17 +85,21 @@ class GroupQueue:
         self._fresh = cursor.low
         # Invariant: positions at or above `_fresh` that are not fresh: settled, acked, or
         # delivered before a restart. Below it, nothing.
-        self._ahead = RunSet(cursor.above())
+        self._ahead = cursor.above()
         # Invariant: positions in `_acked`, `_parked`, `_leases` and `_retries` are unsettled and
         # disjoint, and together with the settled ones are all below `_fresh` and all of `_ahead`.
         self._acked = RunSet()
         self._parked = RunSet()
         self._leases = LeaseTable()
-        self._retries = RetryQueue()
-        for position, retry in (retries or {}).items():
-            if not cursor.is_settled(position):
-                self._retries.put(position, retry)
-                self._ahead.add(position, position + 1)
+        saved = RetryTable(retries)
+        saved.drop(0, cursor.low)
+        self._retries = RetryQueue(saved)
+        if saved:
+            positions = saved.rows()["position"].copy()
+            is_settled = self._ahead.holds(positions)
+            for position in positions[is_settled].tolist():
+                self._retries.drop(position, position + 1)
+            self._ahead.add_many(positions[~is_settled])
 
     @property
     def cursor(self) -> Cursor:
@@ -111,6 +116,21 @@ class GroupQueue:
         """How many positions are in flight, whoever holds them."""
         return len(self._leases)
 
+    @property
+    def retrying(self) -> int:
+        """How many positions wait for another attempt."""
+        return len(self._retries)
+
+    @property
+    def dead_letters(self) -> int:
+        """How many positions wait to be dead-lettered."""
+        return len(self._parked)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether first deliveries are paused by `max_waiting`. Retries continue, and make room."""
+        return len(self._retries) + len(self._parked) >= self.policy.max_waiting
+
     def parked(self) -> list[Run]:
         """The positions to be dead-lettered that are not settled yet."""
         return list(self._parked)
@@ -125,13 +145,14 @@ class GroupQueue:
         Due retries first, then fresh positions, each in position order.
         """
         deadline_ms = now_ms + self.policy.ack_timeout_ms
+        fresh_end = 0 if self.is_full else end
         retries = self._retries.take(limit, end, now_ms)
         pieces = _coalesced(
             (position, Lease(member, retry.attempt, deadline_ms, retry.failures))
             for position, retry in retries
         )
         first = Lease(member, 1, deadline_ms)
-        pieces += [(*run, first) for run in self._take_fresh(limit - len(retries), end)]
+        pieces += [(*run, first) for run in self._take_fresh(limit - len(retries), fresh_end)]
         for piece in pieces:
             self._leases.grant(*piece)
         return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
@@ -149,8 +170,7 @@ class GroupQueue:
             if grant.attempt > 1:
                 for first, stop, lease in ended:
                     retry = Retry(lease.attempt, now_ms, lease.failures)
-                    for position in range(first, stop):
-                        self._retries.put(position, retry)
+                    self._retries.put(first, retry, stop - first)
             elif start < grant.stop:
                 if grant.stop < self._fresh:  # What lies before the next run was not fresh.
                     self._ahead.add(grant.stop, self._fresh)
@@ -231,7 +251,7 @@ class GroupQueue:
                 self._take_back(piece, now_ms)
         return failures
 
-    def set_back(self, by_ms: int, now_ms: int) -> list[Failure]:
+    def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
         """The clock was set back by so much, to `now_ms`: nothing waits until it is there again.
 
         What waits no longer than its policy says stays as it is: it may be from before the clock was ahead.
@@ -239,8 +259,9 @@ class GroupQueue:
         Returns what had failed and is tried again at another time now, to be saved with that.
         """
         self._leases.set_back(by_ms, now_ms + self.policy.ack_timeout_ms)
-        earlier = self._retries.set_back(by_ms, now_ms + self.policy.backoff_max_ms)
-        return [Failure(position, retry.attempt - 1, retry) for position, retry in earlier]
+        # After a step of years, a long delay set by the correct clock cannot be mistaken for it.
+        wait_ms = max(self.policy.backoff_max_ms, by_ms - DURATION_MAX_MS)
+        return self._retries.set_back(by_ms, now_ms + wait_ms)
 
     def release(self, member: int, now_ms: int) -> list[Run]:
         """Take back all that a member held that left; it is due again at once.
@@ -274,7 +295,7 @@ class GroupQueue:
         """Whether `take` would hand out anything."""
         if self._retries.has_due(end, now_ms):
             return True
-        return self._ahead.next_gap(self._fresh, end) is not None
+        return self._ahead.next_gap(self._fresh, end) is not None and not self.is_full
 
     def lag(self, end: int) -> int:
         """How many positions below `end` are not settled."""
@@ -315,8 +336,7 @@ class GroupQueue:
         """Let a run that nobody holds any more be tried again at once."""
         start, stop, lease = piece
         retry = Retry(_next(lease.attempt), now_ms, lease.failures)
-        for position in range(start, stop):
-            self._retries.put(position, retry)
+        self._retries.put(start, retry, stop - start)
 
     def _failed(
         self, piece: Piece, now_ms: int, unit: float, delay_ms: int | None = None
@@ -330,8 +350,7 @@ class GroupQueue:
         if delay_ms is None:
             delay_ms = self.policy.delay_ms(failures, unit)
         retry = Retry(_next(lease.attempt), now_ms + delay_ms, failures)
-        for position in range(start, stop):
-            self._retries.put(position, retry)
+        self._retries.put(start, retry, stop - start)
         return [Failure(position, lease.attempt, retry) for position in range(start, stop)]
 
 

@@ -39,6 +39,8 @@ class RetryPolicy:
     multiplier: float = 2.0
     #: The largest fraction by which chance shortens a wait, 0 to 1.
     jitter: float = 0.2
+    #: First deliveries pause while this many failed ones wait to be retried or dead-lettered.
+    max_waiting: int = 2_000_000
 
     def __post_init__(self) -> None:
         _check("max_attempts", self.max_attempts, 1, ATTEMPTS_MAX)
@@ -47,6 +49,7 @@ class RetryPolicy:
         _check("backoff_ms", self.backoff_ms, 0, self.backoff_max_ms)
         _check("multiplier", self.multiplier, 1, MULTIPLIER_MAX)
         _check("jitter", self.jitter, 0, 1)
+        _check("max_waiting", self.max_waiting, 1, math.inf)
 
     def exhausted(self, failures: int) -> bool:
         """Whether no attempt follows after so many that failed."""

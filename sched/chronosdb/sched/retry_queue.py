@@ -2,25 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from chronosdb.sched.heap import LazyHeap
-from chronosdb.sched.runs import within
+from chronosdb.sched.retry_table import RetryTable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-
-@dataclass(frozen=True, slots=True)
-class Retry:
-    """The number of the next attempt, and the time before which it is not made."""
-
-    attempt: int
-    due_ms: int
-    #: How many attempts failed so far; the others ended because their member left.
-    failures: int = 0
+    from chronosdb.sched.retry_table import Retry, RetryRows
 
 
 class RetryQueue:
@@ -29,62 +18,57 @@ class RetryQueue:
     A retry once seen due stays due, also if the clock steps back.
     """
 
-    __slots__ = ("_due", "_retries", "_waiting")
+    __slots__ = ("_due", "_waiting")
 
-    def __init__(self) -> None:
-        # Invariant: a position in here is in exactly one of the heaps, and no other is.
-        self._retries: dict[int, Retry] = {}
-        self._waiting: LazyHeap[tuple[int, int]] = LazyHeap()
-        self._due: LazyHeap[int] = LazyHeap()
+    def __init__(self, retries: Mapping[int, Retry] | None = None) -> None:
+        # Invariant: no position is in both.
+        self._waiting = RetryTable(retries)
+        self._due = RetryTable()
 
     def __len__(self) -> int:
-        return len(self._retries)
+        return len(self._waiting) + len(self._due)
 
     def __contains__(self, position: int) -> bool:
-        return position in self._retries
+        return position in self._waiting or position in self._due
 
     def view(self) -> Mapping[int, Retry]:
-        """All retries by position, read-only and live."""
-        return MappingProxyType(self._retries)
+        """Return a snapshot of all retries, by position."""
+        snapshot = RetryTable(self._waiting)
+        snapshot.update(self._due.rows())
+        return snapshot
 
-    def put(self, position: int, retry: Retry) -> None:
-        """Queue a position that is not queued."""
-        assert position not in self._retries
-        self._retries[position] = retry
-        self._waiting.add((retry.due_ms, position))
+    def put(self, position: int, retry: Retry, count: int = 1) -> None:
+        """Queue `count` consecutive positions, none of which is queued."""
+        assert position not in self
+        self._waiting.put(position, position + count, retry)
 
     def drop(self, start: int, stop: int) -> None:
         """Forget the retries within `[start, stop)`."""
-        for position in within(self._retries, start, stop):
-            retry = self._retries.pop(position)
-            self._waiting.discard((retry.due_ms, position))
-            self._due.discard(position)
+        self._waiting.drop(start, stop)
+        self._due.drop(start, stop)
 
-    def set_back(self, by_ms: int, latest_ms: int) -> list[tuple[int, Retry]]:
-        """Let every retry that is due after `latest_ms` be due so much earlier; these, as they are now."""
-        late = [(p, retry) for p, retry in self._retries.items() if retry.due_ms > latest_ms]
-        earlier = [(p, replace(retry, due_ms=retry.due_ms - by_ms)) for p, retry in late]
-        for position, retry in earlier:
-            self.drop(position, position + 1)
-            self.put(position, retry)
-        return earlier
+    def set_back(self, by_ms: int, latest_ms: int) -> RetryRows:
+        """Make every retry that is due after `latest_ms` due `by_ms` earlier; return the new rows."""
+        changed = RetryTable()
+        for table in (self._waiting, self._due):
+            rows = table.rows()
+            late = rows.compress(rows["due_ms"] > latest_ms)
+            late["due_ms"] -= by_ms
+            table.update(late)
+            changed.update(late)
+        return changed.rows()
 
     def take(self, limit: int, end: int, now_ms: int) -> list[tuple[int, Retry]]:
         """Take up to `limit` due retries below `end`, in position order."""
-        taken: list[tuple[int, Retry]] = []
-        while len(taken) < limit and self.has_due(end, now_ms):
-            position = self._due.pop()
-            taken.append((position, self._retries.pop(position)))
-        return taken
+        return self._due.pop_first(limit, end) if limit and self.has_due(end, now_ms) else []
 
     def has_due(self, end: int, now_ms: int) -> bool:
         """Whether a position below `end` may be tried again."""
-        while (first := self._waiting.min()) is not None and first[0] <= now_ms:
-            self._due.add(self._waiting.pop()[1])
-        position = self._due.min()
-        return position is not None and position < end
+        due_ms = self._waiting.earliest_ms()
+        if due_ms is not None and due_ms <= now_ms:
+            self._due.update(self._waiting.pop_due(now_ms))
+        return self._due.has_below(end)
 
     def next_due_ms(self) -> int | None:
         """When the next one falls due, of those that nobody has seen due yet."""
-        first = self._waiting.min()
-        return None if first is None else first[0]
+        return self._waiting.earliest_ms()

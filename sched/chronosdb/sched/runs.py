@@ -6,11 +6,16 @@ is usually a handful of runs, and an operation costs the runs it touches, not th
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
+import numpy as np
+
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
+
+    from numpy.typing import NDArray
 
 V = TypeVar("V")
 
@@ -25,13 +30,6 @@ def count(runs: Iterable[Run]) -> int:
     return total
 
 
-def within(items: Collection[int], start: int, stop: int) -> list[int]:
-    """Those of a set, or of a dict's keys, in `[start, stop)`: costs the smaller of the two."""
-    if stop - start <= len(items):
-        return [item for item in range(start, stop) if item in items]
-    return [item for item in items if start <= item < stop]
-
-
 class _Runs:
     """Runs in ascending order; what the set and the map have in common."""
 
@@ -39,8 +37,8 @@ class _Runs:
 
     def __init__(self) -> None:
         # Invariant: starts[i] < stops[i] <= starts[i + 1].
-        self._starts: list[int] = []
-        self._stops: list[int] = []
+        self._starts = array("q")
+        self._stops = array("q")
 
     def _index(self, item: int) -> int | None:
         """Which run holds `item`."""
@@ -67,7 +65,7 @@ class _Runs:
             Whether something is left of the first run before `start`, of the last after `stop`.
         """
         left, right = self._starts[first], self._stops[last - 1]
-        starts, stops = [], []
+        starts, stops = array("q"), array("q")
         if left < start:
             starts.append(left)
             stops.append(start)
@@ -107,8 +105,27 @@ class RunSet(_Runs):
     def copy(self) -> RunSet:
         """Another set of the same integers, made without looking at them."""
         twin = RunSet()
-        twin._starts, twin._stops, twin._len = self._starts.copy(), self._stops.copy(), self._len
+        twin._starts, twin._stops, twin._len = self._starts[:], self._stops[:], self._len
         return twin
+
+    def edges(self) -> NDArray[np.int64]:
+        """Return the start and the stop of every run, in one ascending column."""
+        return np.column_stack((self._starts, self._stops)).ravel()
+
+    def holds(self, items: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return which of `items` are in the set."""
+        return (self.edges().searchsorted(items, "right") & 1).astype(np.bool_)
+
+    def add_many(self, items: NDArray[np.int64]) -> None:
+        """Include distinct integers, none of which is in the set."""
+        if not len(items):
+            return
+        starts = np.sort(np.concatenate((self._starts, items)), kind="stable")
+        stops = np.sort(np.concatenate((self._stops, items + 1)), kind="stable")
+        is_gap = stops[:-1] < starts[1:]
+        self._starts = array("q", starts[np.append(True, is_gap)].tobytes())
+        self._stops = array("q", stops[np.append(is_gap, True)].tobytes())
+        self._len += len(items)
 
     def first(self) -> Run | None:
         """The lowest run."""
@@ -130,8 +147,9 @@ class RunSet(_Runs):
             self._len += stop - start
             return [(start, stop)]
         added = self._gaps(first, last, start, stop)
-        self._starts[first:last] = [min(start, self._starts[first])]
-        self._stops[first:last] = [max(stop, self._stops[last - 1])]
+        self._starts[first] = min(start, self._starts[first])
+        self._stops[first] = max(stop, self._stops[last - 1])
+        del self._starts[first + 1 : last], self._stops[first + 1 : last]
         self._len += count(added)
         return added
 

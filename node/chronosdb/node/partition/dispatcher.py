@@ -23,7 +23,7 @@ from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
-from chronosdb.sched import Failure, GroupQueue, RetryPolicy, RunSet
+from chronosdb.sched import Failure, GroupQueue, RetryPolicy, RetryRows, RunSet
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver
 
@@ -37,6 +37,8 @@ _EFFORT: Final = 64
 _RETRY_ROWS: Final = 4096
 #: Who waits for so much longer because the clock was set back does not notice.
 _STEP_MS: Final = 1000
+#: A group's deliveries pause while its unpublished dead letters take this much memory.
+_LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class Member(Protocol):
@@ -82,6 +84,10 @@ class Progress:
     #: Failed, and waiting for the next attempt.
     retrying: int
     since_ms: int
+    #: Out of attempts, and not in the dead-letter topic yet.
+    dead_letters: int = 0
+    #: Whether deliveries are paused because too many retries or dead letters wait.
+    is_paused: bool = False
 
 
 @dataclass(slots=True)
@@ -97,6 +103,8 @@ class _Group:
     #: Settlements on their way to the log; others of the reason may join while one is open.
     settling: dict[SettleReason, SettleProposal] = field(default_factory=dict)
     turn: int = 0
+    #: Memory of its unpublished dead letters.
+    letter_bytes: int = 0
 
     def next_member(self) -> Member | None:
         """A member with room, each in turn."""
@@ -155,7 +163,8 @@ class Dispatcher:
             queue = GroupQueue(policy, saved.cursor, saved.retries)
             now_ms = self._env.clock.now_ms()
             # Who saved its retries may have had a clock that was ahead.
-            queue.set_back(max(0, self._committer.last_ts_ms - now_ms), now_ms)
+            if self._committer.last_ts_ms > now_ms:
+                queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
             self._groups[name] = _Group(name, saved, queue)
             self._pass_over_deleted(name)
         else:
@@ -183,9 +192,19 @@ class Dispatcher:
             return None
         cursor, end = saved.cursor, self._committer.end_position
         group = self._groups.get(name)
-        leased = 0 if group is None else group.queue.leased
-        retrying = len(saved.retries if group is None else group.queue.retries)
-        return Progress(cursor.low, end, cursor.lag(end), leased, retrying, saved.since_ms)
+        if group is None:
+            return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), saved.since_ms)
+        queue = group.queue
+        return Progress(
+            cursor.low,
+            end,
+            cursor.lag(end),
+            queue.leased,
+            queue.retrying,
+            saved.since_ms,
+            dead_letters=queue.dead_letters,
+            is_paused=queue.is_full or group.letter_bytes >= _LETTER_BYTES_MAX,
+        )
 
     def in_flight(self, name: str, member: Member) -> int:
         """How many deliveries a member holds here."""
@@ -239,11 +258,22 @@ class Dispatcher:
             and group.queue.is_parked(letter.position)
         )
 
+    def charge_letters(self, name: str, since_ms: int, nbytes: int) -> None:
+        """Account for memory that a group's dead letters have taken, or freed if negative."""
+        group = self._groups.get(name)
+        if group is not None and group.saved.since_ms == since_ms:
+            group.letter_bytes += nbytes
+            if nbytes < 0:
+                self.wake()
+
     def dead_lettered(self, letters: Sequence[DeadLetter], outcome: Outcome) -> None:
         """These events of one group are in the dead-letter topic: settle them, if that is still wanted."""
         runs = [(one.position, one.position + 1) for one in letters if self.wants(one)]
         if runs:
-            self._settle(letters[0].group, runs, SettleReason.DEAD_LETTERED, outcome)
+            group = self._groups[letters[0].group]
+            self._settle(
+                group.name, self._acked(group, RunSet(runs), 0), SettleReason.DEAD_LETTERED, outcome
+            )
         else:
             outcome(None)
 
@@ -321,7 +351,8 @@ class Dispatcher:
         self._seen_ms, by_ms = now_ms, self._seen_ms - now_ms
         if by_ms > _STEP_MS:
             for group in self._groups.values():
-                self._failed(group.name, group.queue.set_back(by_ms, now_ms), "", _ignore)
+                self._log_retries(group.name, group.queue.set_back(by_ms, now_ms), _ignore)
+            self.wake()
         return now_ms
 
     def _pass_over_deleted(self, name: str) -> None:
@@ -343,7 +374,7 @@ class Dispatcher:
 
     def _deliver(self, group: _Group, now_ms: int) -> bool:
         """Send what there is and the members have room for; or as much as a turn allows, then True."""
-        end = self._committer.end_position
+        end = self._committer.end_position if group.letter_bytes < _LETTER_BYTES_MAX else 0
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
         taken, enough = 0, self._reader.effort + _EFFORT
@@ -393,6 +424,8 @@ class Dispatcher:
         """Note in the queue that `runs` are done with; those of them for which that is new."""
         fired = self._committer.end_position
         known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
+        if group.queue.is_full:
+            self.wake()  # This may make room.
         return [new for start, stop in known for new in group.queue.ack(start, stop, end)]
 
     def _settle(
@@ -428,15 +461,20 @@ class Dispatcher:
             for f in failures
             if f.retry is None
         ]
-        for first in range(0, len(rows), _RETRY_ROWS):
-            some = rows[first : first + _RETRY_ROWS]
-            told = outcome if first + _RETRY_ROWS >= len(rows) else _ignore
-            self._committer.submit(proposals.retry(name, saved, some, told))
+        self._log_retries(name, rows, outcome)
         if dead:
             self._on_dead_letters(dead)
             outcome(None)
         if failures:
             self.wake()
+
+    def _log_retries(
+        self, name: str, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
+    ) -> None:
+        for first in range(0, len(rows), _RETRY_ROWS):
+            some = rows[first : first + _RETRY_ROWS]
+            told = outcome if first + _RETRY_ROWS >= len(rows) else _ignore
+            self._committer.submit(proposals.retry(name, self._groups[name].saved, some, told))
 
 
 def _ignore(_: ChronosError | None) -> None:

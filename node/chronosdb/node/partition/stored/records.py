@@ -33,6 +33,7 @@ import msgspec
 import numpy as np
 
 from chronosdb.node.partition.stored.due import Due, Int64s
+from chronosdb.sched import RETRY_ROW, RetryRows
 from chronosdb.wal import Draft, Record
 from chronosdb.wire import EventBatch
 
@@ -103,13 +104,16 @@ class Retries(msgspec.Struct, frozen=True, array_like=True):
     @property
     def rows(self) -> list[RetryRow]:
         """The retries, one per position."""
-        columns = (
-            memoryview(self.positions).cast("q"),
-            memoryview(self.attempts).cast("H"),
-            memoryview(self.due).cast("q"),
-            memoryview(self.failures).cast("H"),
-        )
-        return [RetryRow(*row) for row in zip(*columns, strict=True)]
+        return [RetryRow(*row) for row in self.packed.tolist()]
+
+    @property
+    def packed(self) -> RetryRows:
+        """The same rows as one array."""
+        rows = np.empty(len(self.positions) // 8, RETRY_ROW)
+        columns = (self.positions, self.attempts, self.due, self.failures)
+        for name, column in zip(RetryRow._fields, columns, strict=True):
+            rows[name] = np.frombuffer(column, RETRY_ROW[name])
+        return rows
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True):
@@ -171,20 +175,15 @@ def settle(group: str, reason: SettleReason, runs: Iterable[Run], ts_ms: int, ep
     return _draft(Kind.SETTLE, Settle(group, reason, packed), ts_ms, epoch)
 
 
-def retry(group: str, rows: Sequence[RetryRow], ts_ms: int, epoch: int) -> Draft:
+def retry(group: str, rows: Sequence[RetryRow] | RetryRows, ts_ms: int, epoch: int) -> Draft:
     """A RETRY record."""
     return _draft(Kind.RETRY, retries(group, rows), ts_ms, epoch)
 
 
-def retries(group: str, rows: Sequence[RetryRow]) -> Retries:
+def retries(group: str, rows: Sequence[RetryRow] | RetryRows) -> Retries:
     """Failed deliveries of a group as columns."""
-    return Retries(
-        group,
-        array("q", [row.position for row in rows]).tobytes(),
-        array("H", [row.attempt for row in rows]).tobytes(),
-        array("q", [row.due_ms for row in rows]).tobytes(),
-        array("H", [row.failures for row in rows]).tobytes(),
-    )
+    packed = np.asarray(rows, RETRY_ROW)
+    return Retries(group, *[packed[name].tobytes() for name in RetryRow._fields])
 
 
 def groups(stand: Sequence[GroupStands], ts_ms: int, epoch: int) -> Draft:

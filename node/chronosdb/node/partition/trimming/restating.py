@@ -75,7 +75,7 @@ class GroupsProposal:
         """
         state = staging.state
         # By the time of the record that this writes: no later one is older.
-        window = state.window_at(staging.now_ms, self._window_ms)
+        window = state.window_at(max(staging.now_ms, state.applied_ms), self._window_ms)
         if window.lsn < self._cut.lsn or settled(state) < self._cut.position:
             raise Conflict("a group began, or the dedup window was not as far as it seemed")
         stand = [group.stands(name) for name, group in state.groups.items()]

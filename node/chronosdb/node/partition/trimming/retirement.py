@@ -69,14 +69,18 @@ def may_go(
     window_lsn: int,
     position: int,
     carried_bytes: int = 0,
+    old_lsn: int = 0,
 ) -> Sequence[SegmentInfo]:
     """The oldest segments that nothing needs: below the dedup window, and below `position`.
 
     What was stored again and is pending: the log is none the smaller for that being stored once more.
+    Records below `old_lsn` are older than the limit, whatever their timestamps say.
     """
     total = segments[-1].end.lsn - segments[0].start.lsn - carried_bytes
     for count, segment in enumerate(segments[:-1]):
-        is_old = limits.ms and segment.end.ts_ms <= now_ms - limits.ms
+        is_old = limits.ms and (
+            segment.end.ts_ms <= now_ms - limits.ms or segment.end.lsn <= old_lsn
+        )
         is_too_much = limits.nbytes and total > limits.nbytes
         is_needed = segment.end.lsn > window_lsn or segment.end.position > position
         if is_needed or not (is_old or is_too_much):
@@ -163,6 +167,7 @@ class Retirement:
         keeper = self.limits.keeper
         if keeper is not None and keeper not in self._state.groups:
             return ()
+        self._committer.observe_time()
         return self._expired(now_ms, settled(self._state))
 
     def _expired(self, now_ms: int, position: int) -> Sequence[SegmentInfo]:
@@ -170,8 +175,8 @@ class Retirement:
         segments = self._log.segments()
         if len(segments) == 1:
             return ()
-        log_ms = max(now_ms, self._log.last_ts_ms) - _WINDOW_SLACK_MS
-        window = self._state.window_at(log_ms, self._window_ms)
+        log_ms = max(now_ms, self._log.last_ts_ms)
+        window = self._state.window_at(log_ms, self._window_ms + _WINDOW_SLACK_MS)
         return may_go(
             segments,
             self.limits,
@@ -179,6 +184,7 @@ class Retirement:
             window_lsn=window.lsn,
             position=position,
             carried_bytes=self._carried_bytes(segments[0].start.lsn),
+            old_lsn=self._state.age.older_than(self.limits.ms).lsn,
         )
 
     def _carried_bytes(self, start_lsn: int) -> int:

@@ -22,19 +22,21 @@ from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
-from chronosdb.node.partition.stored.records import GroupStands, Kind, RetryRow
+from chronosdb.node.partition.stored.records import GroupStands, Kind
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.epochs import EpochHistory, Reign
 from chronosdb.node.partition.views.forgetting import Forgetting, Place
+from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
-from chronosdb.sched import CorruptStateError, Cursor, Retry, within
+from chronosdb.sched import CorruptStateError, Cursor, RetryRows, RetryTable
 from chronosdb.wal import KeyValue, Log, Record
 
 logger = logging.getLogger(__name__)
 
 _META_KEY: Final = b"meta"
 _FORGOTTEN_KEY: Final = b"forgotten"
+_AGE_KEY: Final = b"age"
 _GROUPS: Final = b"group:"
 _IDS: Final = b"id:"
 _TIMERS: Final = b"timer:"
@@ -70,35 +72,34 @@ class GroupState:
     #: Settled positions. Invariant (I7): never goes back, except by a GROUP record (reset).
     cursor: Cursor
     #: Failed deliveries to try again. Invariant: none of them is settled.
-    retries: dict[int, Retry] = field(default_factory=dict)
+    retries: RetryTable = field(default_factory=RetryTable)
     #: Log time at which it began, or began again: tells its successive lives apart.
     since_ms: int = 0
 
     def settle(self, start: int, stop: int) -> None:
         """Positions `start` … `stop` - 1 need no more deliveries."""
         self.cursor.settle(start, stop)
-        if self.retries:
-            for position in within(self.retries, start, stop):
-                del self.retries[position]
+        self.retries.drop(start, stop)
 
-    def retry(self, row: RetryRow) -> None:
-        """A delivery failed; an ack that came first wins (I8)."""
-        if not self.cursor.is_settled(row.position):
-            self.retries[row.position] = Retry(row.attempt, row.due_ms, row.failures)
+    def retry(self, rows: RetryRows) -> None:
+        """Record failed deliveries; an ack that came first wins (I8)."""
+        is_open = [not self.cursor.is_settled(position) for position in rows["position"].tolist()]
+        self.retries.update(rows.compress(is_open))
 
     def copy(self) -> GroupState:
         """As it is now."""
-        return GroupState(self.cursor.copy(), self.retries.copy(), self.since_ms)
+        return GroupState(self.cursor.copy(), RetryTable(self.retries), self.since_ms)
 
     def stands(self, name: str) -> GroupStands:
         """All of it, to be written."""
-        rows = [RetryRow(p, r.attempt, r.due_ms, r.failures) for p, r in self.retries.items()]
+        rows = self.retries.rows()
         return GroupStands(records.retries(name, rows), self.cursor.to_bytes(), self.since_ms)
 
     @classmethod
     def of(cls, written: GroupStands) -> GroupState:
         """What `stands` wrote. Raises CorruptStateError."""
-        retries = {r.position: Retry(r.attempt, r.due_ms, r.failures) for r in written.retries.rows}
+        retries = RetryTable()
+        retries.update(written.retries.packed)
         return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms)
 
 
@@ -130,6 +131,9 @@ class PartitionState:
         self.applied_ms = 0
         #: Invariant: the views are a function of exactly the records below this.
         self.applied_lsn = 0
+        #: The offset of the next event there; None until a record has been applied.
+        self._applied_offset: int | None = None
+        self.age = LogAge()
         #: The end of the last GROUPS record. What was deleted of the log, or is about to be, had been
         #: said again by then, as far as it was alive.
         self.restated_lsn = 0
@@ -165,6 +169,7 @@ class PartitionState:
             self._apply_change(record)
         self.applied_lsn = record.next_lsn
         self.applied_ms = record.ts_ms
+        self._applied_offset = record.offset + record.offsets
 
     def _apply_to_groups(self, record: Record) -> None:
         """A group that is not known began in what has been deleted: a GROUPS record will tell."""
@@ -177,8 +182,7 @@ class PartitionState:
             case Kind.RETRY:
                 retries = records.read_retries(record)
                 if (group := self.groups.get(retries.group)) is not None:
-                    for row in retries.rows:
-                        group.retry(row)
+                    group.retry(retries.packed)
             case Kind.GROUP:
                 self._apply_group(records.read_group(record), record.ts_ms)
             case Kind.GROUPS:
@@ -266,13 +270,19 @@ class PartitionState:
         """Ids of events below this are forgotten, but for pending ones; if not yet, by the running checkpoint."""
         return self._forgetting.reached.lsn
 
+    def observe_time(self, now_ms: int, monotonic_ms: int) -> None:
+        """Bring `age` up to date; `window_at` relies on it."""
+        offset = self._applied_offset
+        applied = None if offset is None else Place(self.applied_lsn, offset)
+        self.age.observe(now_ms, monotonic_ms, self.applied_ms, applied)
+
     def window_at(self, log_ms: int, window_ms: int) -> Place:
         """Where a dedup window of this length begins at this log time."""
-        since_ms = log_ms - window_ms
+        since_ms = self.age.credible(log_ms) - window_ms
         first = first_since(self._log, since_ms)
         if first is None:
             return Place(self._log.end_lsn, self._log.next_offset)
-        return Place(first.lsn, first.offset)
+        return max(Place(first.lsn, first.offset), self.age.older_than(window_ms))
 
     def slide_window(self, log_ms: int, window_ms: int) -> None:
         """Ids from before the window may be used again now, unless they are pending.
@@ -308,6 +318,7 @@ class PartitionState:
             _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
             _prefixed(_CARRIED, self.carried.begin_checkpoint()),
             self._saved_groups(),
+            [(_AGE_KEY, self.age.to_bytes())],
             [(_META_KEY, msgspec.msgpack.encode(meta))],
         )
         stale = [
@@ -357,6 +368,7 @@ class PartitionState:
         self.applied_ms = meta.applied_ms
         forgotten = self._store.get(_FORGOTTEN_KEY)
         self._forgetting.begin_at(Place(0, 0) if forgotten is None else _decode_place(forgotten))
+        self.age = LogAge(self._store.get(_AGE_KEY))
         self.timers.load()
         for key, raw in self._store.scan(_GROUPS, _GROUPS[:-1] + b";"):
             saved = _decode_group(raw)
@@ -371,6 +383,7 @@ class PartitionState:
         self.groups.clear()
         self._ended.clear()
         self.epochs.clear()
+        self.age = LogAge()
         # Events that the log has lost are known from CARRY records only, while they are pending.
         start = self._log.segments()[0].start
         self.epoch = self.restated_lsn = self.saved_lsn = 0
@@ -378,7 +391,7 @@ class PartitionState:
         self._forgetting.begin_at(Place(0, 0))
 
     def _saved_groups(self) -> Iterator[tuple[bytes, bytes]]:
-        """Groups as they are now. Encoding a million retries takes a second: who writes them does it."""
+        """Groups as they are now. The thread that writes them also encodes them."""
         groups = [(name, group.copy()) for name, group in self.groups.items()]
         return (
             (_GROUPS + name.encode(), msgspec.msgpack.encode(group.stands(name)))

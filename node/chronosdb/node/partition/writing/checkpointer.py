@@ -29,6 +29,8 @@ _LAG_CHECKPOINTS: Final = 16
 _LAG_MIN_BYTES: Final = 16 * 1024 * 1024
 #: An unsaved event counts as at least this much: small ones take more memory than log.
 _EVENT_BYTES: Final = 256
+#: While log time is ahead of the clock, an idle partition saves its `LogAge` this often.
+_AGE_INTERVAL_S: Final = 3600.0
 
 
 class Checkpointer:
@@ -75,9 +77,15 @@ class Checkpointer:
             or state.dedup.unsaved * _EVENT_BYTES >= limit
         )
 
+    def observe_time(self) -> None:
+        """Let the state read the clocks."""
+        self._state.observe_time(self._env.clock.credible_ms(), self._env.clock.monotonic_ms())
+
     def changed(self) -> None:
         """Records were applied."""
         first = self._changed_ms is None
+        if first or self._state.age.is_ahead:
+            self.observe_time()
         if first:
             self._changed_ms = self._env.clock.now_ms()
         if first or self._state.applied_lsn - self._state.saved_lsn >= self._nbytes:
@@ -91,7 +99,12 @@ class Checkpointer:
         """
         while True:
             due_ms = None if self._changed_ms is None else self._changed_ms + self._interval_ms
-            await self._env.clock.wait(self._changed, due_ms)
+            if due_ms is None and self._state.age.is_ahead:
+                with trio.move_on_after(_AGE_INTERVAL_S):
+                    await self._changed.wait()
+                self.changed()
+            else:
+                await self._env.clock.wait(self._changed, due_ms)
             if self._damage is not None:
                 raise self._damage
             if self._is_due() and not self._has_space():
@@ -113,6 +126,7 @@ class Checkpointer:
             began_s = trio.current_time()
             try:
                 with trio.CancelScope(shield=True):
+                    self.observe_time()
                     self.before()
                     checkpoint = self._state.begin_checkpoint()
                     await self._env.threads.run(checkpoint.write)

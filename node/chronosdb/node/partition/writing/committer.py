@@ -186,6 +186,10 @@ class Committer:
         """Have a checkpoint written; returns when it is in the store."""
         await self._checkpointer.save()
 
+    def observe_time(self) -> None:
+        """Bring the age of the log's records up to date."""
+        self._checkpointer.observe_time()
+
     def has_space(self) -> bool:
         """Whether there is disk space for a checkpoint."""
         return self._log.has_space()
@@ -461,9 +465,10 @@ class Committer:
 
     def _slide_window(self, now_ms: int) -> None:
         """Let ids leave the dedup window, once a second; at once back in, when the clock was set back."""
-        log_ms = max(now_ms, self._log.last_ts_ms)
-        if not 0 <= log_ms - self._window_checked_ms < _WINDOW_CHECK_MS:
-            self._window_checked_ms = log_ms
+        if not 0 <= now_ms - self._window_checked_ms < _WINDOW_CHECK_MS:
+            self._window_checked_ms = now_ms
+            self.observe_time()
+            log_ms = max(now_ms, self._log.last_ts_ms)
             self._state.slide_window(log_ms, self._options.dedup_window_ms)
 
 

@@ -17,7 +17,7 @@ from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.state import GroupState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.sched import RunSet
+from chronosdb.sched import RetryRows, RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
@@ -217,7 +217,9 @@ class WriteProposal:
         self.outcome(error)
 
 
-def retry(group: str, of: GroupState, rows: Sequence[RetryRow], outcome: Outcome) -> WriteProposal:
+def retry(
+    group: str, of: GroupState, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
+) -> WriteProposal:
     """Log failed deliveries, so that attempts are counted across restarts."""
 
     def draft(staging: Staging) -> Draft | None:

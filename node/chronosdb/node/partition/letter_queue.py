@@ -1,0 +1,63 @@
+"""A queue of dead letters that wait to be published, compressed when it is long."""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from chronosdb.node.partition.dispatcher import DeadLetter
+
+_BLOCK_LETTERS: Final = 256
+#: Approximate memory of an uncompressed letter, without the text of its reason.
+_LETTER_BYTES: Final = 160
+
+_decode: Final = msgspec.msgpack.Decoder(list[DeadLetter]).decode
+
+
+class LetterQueue:
+    """First in, first out. Only the letters at both ends are objects; the others take a few bytes."""
+
+    def __init__(self) -> None:
+        self._head: list[DeadLetter] = []
+        self._blocks: deque[bytes] = deque()
+        self._tail: list[DeadLetter] = []
+        #: Approximate memory in use.
+        self.nbytes = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._head or self._blocks or self._tail)
+
+    def extend(self, letters: Sequence[DeadLetter]) -> None:
+        """Append letters."""
+        self.nbytes += _size(letters)
+        for letter in letters:
+            self._tail.append(letter)
+            if len(self._tail) == _BLOCK_LETTERS:
+                self._blocks.append(zlib.compress(msgspec.msgpack.encode(self._tail), 1))
+                self.nbytes += len(self._blocks[-1]) - _size(self._tail)
+                self._tail = []
+
+    def take(self, limit: int) -> list[DeadLetter]:
+        """Remove and return the first letters: at most `limit`, and none only if the queue is empty."""
+        if not self._head and self._blocks:
+            block = self._blocks.popleft()
+            self._head = _decode(zlib.decompress(block))
+            self.nbytes += _size(self._head) - len(block)
+        elif not self._head:
+            self._head, self._tail = self._tail, []
+        taken, self._head = self._head[:limit], self._head[limit:]
+        self.nbytes -= _size(taken)
+        return taken
+
+    def put_back(self, letters: Sequence[DeadLetter]) -> None:
+        """Return taken letters to the front."""
+        self._head[:0] = letters
+        self.nbytes += _size(letters)
+
+
+def _size(letters: Iterable[DeadLetter]) -> int:
+    return sum(_LETTER_BYTES + len(letter.reason) for letter in letters)

@@ -1,0 +1,88 @@
+"""The age of records whose timestamps cannot be trusted, for retention and the dedup window.
+
+Log time never goes back. After a clock was years ahead, every new record carries that future time and
+would never grow old. While log time is ahead, each replica therefore marks how far its log had come at
+each point of its *uptime*: monotonic time, summed over restarts. Uptime never runs faster than real time,
+whatever the wall clock does, so a record is at least as old as the first mark after it. Downtime and lost
+marks only delay expiry.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import Final, NamedTuple
+
+import msgspec
+
+from chronosdb.node.clock import CREDIBLE_STEP_MS
+from chronosdb.node.partition.views.forgetting import Place
+
+#: Log time that is ahead by less is left for the clock to catch up with.
+_AHEAD_MS: Final = 600_000
+#: Marks are merged within a second, and within this fraction of their age: expiry may be 3 % late.
+_PRECISION: Final = 32
+#: Marks are thinned at this count. Those of a century thin to about 1,300 at most.
+_MARKS_MAX: Final = 1536
+
+
+class _Mark(NamedTuple):
+    """All records before `place` had been written at `uptime_ms`."""
+
+    uptime_ms: int
+    place: Place
+
+
+_decode: Final = msgspec.msgpack.Decoder(tuple[int, list[_Mark]]).decode
+
+
+class LogAge:
+    """One replica's marks. There are none unless its log time has been ahead of the clock."""
+
+    def __init__(self, saved: bytes | None = None) -> None:
+        """Start without marks, or from `to_bytes`. Raises MsgspecError."""
+        self._uptime_ms, self._marks = (0, list[_Mark]()) if saved is None else _decode(saved)
+        #: The clocks at the last `observe`.
+        self._now_ms: int | None = None
+        self._monotonic_ms: int | None = None
+        #: Whether log time was ahead of the clock then.
+        self.is_ahead = False
+
+    def observe(self, now_ms: int, monotonic_ms: int, log_ms: int, applied: Place | None) -> None:
+        """Advance the uptime, and mark `applied` if its timestamp `log_ms` is in the future."""
+        if self._marks and self._monotonic_ms is not None:
+            self._uptime_ms += monotonic_ms - self._monotonic_ms
+        self._now_ms, self._monotonic_ms = now_ms, monotonic_ms
+        self.is_ahead = log_ms > now_ms + _AHEAD_MS
+        marks = self._marks
+        if not self.is_ahead or applied is None or (marks and marks[-1].place == applied):
+            return
+        if marks and marks[-1].uptime_ms // 1000 == self._uptime_ms // 1000:
+            marks.pop()
+        marks.append(_Mark(self._uptime_ms, applied))
+        if len(marks) >= _MARKS_MAX:
+            self._thin()
+
+    def credible(self, log_ms: int) -> int:
+        """Return `log_ms`, or the clock if it is so far ahead that it would make recent records look old."""
+        if self._now_ms is not None and log_ms > self._now_ms + CREDIBLE_STEP_MS:
+            return self._now_ms
+        return log_ms
+
+    def older_than(self, age_ms: int) -> Place:
+        """Return the place before which the marks prove every record older than `age_ms`."""
+        count = bisect_right(self._marks, self._uptime_ms - age_ms - 1, key=lambda m: m.uptime_ms)
+        return self._marks[count - 1].place if count else Place(0, 0)
+
+    def to_bytes(self) -> bytes:
+        """Encode the uptime and the marks."""
+        return msgspec.msgpack.encode((self._uptime_ms, self._marks))
+
+    def _thin(self) -> None:
+        """Drop marks between close neighbours; their records count as younger from now on."""
+        kept = self._marks[:2]
+        for mark in self._marks[2:]:
+            span_ms = mark.uptime_ms - kept[-2].uptime_ms
+            if span_ms * _PRECISION <= self._uptime_ms - mark.uptime_ms:
+                kept.pop()
+            kept.append(mark)
+        self._marks = kept

@@ -1,0 +1,182 @@
+"""Retries by position, packed at 20 bytes each.
+
+Rows are sorted by position and stored in pages of a few kilobytes. Pages are immutable: a change replaces
+one, so a copy of the table shares all of them and costs nothing per row.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+RETRY_ROW: Final = np.dtype(
+    [("position", "<i8"), ("attempt", "<u2"), ("due_ms", "<i8"), ("failures", "<u2")]
+)
+#: An array of RETRY_ROW.
+RetryRows: TypeAlias = NDArray[np.void]
+
+_ROW: Final = struct.Struct("<qHqH")
+_PAGE_ROWS: Final = 512
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """The number of the next attempt, and the time before which it is not made."""
+
+    attempt: int
+    due_ms: int
+    #: How many attempts failed so far; the others ended because their member left.
+    failures: int = 0
+
+
+class RetryTable(Mapping[int, Retry]):
+    """A sorted map from position to retry that can also be searched by due time."""
+
+    __slots__ = ("_earliest", "_firsts", "_nbytes", "_pages")
+
+    def __init__(self, retries: Mapping[int, Retry] | None = None) -> None:
+        """Start empty, or as a copy of `retries`."""
+        #: Invariant: none is empty; positions ascend within and across them.
+        self._pages: list[bytes] = []
+        #: The lowest position and the earliest due time of each page.
+        self._firsts = array("q")
+        self._earliest = array("q")
+        self._nbytes = 0
+        if isinstance(retries, RetryTable):
+            self._share_pages(retries)
+        elif retries:
+            for position, retry in retries.items():
+                self.put(position, position + 1, retry)
+
+    def __len__(self) -> int:
+        return self._nbytes // _ROW.size
+
+    def __iter__(self) -> Iterator[int]:
+        return (row[0] for page in self._pages for row in _ROW.iter_unpack(page))
+
+    def __getitem__(self, position: int) -> Retry:
+        if self._pages:
+            index, at = self._locate(position)
+            if at < len(self._pages[index]):
+                found, *fields = _ROW.unpack_from(self._pages[index], at)
+                if found == position:
+                    return Retry(*fields)
+        raise KeyError(position)
+
+    def rows(self) -> RetryRows:
+        """Return all rows in position order, read-only."""
+        return _rows(b"".join(self._pages))
+
+    def has_below(self, end: int) -> bool:
+        """Return whether there is a position below `end`."""
+        return bool(self._pages) and self._firsts[0] < end
+
+    def earliest_ms(self) -> int | None:
+        """Return the earliest due time."""
+        return int(np.frombuffer(self._earliest, np.int64).min()) if self._pages else None
+
+    def put(self, start: int, stop: int, retry: Retry) -> None:
+        """Set the retry of every position in `[start, stop)`."""
+        fields = retry.attempt, retry.due_ms, retry.failures
+        self._replace_range(
+            start, stop, b"".join(_ROW.pack(p, *fields) for p in range(start, stop))
+        )
+
+    def update(self, rows: RetryRows) -> None:
+        """Set many retries, in any order. The last row of a position wins."""
+        if len(rows) == 1:  # a single nack
+            position = int(rows["position"][0])
+            self._replace_range(position, position + 1, rows.tobytes())
+            return
+        rows = _sorted_unique(rows)
+        positions = rows["position"].copy()
+        stop = len(rows)
+        while stop:
+            index = self._page_of(int(positions[stop - 1]))
+            start = int(positions.searchsorted(self._firsts[index])) if index else 0
+            merged = _rows(b"".join([*self._pages[index : index + 1], rows[start:stop].tobytes()]))
+            self._replace_pages(index, index + 1, _sorted_unique(merged).tobytes())
+            stop = start
+
+    def drop(self, start: int, stop: int) -> None:
+        """Remove the positions in `[start, stop)`."""
+        if self.has_below(stop):
+            self._replace_range(start, stop, b"")
+
+    def pop_first(self, limit: int, end: int) -> list[tuple[int, Retry]]:
+        """Remove and return the lowest positions below `end`, at most `limit`."""
+        taken: list[tuple[int, Retry]] = []
+        while len(taken) < limit and self.has_below(end):
+            rows = _ROW.iter_unpack(self._pages[0][: (limit - len(taken)) * _ROW.size])
+            taken += [(position, Retry(*fields)) for position, *fields in rows if position < end]
+            self.drop(0, taken[-1][0] + 1)
+        return taken
+
+    def pop_due(self, now_ms: int) -> RetryRows:
+        """Remove and return the rows that are due at `now_ms`."""
+        due = []
+        # Last page first: replacing a page renumbers only those after it.
+        for index in np.flatnonzero(np.frombuffer(self._earliest, np.int64) <= now_ms)[
+            ::-1
+        ].tolist():
+            rows = _rows(self._pages[index])
+            is_due = rows["due_ms"] <= now_ms
+            due.append(rows.compress(is_due).tobytes())
+            self._replace_pages(index, index + 1, rows.compress(~is_due).tobytes())
+        return _rows(b"".join(reversed(due)))
+
+    def _share_pages(self, other: RetryTable) -> None:
+        self._pages, self._nbytes = other._pages[:], other._nbytes
+        self._firsts, self._earliest = other._firsts[:], other._earliest[:]
+
+    def _page_of(self, position: int) -> int:
+        return max(0, bisect_right(self._firsts, position) - 1)
+
+    def _locate(self, position: int) -> tuple[int, int]:
+        """Return the page and the byte offset at which the row of `position` is, or belongs."""
+        index = self._page_of(position)
+        page = self._pages[index]
+        offsets = range(0, len(page), _ROW.size)
+        row = bisect_left(offsets, position, key=lambda at: _ROW.unpack_from(page, at)[0])
+        return index, row * _ROW.size
+
+    def _replace_range(self, start: int, stop: int, packed: bytes) -> None:
+        if not self._pages:
+            self._replace_pages(0, 0, packed)
+            return
+        (first, left), (last, right) = self._locate(start), self._locate(stop)
+        if packed or (first, left) != (last, right):
+            packed = self._pages[first][:left] + packed + self._pages[last][right:]
+            self._replace_pages(first, last + 1, packed)
+
+    def _replace_pages(self, start: int, stop: int, packed: bytes) -> None:
+        """Replace pages by packed rows: split evenly if many, joined with the next page if few."""
+        if 0 < len(packed) < _PAGE_ROWS // 4 * _ROW.size and stop < len(self._pages):
+            packed += self._pages[stop]
+            stop += 1
+        count = len(packed) // _ROW.size
+        size = (count // (count // _PAGE_ROWS + 1) + 1) * _ROW.size
+        pages = [packed[at : at + size] for at in range(0, len(packed), size)]
+        self._nbytes += len(packed) - sum(map(len, self._pages[start:stop]))
+        self._pages[start:stop] = pages
+        self._firsts[start:stop] = array("q", [_ROW.unpack_from(page)[0] for page in pages])
+        self._earliest[start:stop] = array("q", [_rows(page)["due_ms"].min() for page in pages])
+
+
+def _rows(packed: bytes) -> RetryRows:
+    return np.frombuffer(packed, RETRY_ROW)
+
+
+def _sorted_unique(rows: RetryRows) -> RetryRows:
+    positions = rows["position"]
+    if (positions[1:] > positions[:-1]).all():
+        return rows
+    _, from_end = np.unique(positions[::-1], return_index=True)
+    return rows.take(len(rows) - 1 - from_end)
