@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, final
 
 from chronosdb.wal.disk import BLOCK_BYTES, full_disk_is_clean, replace_file
 from chronosdb.wal.errors import Locked
-from chronosdb.wal.quota import quota_left
+from chronosdb.wal.quota import quotas_in_use, quotas_left
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -181,8 +181,12 @@ class OsDisk:
         """What an unprivileged process may use, within its quota."""
         stats = os.statvfs(path)
         free = stats.f_bavail * stats.f_frsize
-        left = quota_left(path)
-        return free if left is None else min(free, left)
+        if quotas_in_use():
+            with suppress(OSError):
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                with closing(OsFile(fd)):
+                    free = min([free, *quotas_left(fd)])
+        return free
 
     def read_file(self, path: str) -> bytes:
         """Reads it whole."""

@@ -28,7 +28,7 @@ from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.reply import Reply
 from chronosdb.sched import PendingSet
-from chronosdb.wal import DamagedRecord, Log, Point, SegmentInfo
+from chronosdb.wal import DamagedRecord, Log, OutOfFiles, Point, SegmentInfo
 from chronosdb.wire.errors import ChronosError, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -139,7 +139,7 @@ class Retirement:
                     some = _share(gone, min(_PASS_BYTES, self._spare_bytes()))
                     await self._retire(some)
                     gone = gone[len(some) :]
-            except (ChronosError, DamagedRecord) as error:
+            except (ChronosError, DamagedRecord, OutOfFiles) as error:
                 if not self._stopping:
                     logger.info("%s: old segments stay for now: %s", self._name, error)
 
@@ -155,8 +155,8 @@ class Retirement:
             return {}
         try:
             expired = self._expired(now_ms, newest)
-        except DamagedRecord:
-            return {}  # Corruption is reported separately.
+        except (DamagedRecord, OutOfFiles):
+            return {}  # A status request must not fail because a log is unreadable.
         return {
             name: nbytes
             for name, low in cursors.items()
