@@ -29,7 +29,7 @@ from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.reply import Reply
 from chronosdb.sched import PendingSet
 from chronosdb.wal import DamagedRecord, Log, OutOfFiles, Point, SegmentInfo
-from chronosdb.wire.errors import ChronosError, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
 
 logger = logging.getLogger(__name__)
 
@@ -115,6 +115,8 @@ class Retirement:
         self._record_bytes = record_bytes
         self._name = name
         self._stopping = False
+        #: Whether the settings have changed since the running pass began.
+        self._outdated = False
         #: Up to which lsn each pass has stored events again, how large they were, and which may be pending.
         self._carried: deque[tuple[int, float, PendingSet]] = deque()
         #: Held during a pass: the log must not be closed under it.
@@ -125,6 +127,11 @@ class Retirement:
         """Nothing is deleted before this time has passed since it was written."""
         return max(self.limits.ms, self._window_ms)
 
+    def reconfigure(self, limits: RetentionLimits, window_ms: int) -> None:
+        """Apply changed topic settings. A pass that was planned under the old ones deletes nothing more."""
+        self._outdated |= (limits, window_ms) != (self.limits, self._window_ms)
+        self.limits, self._window_ms = limits, window_ms
+
     def stop(self) -> None:
         """Let a pass end at its next step."""
         self._stopping = True
@@ -132,6 +139,7 @@ class Retirement:
     async def run(self, now_ms: int) -> None:
         """Delete what may go now. What is refused on the way is tried again another time."""
         async with self.passing:
+            self._outdated = False
             try:
                 # The log is closed by whoever holds this next, when the partition is stopping.
                 gone = () if self._stopping else self._may_go(now_ms)
@@ -205,6 +213,7 @@ class Retirement:
         room = Room(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
         prefix = Prefix(self._log, cut.lsn, cancelled, room)
         carried = await self._carry(prefix)
+        self._check_settings()
         await self._write(partial(GroupsProposal, cut, self._window_ms, self._record_bytes))
         while self._may_save(cut) and not self._stopping:
             reached = self._state.forgotten_lsn
@@ -212,6 +221,7 @@ class Retirement:
             # Nothing else tells the ids of what is deleted: to forget many takes more than one checkpoint.
             if not reached < self._state.forgotten_lsn < cut.lsn:
                 break
+        self._check_settings()
         await self._committer.drop_before(cut.lsn)
         await self._forget(prefix)
         nbytes = cut.lsn - gone[0].start.lsn
@@ -225,6 +235,10 @@ class Retirement:
             cut.offset,
             carried,
         )
+
+    def _check_settings(self) -> None:
+        if self._outdated:
+            raise Conflict("the topic's settings have changed")
 
     async def _carry(self, prefix: Prefix) -> int:
         """Store again what is alive; how many events."""
