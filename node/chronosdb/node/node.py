@@ -9,6 +9,8 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.backup.exporter import Exporter
+from chronosdb.node.backup.markers import check_complete
 from chronosdb.node.broker import Broker
 from chronosdb.node.cluster.alone import Alone
 from chronosdb.node.cluster.in_cluster import InCluster
@@ -104,6 +106,7 @@ class Node:
             env.disk.mkdir(directory)
         lock = env.disk.lock(data_dir.lock)
         try:
+            check_complete(env.disk, data_dir.path)
             identity, charter = set_up(env, data_dir, config)
             with open_views(env, data_dir, config.views_write_buffer_bytes) as views:
                 opener = Opener(env, data_dir, views, _partition_defaults(config))
@@ -245,6 +248,7 @@ class Node:
             self._env.clock,
             welcome,
             admin,
+            Exporter(identity.cluster_id, member.metadata, broker, self._env.threads),
         )
         return server
 

@@ -16,7 +16,7 @@ from chronosdb.wire.limits import MAX_NAME_CHARS
 from chronosdb.wire.units import format_duration
 
 #: Copies of a topic in a cluster of as many nodes or more, if nobody said how many.
-_COPIES: Final = 3
+DEFAULT_REPLICATION: Final = 3
 
 
 def check_topic(asked: CreateTopic, defaults: PartitionDefaults) -> None:
@@ -87,7 +87,7 @@ def stands(asked: CreateTopic, cluster: ClusterView) -> bool:
 
 def _default_copies(cluster: ClusterView) -> int:
     nodes = sum(not node.has_left for node in cluster.nodes.values())
-    return max(1, min(_COPIES, nodes))
+    return max(1, min(DEFAULT_REPLICATION, nodes))
 
 
 def _check_retention(settings: Mapping[str, int], defaults: PartitionDefaults) -> None:

@@ -13,8 +13,9 @@ from click.shell_completion import shell_complete
 
 from chronosdb.client.cli.completion import COMPLETION_VARIABLE
 from chronosdb.client.cli.context import shared_options
-from chronosdb.client.cli.exits import Exit, Failure, outcome
+from chronosdb.client.cli.exits import Exit, outcome
 from chronosdb.client.cli.output import printable
+from chronosdb.client.cli.plugins import load_command
 from chronosdb.client.runtime.standard_streams import open_closed_streams
 
 _PLUGINS: Final = "chronosdb.commands"
@@ -49,14 +50,7 @@ class LazyGroup(click.Group):
     def get_command(self, _ctx: click.Context, cmd_name: str) -> click.Command | None:
         """The command; one that cannot be imported says so when it is called, and spoils no other."""
         entry = _found().get(cmd_name)
-        if entry is None:
-            return None
-        try:
-            command = entry.load()
-        except (ImportError, AttributeError) as error:
-            return _unavailable(cmd_name, error)
-        assert isinstance(command, click.Command)
-        return command
+        return None if entry is None else load_command(entry)
 
 
 def main() -> NoReturn:
@@ -117,10 +111,3 @@ def _found() -> Mapping[str, EntryPoint]:
     plugins = sorted(entry_points(group=_PLUGINS), key=lambda entry: entry.name)
     built_in = {entry.name: entry for entry in _BUILT_IN}
     return built_in | {entry.name: entry for entry in plugins if entry.name not in built_in}
-
-
-def _unavailable(name: str, error: Exception) -> click.Command:
-    def refuse() -> NoReturn:
-        raise Failure(f'"{name}" is not available here: {error}')
-
-    return click.Command(name, callback=refuse, short_help=f"(not available: {error})")

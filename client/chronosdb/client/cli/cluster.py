@@ -28,8 +28,9 @@ from chronosdb.client.cli.cluster_view import (
     show_problems,
 )
 from chronosdb.client.cli.confirm import confirm
-from chronosdb.client.cli.context import App, Group, pass_app
+from chronosdb.client.cli.context import App, pass_app
 from chronosdb.client.cli.output import json_line
+from chronosdb.client.cli.plugins import ExtensibleGroup
 from chronosdb.client.cli.values import (
     format_age,
     format_bytes,
@@ -53,7 +54,7 @@ def _wait_option() -> Callable[[Any], Any]:
     )
 
 
-@click.group(cls=Group)
+@click.group(cls=ExtensibleGroup)
 def cluster() -> None:
     """Begin a cluster, look at it, change it. Any node may be asked."""
 

@@ -11,6 +11,16 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from chronosdb.wire.messages.backup import (
+    DescribeLog,
+    LogName,
+    LogPage,
+    LogPoint,
+    LogRange,
+    MetadataPage,
+    ReadLog,
+    ReadMetadata,
+)
 from chronosdb.wire.messages.base import (
     Answer,
     Count,
@@ -162,6 +172,9 @@ ClientMessage: TypeAlias = (
     | TransferLeader
     | Rebalance
     | SetReplication
+    | ReadMetadata
+    | DescribeLog
+    | ReadLog
 )
 ServerMessage: TypeAlias = (
     Welcome
@@ -194,12 +207,15 @@ ServerMessage: TypeAlias = (
     | StatsReply
     | ClusterReply
     | Moves
+    | MetadataPage
+    | LogRange
+    | LogPage
 )
 
 #: Tags of the messages that may be as large as a frame may be: those with columns, and the lists of topics,
 #: groups and members, which only a client decodes.
 LARGE_TAGS: Final = frozenset(
-    {13, 14, 20, 21, 23, 25, 33, 34, 36, 42, 46, 48, 51, 56, 57, 64, 71, 81}
+    {13, 14, 20, 21, 23, 25, 33, 34, 36, 42, 46, 48, 51, 56, 57, 64, 71, 81, 101, 105}
 )
 
 encode = msgspec.msgpack.Encoder().encode
@@ -234,6 +250,7 @@ __all__ = [
     "Deliver",
     "DescribeCluster",
     "DescribeGroup",
+    "DescribeLog",
     "DescribeTopic",
     "Done",
     "DrainNode",
@@ -258,7 +275,12 @@ __all__ = [
     "ListPending",
     "ListSchedules",
     "ListTopics",
+    "LogName",
+    "LogPage",
+    "LogPoint",
+    "LogRange",
     "Message",
+    "MetadataPage",
     "Millis",
     "Moves",
     "Nack",
@@ -277,6 +299,8 @@ __all__ = [
     "Publish",
     "Published",
     "PutSchedule",
+    "ReadLog",
+    "ReadMetadata",
     "Reason",
     "Rebalance",
     "Recall",

@@ -19,6 +19,7 @@ from chronosdb.node.peers.secret import check_secret
 from chronosdb.wal.layout import DataDir, join
 
 _NAME_CHARS_MAX: Final = 64
+_RESTORED: Final = ".restored-"
 
 
 def charter_path(data_dir: DataDir) -> str:
@@ -72,6 +73,13 @@ def cluster_id(config: Config) -> str:
         return config.cluster_name
     nodes = show_nodes(tuple(sorted(config.initial_cluster)))
     return f"cluster-{blake2b(nodes.encode(), digest_size=8).hexdigest()}"
+
+
+def restored_cluster_id(cluster_name: str, digest: str) -> str:
+    """Return the id of a restored cluster. Its nodes accept `cluster_name` in their settings, too."""
+    suffix = _RESTORED + digest[:12]
+    name = cluster_name.partition(_RESTORED)[0] or "cluster"
+    return name[: _NAME_CHARS_MAX - len(suffix)] + suffix
 
 
 def check_name(cluster: str) -> None:
@@ -131,7 +139,8 @@ def _contradictions(config: Config, charter: Charter, path: str) -> Iterator[str
             f"{path} is of node {charter.node_id!r}, not of {config.node_id!r} (node_id): use its"
             " name, or another data_dir"
         )
-    if config.cluster_name not in {"", charter.cluster_id}:
+    restored = restored_cluster_id(config.cluster_name, charter.cluster_id.partition(_RESTORED)[2])
+    if config.cluster_name and charter.cluster_id not in {config.cluster_name, restored}:
         yield (
             f"{path} is of cluster {charter.cluster_id!r}, not of {config.cluster_name!r}"
             " (cluster_name): use its name, or another data_dir"

@@ -370,7 +370,7 @@ def load_config(argv: Sequence[str], environ: Mapping[str, str], read_file: Read
         params = parser.make_context("chronos-node", list(argv)).params
     except click.UsageError as error:
         raise ConfigError([error.format_message()]) from None
-    config, _ = _load(params, environ, read_file)
+    config, _ = resolve_config(params, environ, read_file)
     return config
 
 
@@ -379,7 +379,9 @@ def node_command(run: Callable[[Config], object]) -> click.Command:
 
     def start(*, print_config: bool, **params: Any) -> None:
         try:
-            config, sources = _load(params, os.environ, lambda path: Path(path).read_bytes())
+            config, sources = resolve_config(
+                params, os.environ, lambda path: Path(path).read_bytes()
+            )
         except ConfigError as error:
             for problem in error.problems:
                 click.echo(f"error: {problem}", err=True)
@@ -426,9 +428,10 @@ def _options() -> list[click.Parameter]:
     return [file, *flag_options(SETTINGS)]
 
 
-def _load(
+def resolve_config(
     params: Mapping[str, Any], environ: Mapping[str, str], read_file: ReadFile
 ) -> tuple[Config, dict[str, str]]:
+    """Merge parsed flags, variables and the file; return the result and each value's source."""
     path = params["config"] or environ.get(f"{PREFIX}CONFIG")
     layers = (
         flag_layer(SETTINGS, params),

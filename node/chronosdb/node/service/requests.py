@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from chronosdb.node import faults
+from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker import Broker
 from chronosdb.node.clock import Clock
 from chronosdb.node.cluster.member import Administration
@@ -63,6 +64,7 @@ class Services:
     clock: Clock
     welcome: Callable[[], m.Welcome]
     administration: Administration
+    exporter: Exporter
 
 
 class Requests:
@@ -114,6 +116,7 @@ class Requests:
                     **self._topics.handlers(),
                     m.Stats: self._stats,
                     **ClusterRequests(services.administration, self._answer).handlers(),
+                    **services.exporter.handlers(self._answer),
                     **PendingRequests(services.broker, self._answer).handlers(),
                     **ScheduleRequests(services.schedules, self._answer).handlers(),
                     **AdminRequests(

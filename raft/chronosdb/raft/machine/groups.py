@@ -113,6 +113,14 @@ class Groups:
         ]
 
     @classmethod
+    def from_view(cls, view: Mapping[tuple[str, str], GroupInfo]) -> Groups:
+        """Build the state that shows this `view`."""
+        groups = cls()
+        for key, group in view.items():
+            groups._put(key, group)
+        return groups
+
+    @classmethod
     def from_plain(cls, plain: list[Any]) -> Groups:
         """Inverse of `to_plain`; reads the five fields of a group of image version 3, too."""
         groups = cls()

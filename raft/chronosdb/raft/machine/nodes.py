@@ -148,6 +148,13 @@ class Nodes:
         ]
 
     @classmethod
+    def from_view(cls, view: Mapping[str, NodeInfo]) -> Nodes:
+        """Build the state that shows this `view`."""
+        nodes = cls()
+        nodes._nodes = dict(view)
+        return nodes
+
+    @classmethod
     def from_plain(cls, plain: list[Any]) -> Nodes:
         """Inverse of `to_plain`; reads the three fields of a node of image version 2, too."""
         nodes = cls()

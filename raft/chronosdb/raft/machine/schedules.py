@@ -127,8 +127,13 @@ class Schedules:
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Schedules:
         """Inverse of `to_plain`."""
+        return cls.from_view({row[0]: ScheduleInfo(*row) for row in plain})
+
+    @classmethod
+    def from_view(cls, view: Mapping[str, ScheduleInfo]) -> Schedules:
+        """Build the state that shows this `view`."""
         schedules = cls()
-        schedules._schedules = {row[0]: ScheduleInfo(*row) for row in plain}
+        schedules._schedules = dict(view)
         schedules._nbytes = sum(len(s.definition) for s in schedules._schedules.values())
         return schedules
 

@@ -106,6 +106,19 @@ class ClusterState:
             )
         return self._view
 
+    @classmethod
+    def from_view(cls, view: ClusterView) -> ClusterState:
+        """Build a state that shows `view` and remembers no earlier requests."""
+        state = cls()
+        state._version = view.version
+        state._topics = Topics.from_view(view.topics, view.next_topic_id)
+        state._groups = Groups.from_view(view.groups)
+        state._nodes = Nodes.from_view(view.nodes)
+        state._schedules = Schedules.from_view(view.schedules)
+        state._voters = Voters(view.voters_base, view.voters)
+        state._settings = frozen(view.settings)
+        return state
+
     def answer_to(self, request: Request) -> Result | None:
         """The answer this request got before, if it was applied and is remembered."""
         return self._sessions.recall(request.client_id, request.seq)

@@ -220,9 +220,14 @@ class Topics:
     @classmethod
     def from_plain(cls, plain: list[Any], next_id: int) -> Topics:
         """Inverse of `to_plain`; reads the columns of older image versions, too."""
+        return cls.from_view({topic[0]: _from_plain(topic) for topic in plain}, next_id)
+
+    @classmethod
+    def from_view(cls, view: Mapping[str, TopicInfo], next_id: int) -> Topics:
+        """Build the state that shows this `view`."""
         topics = cls()
         topics.next_id = next_id
-        topics._topics = {topic[0]: _from_plain(topic) for topic in plain}
+        topics._topics = dict(view)
         topics._partition_count = sum(t.partitions for t in topics._topics.values())
         return topics
 

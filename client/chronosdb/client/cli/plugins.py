@@ -1,0 +1,44 @@
+"""Commands that are imported on use, so that the client never depends on the packages above it."""
+
+from __future__ import annotations
+
+from importlib.metadata import EntryPoint, EntryPoints, entry_points
+from typing import NoReturn
+
+import click
+
+from chronosdb.client.cli.context import Group
+from chronosdb.client.cli.exits import Failure
+
+
+class ExtensibleGroup(Group):
+    """A group that also has the commands of the entry point group `chronosdb.commands.<name>`."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """List the built-in commands and the plug-ins."""
+        return sorted({*super().list_commands(ctx), *self._plugins().names})
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Return a built-in command, or load a plug-in."""
+        command = super().get_command(ctx, cmd_name)
+        return command or next(map(load_command, self._plugins().select(name=cmd_name)), None)
+
+    def _plugins(self) -> EntryPoints:
+        return entry_points(group=f"chronosdb.commands.{self.name}")
+
+
+def load_command(entry: EntryPoint) -> click.Command:
+    """Import a command. If that fails, return a command that reports the failure."""
+    try:
+        command = entry.load()
+    except (ImportError, AttributeError) as error:
+        return _unavailable(entry.name, error)
+    assert isinstance(command, click.Command)
+    return command
+
+
+def _unavailable(name: str, error: Exception) -> click.Command:
+    def refuse() -> NoReturn:
+        raise Failure(f'"{name}" is not available here: {error}')
+
+    return click.Command(name, callback=refuse, short_help=f"(not available: {error})")

@@ -1,0 +1,84 @@
+"""Reading the metadata and the committed part of partition logs, as bytes, for a backup."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from chronosdb.wire.messages.base import (
+    Answer,
+    Count,
+    Message,
+    Millis,
+    Name,
+    PartitionId,
+    RequestId,
+)
+
+
+class LogPoint(Struct, frozen=True, array_like=True):
+    """A record boundary. The fields after `lsn` tell two histories of one log apart."""
+
+    lsn: Count
+    offset: Count
+    position: Count
+    #: Time and epoch of the preceding record. The epoch is 0 at the start of the log.
+    ts_ms: Millis
+    epoch: Count
+
+
+class LogName(Struct, frozen=True, array_like=True):
+    """A partition of one topic, and not of a later topic with the same name."""
+
+    topic: Name
+    topic_id: Count
+    partition: PartitionId
+
+
+class ReadMetadata(Message, frozen=True, array_like=True, tag=100):
+    """Request a new metadata image (`version` None), or more of one after `skip` bytes."""
+
+    request: RequestId
+    version: Count | None
+    skip: Count
+
+
+class MetadataPage(Answer, frozen=True, array_like=True, tag=101):
+    """Part of a metadata image of `total` bytes."""
+
+    cluster_id: str
+    version: Count
+    total: Count
+    data: memoryview
+
+
+class DescribeLog(Message, frozen=True, array_like=True, tag=102):
+    """Request the committed range of a log from its leader."""
+
+    request: RequestId
+    log: LogName
+
+
+class LogRange(Answer, frozen=True, array_like=True, tag=103):
+    """The committed range. `redrive_digest` changes when dead letters are redriven or purged."""
+
+    start: LogPoint
+    end: LogPoint
+    redrive_digest: str
+
+
+class ReadLog(Message, frozen=True, array_like=True, tag=104):
+    """Request committed records from `start`: at least one, and at most `max_bytes` of several."""
+
+    request: RequestId
+    log: LogName
+    start: LogPoint
+    max_bytes: Count
+    #: Bytes already received of a record that is larger than one page.
+    skip: Count
+
+
+class LogPage(Answer, frozen=True, array_like=True, tag=105):
+    """Part of `total` bytes of whole records."""
+
+    total: Count
+    data: memoryview

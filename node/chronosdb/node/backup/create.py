@@ -1,0 +1,215 @@
+"""Creating a backup: take a cut, then copy the records that the directory does not have yet.
+
+If retention deletes records before they are copied, the live events among them have moved beyond the
+cut. A new cut is taken then; it reuses everything copied so far, so each round is shorter.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from chronosdb.client.administration.backup_source import BackupSource
+from chronosdb.node.backup.cut import Cut, read_metadata, take_cut, without_deleted_topics
+from chronosdb.node.backup.errors import BackupError, CorruptBackup
+from chronosdb.node.backup.manifest import Chunk, LogBackup, Manifest, log_point, wal_point
+from chronosdb.node.backup.progress import Advance, Progress, no_progress
+from chronosdb.node.backup.repository import Repository
+from chronosdb.node.environment import Environment
+from chronosdb.raft import ClusterView
+from chronosdb.raft.offline import encode_view
+from chronosdb.wal.copying import records_in
+from chronosdb.wire.errors import Conflict, NotFound, Overloaded
+from chronosdb.wire.messages import LogName, LogRange
+
+DEFAULT_KEEP: Final = 7
+
+_CHUNK_BYTES: Final = 16 * 1024 * 1024
+#: An interrupted backup loses at most about this much of its work.
+_RESUME_BYTES: Final = 128 * 1024 * 1024
+#: This many small chunks in a row are copied again as one, which bounds the number of files.
+_MERGE_CHUNKS: Final = 64
+_ROUNDS: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Created:
+    """The result of a backup."""
+
+    manifest: Manifest
+    view: ClusterView
+    copied_bytes: int
+    #: The numbers of the old backups that were deleted.
+    pruned: list[int]
+    warnings: list[str]
+
+
+async def create_backup(
+    env: Environment,
+    source: BackupSource,
+    directory: str,
+    *,
+    keep: int = DEFAULT_KEEP,
+    quick: bool = False,
+    progress: Progress = no_progress,
+) -> Created:
+    """Add a backup to a directory. With `quick`, reused files are checked by size only.
+
+    Raises:
+        BackupError: the directory cannot be used for this cluster.
+        ChronosError: the metadata or a partition cannot be read.
+        DiskFull: the backup does not fit; earlier ones are intact.
+    """
+    cluster_id, image = await source.metadata()
+    repository = Repository(env.disk, directory)
+    with repository.writing():
+        base = await env.threads.run(repository.base)
+        if base is not None and base.cluster_id != cluster_id:
+            raise BackupError(
+                f"{directory} holds backups of cluster {base.cluster_id}, not of {cluster_id}:"
+                " use a new directory"
+            )
+        await env.threads.run(repository.delete_unused_blobs)
+        number = max(repository.numbers(), default=0) + 1
+        draft = Manifest(number, cluster_id, 0, await env.threads.run(repository.write, image), ())
+        copier = _Copier(env, source, repository, draft, progress)
+        if base is not None:
+            await copier.reuse(base, quick=quick)
+        manifest, view = await copier.run()
+        await env.threads.run(repository.commit, manifest)
+        pruned = await env.threads.run(repository.prune, keep)
+    return Created(manifest, view, copier.copied_bytes, pruned, copier.warnings)
+
+
+class _Copier:
+    """Copies logs into a repository until they match a cut."""
+
+    def __init__(
+        self,
+        env: Environment,
+        source: BackupSource,
+        repository: Repository,
+        draft: Manifest,
+        progress: Progress,
+    ) -> None:
+        self.copied_bytes = 0
+        self.warnings: list[str] = []
+        self._clock = env.clock
+        self._threads = env.threads
+        self._source = source
+        self._repository = repository
+        self._draft = draft
+        self._progress = progress
+        #: Invariant: the chunks of each are durable, consecutive and of one history.
+        self._logs: dict[LogName, LogBackup] = {}
+        self._resumable_bytes = 0
+
+    async def reuse(self, base: Manifest, *, quick: bool) -> None:
+        """Start from the chunks of an earlier backup, up to the first damaged one of each log."""
+        check = self._repository.check_size if quick else self._repository.read
+        with self._progress("checking the previous backup", base.size) as advance:
+            for log in base.logs:
+                intact = []
+                try:
+                    for chunk in log.chunks:
+                        await self._threads.run(check, chunk)
+                        intact.append(chunk)
+                        advance(chunk.size, _label(log.log))
+                except CorruptBackup as error:
+                    self.warnings.append(f"{error}; its records were copied again")
+                self._logs[log.log] = replace(log, chunks=tuple(intact))
+
+    async def run(self) -> tuple[Manifest, ClusterView]:
+        """Return the manifest and the metadata of the first cut that is copied completely."""
+        for _ in range(_ROUNDS):
+            created_ms = self._clock.now_ms()
+            cut = await take_cut(self._source)
+            view = None if cut is None else await self._copy_cut(cut)
+            if view is not None:
+                blob = await self._threads.run(self._repository.write, encode_view(view))
+                logs = tuple(
+                    x for x in self._logs.values() if x.chunks and x.log.topic in view.topics
+                )
+                return replace(self._draft, created_ms=created_ms, metadata=blob, logs=logs), view
+        raise Overloaded(
+            f"no consistent backup after {_ROUNDS} attempts: retention deletes records faster than"
+            " they are copied, or dead-letter topics keep being created"
+        )
+
+    async def _copy_cut(self, cut: Cut) -> ClusterView | None:
+        """Copy all logs; return the metadata that goes with them, or None if a new cut is needed."""
+        self._logs = {
+            log: _reusable(log, self._logs.get(log), span) for log, span in cut.ranges.items()
+        }
+        total = sum(span.end.lsn - self._logs[log].end.lsn for log, span in cut.ranges.items())
+        incomplete = set()
+        with self._progress("copying", total) as advance:
+            for log, span in cut.ranges.items():
+                try:
+                    await self._copy_log(log, span, advance)
+                except NotFound:
+                    incomplete.add(log.topic)
+                except Conflict:
+                    incomplete.add(log.topic)
+                    await self._start_over(log, advance)
+        if not incomplete:
+            return cut.view
+        view = without_deleted_topics(cut.view, await read_metadata(self._source))
+        if incomplete & view.topics.keys():
+            return None
+        self.warnings += [
+            f"topic {name} was deleted during the backup and is not in it"
+            for name in sorted(cut.view.topics.keys() - view.topics.keys())
+        ]
+        return view
+
+    async def _start_over(self, log: LogName, advance: Advance) -> None:
+        """Copy a trimmed or diverged log now: by the next round it could be trimmed again."""
+        with suppress(NotFound, Conflict):
+            span = await self._source.describe(log)
+            self._logs[log] = LogBackup(log, span.start, ())
+            await self._copy_log(log, span, advance)
+
+    async def _copy_log(self, log: LogName, span: LogRange, advance: Advance) -> None:
+        """Extend a log's chunks to the end of `span`; raises Conflict if they do not lead there."""
+        end = self._logs[log].end
+        while end.lsn < span.end.lsn:
+            stop_lsn = min(span.end.lsn, end.lsn + _CHUNK_BYTES)
+            pages = []
+            while end.lsn < stop_lsn:
+                page = await self._source.read(log, end, stop_lsn - end.lsn)
+                last = records_in(page, wal_point(end), end.epoch)[-1]
+                end = log_point(last.end, last.epoch)
+                pages.append(page)
+                advance(len(page), _label(log))
+            blob = await self._threads.run(self._repository.write, b"".join(pages))
+            await self._append(log, Chunk(blob.sha256, blob.size, end))
+        if end != span.end:
+            raise Conflict(f"the log of {_label(log)} has diverged from its backup")
+
+    async def _append(self, log: LogName, chunk: Chunk) -> None:
+        self._logs[log] = replace(self._logs[log], chunks=(*self._logs[log].chunks, chunk))
+        self.copied_bytes += chunk.size
+        if self.copied_bytes - self._resumable_bytes >= _RESUME_BYTES:
+            partial = replace(self._draft, logs=tuple(self._logs.values()))
+            await self._threads.run(self._repository.save_partial, partial)
+            self._resumable_bytes = self.copied_bytes
+
+
+def _reusable(log: LogName, earlier: LogBackup | None, span: LogRange) -> LogBackup:
+    """Select the earlier chunks that cover the beginning of `span`."""
+    known = () if earlier is None else earlier.chunks
+    chunks = tuple(chunk for chunk in known if span.start.lsn < chunk.end.lsn <= span.end.lsn)
+    if chunks and chunks[0].start_lsn > span.start.lsn:
+        chunks = ()  # A new leader keeps more history than the previous one.
+    last = chunks[-_MERGE_CHUNKS:]
+    if len(last) == _MERGE_CHUNKS and sum(chunk.size for chunk in last) <= _CHUNK_BYTES:
+        chunks = chunks[:-_MERGE_CHUNKS]
+    return LogBackup(log, span.start, chunks)
+
+
+def _label(log: LogName) -> str:
+    return f"{log.topic}/{log.partition}"

@@ -1,0 +1,16 @@
+"""Errors of backup, restore and recovery."""
+
+from __future__ import annotations
+
+
+class BackupError(Exception):
+    """The operation failed; the message names the object and the remedy."""
+
+
+class CorruptBackup(BackupError):
+    """A file of a backup is missing or does not hold what was written."""
+
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"backup file {path} is damaged: {reason}")
+        self.path = path
+        self.reason = reason

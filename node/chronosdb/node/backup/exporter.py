@@ -1,0 +1,147 @@
+"""The node's side of a backup: serves the metadata and committed log records.
+
+A backup pins nothing on the node. Disk reads, checksums and encoding run in worker threads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from hashlib import blake2b
+from typing import Any, Final, TypeVar
+
+import trio
+from msgspec.structs import replace
+
+from chronosdb.node.backup.manifest import ORIGIN, log_point
+from chronosdb.node.broker import Broker
+from chronosdb.node.environment import Threads
+from chronosdb.node.metadata import Metadata
+from chronosdb.node.partition.partition import Partition
+from chronosdb.raft.offline import encode_view
+from chronosdb.wal import DamagedRecord, Log, OutOfRange
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Conflict, NotFound, Overloaded
+
+T = TypeVar("T")
+
+_PAGE_BYTES: Final = 2 * 1024 * 1024
+#: Worker threads that all backups share; the others stay free for commits.
+_THREADS: Final = 2
+
+
+class Exporter:
+    """Answers the backup requests of all connections of one node."""
+
+    def __init__(
+        self, cluster_id: str, metadata: Metadata, broker: Broker, threads: Threads
+    ) -> None:
+        self._cluster_id = cluster_id
+        self._metadata = metadata
+        self._broker = broker
+        self._threads = threads
+        self._limiter = trio.CapacityLimiter(_THREADS)
+        #: The version and bytes of the metadata image that is being sent.
+        self._image: tuple[int, bytes] | None = None
+
+    def handlers(
+        self, respond: Callable[[m.Message], None]
+    ) -> dict[type, Callable[[Any], Awaitable[None]]]:
+        """Return the request handlers for one connection."""
+        methods: dict[type, Callable[[Any], Awaitable[m.Message]]] = {
+            m.ReadMetadata: self._read_metadata,
+            m.DescribeLog: self._describe_log,
+            m.ReadLog: self._read_log,
+        }
+
+        async def handle(request: m.Message) -> None:
+            respond(await methods[type(request)](request))
+
+        return dict.fromkeys(methods, handle)
+
+    async def _read_metadata(self, request: m.ReadMetadata) -> m.MetadataPage:
+        if request.version is None:
+            # A standalone node needs no read barrier, and on a full disk could not write one.
+            view = await self._metadata.read() if self._broker.addresses() else self._metadata.view
+            self._image = view.version, await self._in_thread(lambda: encode_view(view))
+        elif self._image is None or self._image[0] != request.version:
+            raise Conflict(f"metadata image {request.version} has expired; request a new one")
+        version, image = self._image
+        if request.skip + _PAGE_BYTES >= len(image):
+            self._image = None
+        page = _page(image, request.skip)
+        return m.MetadataPage(request.request, self._cluster_id, version, len(image), page)
+
+    async def _describe_log(self, request: m.DescribeLog) -> m.LogRange:
+        name = request.log
+        await self._check_topic(name)
+        if self._broker.unused(name.topic, name.partition):
+            return m.LogRange(request.request, ORIGIN, ORIGIN, "")
+        partition = self._leader(name)
+        history = partition.history()
+        # Read together: records that retention carried forward before `start` moved are below the end.
+        start, end_lsn, epoch = (
+            history.log.segments()[0].start,
+            history.end_lsn,
+            history.state.epoch,
+        )
+        digest = _redrive_digest(partition)
+        try:
+            end = await self._in_thread(lambda: history.log.point(end_lsn))
+        except OutOfRange as error:
+            raise Overloaded(f"the log changed while it was read: {error}") from None
+        return m.LogRange(request.request, log_point(start, 0), log_point(end, epoch), digest)
+
+    async def _read_log(self, request: m.ReadLog) -> m.LogPage:
+        await self._check_topic(request.log)
+        history = self._leader(request.log).history()
+        end_lsn = history.end_lsn
+        data = await self._in_thread(lambda: _read_records(history.log, request, end_lsn))
+        return m.LogPage(request.request, len(data), _page(data, request.skip))
+
+    async def _check_topic(self, name: m.LogName) -> None:
+        def check() -> None:
+            if self._broker.topic(name.topic).id != name.topic_id:
+                details = {"topic_id": name.topic_id}
+                raise NotFound(f"topic {name.topic!r} was deleted and re-created", details=details)
+
+        await self._broker.known(check)
+
+    def _leader(self, name: m.LogName) -> Partition:
+        return self._broker.partition(name.topic, name.partition)
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        async with self._limiter:
+            return await self._threads.run(work)
+
+
+def _page(data: bytes, skip: int) -> memoryview:
+    return memoryview(data)[skip : skip + _PAGE_BYTES]
+
+
+def _redrive_digest(partition: Partition) -> str:
+    group = partition.state.groups.get(m.REDRIVE_GROUP)
+    if group is None:
+        return ""
+    return f"{group.since_ms}-{blake2b(group.cursor.to_bytes(), digest_size=16).hexdigest()}"
+
+
+def _read_records(log: Log, request: m.ReadLog, end_lsn: int) -> bytes:
+    """Read committed records, or raise Conflict if the log does not pass through the start point."""
+    lsn = request.start.lsn
+    try:
+        if lsn < end_lsn and _contains(log, request.start):
+            return log.raw(lsn, min(request.max_bytes, _PAGE_BYTES), end_lsn)
+    except OutOfRange:
+        pass
+    raise Conflict(f"the log does not continue at lsn {lsn}: it was trimmed or has diverged")
+
+
+def _contains(log: Log, point: m.LogPoint) -> bool:
+    try:
+        # First, because other reads take an lsn inside a record for corruption, and start a repair.
+        epoch = log.epoch_before(point.lsn)
+    except DamagedRecord:
+        return False
+    if not (epoch and point.epoch):  # It is unknown at the start of a log.
+        point = replace(point, epoch=epoch)
+    return log_point(log.point(point.lsn), epoch) == point

@@ -1,0 +1,117 @@
+"""The manifest of one backup: which files hold the metadata and each partition's log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import sha256
+from typing import Annotated, Final
+
+import msgspec
+
+from chronosdb.node.backup.errors import BackupError, CorruptBackup
+from chronosdb.wal import Point
+from chronosdb.wire.messages import Count, LogName, LogPoint
+
+_FORMAT: Final = 1
+ORIGIN: Final = LogPoint(0, 0, 0, 0, 0)
+
+
+class Blob(msgspec.Struct, frozen=True):
+    """An immutable file, named by its checksum."""
+
+    sha256: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    size: Count
+
+
+class Chunk(Blob, frozen=True):
+    """A blob of whole, consecutive log records."""
+
+    end: LogPoint
+
+    @property
+    def start_lsn(self) -> int:
+        """The lsn of the first record."""
+        return self.end.lsn - self.size
+
+
+class LogBackup(msgspec.Struct, frozen=True):
+    """One partition's log. The first chunk may begin before `start`."""
+
+    log: LogName
+    start: LogPoint
+    chunks: tuple[Chunk, ...]
+
+    @property
+    def end(self) -> LogPoint:
+        """The point after the last record."""
+        return self.chunks[-1].end if self.chunks else self.start
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    """One complete backup."""
+
+    number: int
+    cluster_id: str
+    #: Everything committed before this time is in the backup.
+    created_ms: int
+    metadata: Blob
+    #: Partitions that were never used are left out.
+    logs: tuple[LogBackup, ...]
+
+    def blobs(self) -> Iterator[Blob]:
+        """Yield every file that the backup needs."""
+        yield self.metadata
+        for log in self.logs:
+            yield from log.chunks
+
+    @property
+    def size(self) -> int:
+        """The bytes in those files."""
+        return sum(blob.size for blob in self.blobs())
+
+
+class _Envelope(msgspec.Struct, frozen=True):
+    format: int
+    sha256: str
+    manifest: msgspec.Raw
+
+
+_ENVELOPE: Final = msgspec.json.Decoder(_Envelope)
+_MANIFEST: Final = msgspec.json.Decoder(Manifest)
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    """Encode a manifest with its format version and checksum."""
+    body = msgspec.json.encode(manifest)
+    return msgspec.json.encode(_Envelope(_FORMAT, sha256(body).hexdigest(), msgspec.Raw(body)))
+
+
+def decode_manifest(data: bytes, path: str) -> Manifest:
+    """Decode the content of the manifest file at `path`.
+
+    Raises:
+        CorruptBackup: it is damaged.
+        BackupError: it has another format.
+    """
+    try:
+        envelope = _ENVELOPE.decode(data)
+        if envelope.format != _FORMAT:
+            raise BackupError(
+                f"{path} has backup format {envelope.format}, but this version reads {_FORMAT}:"
+                " use the version of ChronosDB that wrote it"
+            )
+        if sha256(bytes(envelope.manifest)).hexdigest() != envelope.sha256:
+            raise CorruptBackup(path, "its checksum does not match")
+        return _MANIFEST.decode(envelope.manifest)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise CorruptBackup(path, str(error)) from None
+
+
+def log_point(point: Point, epoch: int) -> LogPoint:
+    """Convert a point of a log, given the epoch of the record before it."""
+    return LogPoint(point.lsn, point.offset, point.position, point.ts_ms, epoch)
+
+
+def wal_point(point: LogPoint) -> Point:
+    """Convert back to a point of a log."""
+    return Point(point.lsn, point.offset, point.position, point.ts_ms)

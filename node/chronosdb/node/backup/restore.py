@@ -1,0 +1,232 @@
+"""Restoring a backup into the empty data directory of a node, a cluster member, or workers.
+
+The members of a new cluster are restored independently. Each computes the same metadata and placement
+from the backup and `initial_cluster`, and writes the logs that it holds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from typing import Final
+
+from chronosdb.node.backup.errors import BackupError
+from chronosdb.node.backup.manifest import LogBackup, Manifest, encode_manifest, wal_point
+from chronosdb.node.backup.markers import RESTORING
+from chronosdb.node.backup.progress import Advance, Progress, no_progress
+from chronosdb.node.backup.reassign import reassign
+from chronosdb.node.backup.repository import Repository
+from chronosdb.node.cluster.set_up import restored_cluster_id, set_up
+from chronosdb.node.configuration.config import Config
+from chronosdb.node.configuration.setting_kinds import show_nodes
+from chronosdb.node.environment import Environment
+from chronosdb.node.identity import Identity, pin_level
+from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.topic_rules import DEFAULT_REPLICATION
+from chronosdb.node.workers import stamp
+from chronosdb.node.workers.places import FIRST, name_of
+from chronosdb.node.workers.plan import config_of
+from chronosdb.raft import ClusterView, NodeInfo, NodeState, TopicInfo
+from chronosdb.raft.machine.placement import place
+from chronosdb.raft.offline import install_view
+from chronosdb.wal import DataDir, Disk, DiskFull, LogOptions
+from chronosdb.wal.importing import import_log
+from chronosdb.wal.layout import TEMPORARY_SUFFIX, join
+from chronosdb.wal.segment import SegmentHeader
+
+#: A directory with only these entries counts as empty.
+_IGNORED: Final = frozenset({"lock", "lost+found", RESTORING.name})
+#: The entries that a restore creates. Nothing else is ever deleted after an interrupted one.
+_CREATED: Final = frozenset({"identity", "raft", "partitions", "workers", "secret", name_of(FIRST)})
+_REPLICA_SETTINGS: Final = ("replication", "min_insync")
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The result of a restore."""
+
+    manifest: Manifest
+    identity: Identity
+    view: ClusterView
+    written_bytes: int
+    warnings: list[str]
+
+
+def restore_backup(
+    env: Environment,
+    repository: Repository,
+    config: Config,
+    number: int | None = None,
+    progress: Progress = no_progress,
+) -> Restored:
+    """Restore a backup, by default the newest, for the node that will start with `config`.
+
+    After an error the data directory is empty again. Blocks.
+
+    Raises:
+        BackupError: the backup is damaged, or the data directory is not empty.
+        DiskFull: the backup does not fit.
+    """
+    if config.join:
+        raise BackupError(
+            "cannot restore a node that has `join` set: it gets its data from the cluster that it"
+            " joins. Restore the nodes of `initial_cluster` instead"
+        )
+    manifest = repository.manifest(number)
+    original = repository.metadata(manifest)
+    if original.feature_level > env.supported_level:
+        raise BackupError(
+            f"backup {manifest.number} has feature level {original.feature_level}, but this version"
+            f" supports {env.supported_level}: restore it with a newer version of ChronosDB"
+        )
+    for blob in manifest.blobs():
+        repository.check_size(blob)
+    with _empty_directory(env.disk, config.data_dir):
+        config = _node_config(env, config, manifest)
+        data_dir = DataDir(config.data_dir)
+        env.disk.mkdir(data_dir.raft)
+        identity, _ = set_up(env, data_dir, config)
+        pin_level(env, data_dir, identity, original.feature_level)
+        view = _placed(original, manifest, config, identity.node_id)
+        logs = [
+            one
+            for one in manifest.logs
+            if identity.node_id in view.topics[one.log.topic].replicas[one.log.partition]
+        ]
+        written = _write_logs(env.disk, repository, logs, config, progress)
+        install_view(env.disk, data_dir.raft, view, view.nodes)
+    return Restored(manifest, identity, view, written, list(_warnings(original, view)))
+
+
+def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config:
+    """Return the configuration of the process that receives the data."""
+    if config.workers > 1:
+        # The supervisor finds the other workers new, and moves partitions to them.
+        first = stamp.read_or_make(env, replace(config, workers=1))
+        return config_of(config, FIRST, cluster_id=first.cluster_id)
+    if not config.in_cluster:
+        return config
+    # Members that were restored differently, or not at all, must not accept each other.
+    layout = f"{show_nodes(tuple(sorted(config.initial_cluster)))} {config.replication}"
+    digest = sha256(encode_manifest(manifest) + layout.encode()).hexdigest()
+    return replace(config, cluster_name=restored_cluster_id(config.cluster_name, digest))
+
+
+def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str) -> ClusterView:
+    nodes = [
+        NodeInfo(name, "", 0, peer_address=str(address), state=NodeState.FENCED)
+        for name, address in sorted(config.initial_cluster)
+    ] or [NodeInfo(node_id, "", 0)]
+    racks = {node.node: "" for node in nodes}
+    topics = view.topics
+    if config.in_cluster or view.voters:
+        topics = {name: _fitted(topic, config) for name, topic in topics.items()}
+    return reassign(
+        replace(view, topics=topics),
+        nodes,
+        lambda topic, index: place(topic.id, index, racks, _replication(topic)),
+        {(one.log.topic_id, one.log.partition): one.end.epoch for one in manifest.logs},
+    )
+
+
+def _fitted(topic: TopicInfo, config: Config) -> TopicInfo:
+    """Limit a topic's replication settings to the number of nodes; a standalone node has none."""
+    settings = {"replication": config.replication or DEFAULT_REPLICATION, **topic.settings}
+    for key in settings.keys() & _REPLICA_SETTINGS:
+        if config.in_cluster:
+            settings[key] = min(settings[key], len(config.initial_cluster))
+        else:
+            del settings[key]
+    return replace(topic, settings=settings)
+
+
+def _replication(topic: TopicInfo) -> int:
+    return topic.settings.get("replication", 1)
+
+
+def _warnings(original: ClusterView, view: ClusterView) -> Iterator[str]:
+    for name, topic in sorted(view.topics.items()):
+        before, now = _replication(original.topics[name]), _replication(topic)
+        if now < before:
+            yield f"the replication of topic {name} was lowered from {before} to {now}"
+        elif now == 1 < len(view.nodes):
+            yield f"topic {name} has one replica; raise it with `chronos cluster set-replication`"
+
+
+def _write_logs(
+    disk: Disk,
+    repository: Repository,
+    logs: Sequence[LogBackup],
+    config: Config,
+    progress: Progress,
+) -> int:
+    total = sum(one.end.lsn - one.start.lsn for one in logs)
+    free = disk.free_bytes(config.data_dir)
+    if total > free:
+        raise DiskFull(
+            f"no space in {config.data_dir}: the logs need {total:,} bytes and {free:,} are free"
+        )
+    # Only appends are limited by `max_record_bytes`.
+    options = LogOptions(segment_bytes=config.segment_bytes, max_record_bytes=1)
+    with progress("restoring", total) as advance:
+        for one in logs:
+            partition = PartitionId(one.log.topic, one.log.topic_id, one.log.partition)
+            directory = DataDir(config.data_dir).partition(partition.directory)
+            header = SegmentHeader(partition.log_id, wal_point(one.start))
+            import_log(disk, directory, header, _records(repository, one, advance), options)
+    return total
+
+
+def _records(repository: Repository, backup: LogBackup, advance: Advance) -> Iterator[bytes]:
+    for chunk in backup.chunks:
+        data = repository.read(chunk)[max(0, backup.start.lsn - chunk.start_lsn) :]
+        yield data
+        advance(len(data), f"{backup.log.topic}/{backup.log.partition}")
+
+
+@contextmanager
+def _empty_directory(disk: Disk, path: str) -> Iterator[None]:
+    """Lock and mark an empty directory while it is filled; empty it again after an error."""
+    disk.mkdir(path)
+    _leftovers(disk, path)  # Before the lock as well, because locking writes a file.
+    lock = disk.lock(DataDir(path).lock)
+    try:
+        _remove(disk, path, _leftovers(disk, path))
+        RESTORING.set(disk, path)
+        try:
+            yield
+        except BaseException:
+            with suppress(OSError, BackupError):  # The marker stays then.
+                _remove(disk, path, _leftovers(disk, path))
+                RESTORING.clear(disk, path)
+            raise
+        RESTORING.clear(disk, path)
+    finally:
+        lock.release()
+
+
+def _leftovers(disk: Disk, path: str) -> list[str]:
+    """List the entries left by an interrupted restore; raise BackupError for any other entry."""
+    names = disk.listdir(path)
+    removable = _CREATED if RESTORING.name in names else frozenset()
+    found = [name for name in names if name not in _IGNORED]
+    for name in found:
+        if name.removesuffix(TEMPORARY_SUFFIX) not in removable:
+            raise BackupError(
+                f"{path} is not empty (it contains {name}), and restore never overwrites data:"
+                " move it away, or use a new --data-dir"
+            )
+    return found
+
+
+def _remove(disk: Disk, directory: str, names: Sequence[str]) -> None:
+    for name in names:
+        path = join(directory, name)
+        try:
+            disk.unlink(path)
+        except OSError:  # A directory; the errno for that differs between systems.
+            _remove(disk, path, disk.listdir(path))
+            disk.rmdir(path)
+    disk.fsync_dir(directory)

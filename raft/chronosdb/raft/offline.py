@@ -1,0 +1,82 @@
+"""Metadata without a running replica: images for backups, and the directory of a stopped node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import replace
+from typing import Final
+
+import msgpack
+
+from chronosdb.raft.consensus import codec
+from chronosdb.raft.consensus.messages import COMMAND_KIND
+from chronosdb.raft.disk.record import Entry
+from chronosdb.raft.disk.snapshot import Snapshot
+from chronosdb.raft.disk.storage import Storage
+from chronosdb.raft.disk.store import Store
+from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.machine.state import ClusterState
+from chronosdb.raft.machine.view import ClusterView
+
+_EMPTY_ENTRY: Final = b"\x01"
+#: Log indexes are generations of schedules and groups, and versions that clients compare. The old
+#: cluster may have issued more of them than the view shows, so the new log starts well above.
+_INDEX_GAP: Final = 1_000_000_000
+
+
+def encode_view(view: ClusterView) -> bytes:
+    """Encode a view as the state of a snapshot. Safe in any thread."""
+    image: bytes = msgpack.packb(ClusterState.from_view(view).to_plain())
+    return image
+
+
+def decode_view(image: bytes, name: str) -> ClusterView:
+    """Decode the result of `encode_view`; raises StorageDamagedError, which mentions `name`."""
+    state = ClusterState()
+    try:
+        state.restore(msgpack.unpackb(image))
+    except (ValueError, TypeError) as error:
+        raise StorageDamagedError(f"{name}: {error}") from error
+    return state.view
+
+
+def read_view(storage: Storage, directory: str) -> ClusterView:
+    """Apply a stopped node's whole journal, since any entry in it may have been committed.
+
+    Raises:
+        StorageDamagedError: a metadata file is corrupt, missing or of a newer version.
+    """
+    store = Store.open(storage, directory)
+    store.journal.close()
+    state, applied = ClusterState(), 0
+    if store.recovered is not None:
+        applied = store.recovered.newest.idx
+        try:
+            state.restore(store.recovered.state)
+        except (ValueError, TypeError) as error:
+            raise StorageDamagedError(f"{store.snapshots.path}: {error}") from error
+    for entry in store.journal.entries:
+        if entry.idx > applied and entry.command[0] == COMMAND_KIND:
+            _, (blob,) = codec.loads(entry.command[1:])
+            state.apply_blob(blob, entry.idx)
+    return state.view
+
+
+def install_view(
+    storage: Storage, directory: str, view: ClusterView, voters: Iterable[str]
+) -> None:
+    """Replace the metadata in a directory, atomically, with `view` and a new set of voters.
+
+    Empty directories given equal arguments get equal logs, and can form a cluster.
+    """
+    store = Store.open(storage, directory)
+    with closing(store.journal) as journal:
+        index = max(view.version, journal.last_index) + _INDEX_GAP
+        term = store.ballot.term + 1
+        older, newest = Entry(_EMPTY_ENTRY, index - 1, term), Entry(_EMPTY_ENTRY, index, term)
+        # As in a new cluster, the first leader records the voters.
+        state = ClusterState.from_view(replace(view, version=index, voters=(), voters_base=0))
+        store.ballot.record(term, None)
+        store.snapshots.save(Snapshot(state.to_plain(), newest, older, tuple(sorted(voters))))
+        journal.align(older, newest)
