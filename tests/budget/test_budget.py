@@ -31,6 +31,7 @@ def test_the_document_shows_the_budgets() -> None:
     assert documented() == as_table(budgets())
 
 
+@pinned
 def test_one_more_turn_of_a_loop_is_counted() -> None:
     """A counter that stood still would let everything pass."""
 

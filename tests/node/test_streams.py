@@ -45,7 +45,8 @@ async def test_an_address_that_cannot_be_dialled_is_one_where_nobody_answers(
     host: str, port: int
 ) -> None:
     """Whoever dials has it from the metadata, and bears no other error than those of the network."""
-    with pytest.raises(OSError, match="cannot be dialled"):
+    # Python 3.14 passes a huge port on to getaddrinfo, which refuses it.
+    with pytest.raises(OSError, match=r"cannot be dialled|Servname not supported"):
         await TcpNetwork().open_stream(host, port)
 
 

@@ -122,7 +122,10 @@ async def test_a_peer_may_have_only_so_many_questions_open(autojump_clock: MockC
 
 def _nested(*first: object) -> bytes:
     """An array of these, and what no version understands: arrays in arrays."""
-    return bytes([0x91 + len(first)]) + b"".join(map(msgpack.packb, first)) + 5000 * b"\x91" + b"\0"
+    depth = 500_000  # Python 3.14 recurses until the C stack is nearly full.
+    return (
+        bytes([0x91 + len(first)]) + b"".join(map(msgpack.packb, first)) + depth * b"\x91" + b"\0"
+    )
 
 
 async def test_what_is_nested_too_deeply_is_no_answer_and_no_question(

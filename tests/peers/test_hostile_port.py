@@ -108,9 +108,12 @@ def _hello(*more: object) -> bytes:
 
 
 def _nested(depth: int) -> bytes:
-    """A hello with one field too many, which is a list in a list in a list…"""
+    """A hello with one field too many, which is a list in a list in a list…
+
+    The innermost is cut off: from Python 3.12 on, no hello is large enough to exceed the recursion limit.
+    """
     plain = _hello(None)
-    return plain[:-1] + b"\x91" * depth + plain[-1:]
+    return plain[:-1] + b"\x91" * (depth + 1)
 
 
 @pytest.mark.parametrize(
