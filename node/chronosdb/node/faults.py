@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 from chronosdb.raft import Outcome, RefusedError, Result, Status
-from chronosdb.wal import DiskFull, LogClosed, OutOfFiles, UnreadableRecord, WalError
+from chronosdb.wal import (
+    DiskFull,
+    LogClosed,
+    OutOfFiles,
+    UnreadableRecord,
+    ViewsDamaged,
+    ViewsUnavailable,
+    WalError,
+)
 from chronosdb.wire.errors import (
     ChronosError,
     Conflict,
@@ -34,6 +42,8 @@ def of_log(error: WalError) -> ChronosError:
             return Overloaded(str(error))
         case UnreadableRecord():
             return ChronosError(f"reading the log failed: {error}")
+        case ViewsDamaged() | ViewsUnavailable():
+            return ChronosError(str(error))
         case _:
             return ChronosError(f"the log is damaged: {error}")
 
