@@ -32,6 +32,7 @@ from chronosdb.raft import (
     ResumeSchedule,
     SetNodeState,
     SetReplication,
+    UpdateTopic,
 )
 
 _topics = st.sampled_from(["a", "b", "c.dlq", "", "..", "no/slash", "x" * 250])
@@ -87,6 +88,7 @@ def commands() -> st.SearchStrategy[Command]:
             _members,
             st.lists(st.integers(-1, 2), max_size=3).map(tuple),
         ),
+        st.builds(UpdateTopic, _topics, st.integers(1, 2), st.just({}), _settings),
         st.builds(SetReplication, _topics, st.integers(-1, 9)),
         st.builds(BeginLife, _nodes, st.sampled_from(["h:1", ""]), st.integers(-1, 5)),
         st.builds(RegisterNode, _nodes, st.sampled_from(["h:1", "h:2", ""]), st.integers(-1, 3)),

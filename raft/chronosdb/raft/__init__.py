@@ -44,6 +44,7 @@ from chronosdb.raft.machine.commands import (
     ResumeSchedule,
     SetNodeState,
     SetReplication,
+    UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode, encode
 from chronosdb.raft.machine.features import (
@@ -58,6 +59,7 @@ from chronosdb.raft.machine.settings import (
     GROUP_SETTINGS,
     TOPIC_SETTINGS,
     Settings,
+    settings_problem,
 )
 from chronosdb.raft.machine.view import (
     NOBODY,
@@ -133,7 +135,9 @@ __all__ = [
     "StorageDamagedError",
     "TopicInfo",
     "Transport",
+    "UpdateTopic",
     "decode",
     "encode",
     "required_level",
+    "settings_problem",
 ]

@@ -40,6 +40,16 @@ class SetReplication:
 
 
 @dataclass(frozen=True, slots=True)
+class UpdateTopic:
+    """Replaces the settings of the topic with this name and id; `not_now` unless they equal `expected`."""
+
+    name: str
+    id: int
+    expected: Settings
+    settings: Settings
+
+
+@dataclass(frozen=True, slots=True)
 class PutGroup:
     """Creates a group, or replaces its settings; its mode ('ordered' or 'shared') is for life."""
 
@@ -261,6 +271,7 @@ Command: TypeAlias = (
     CreateTopic
     | DeleteTopic
     | SetReplication
+    | UpdateTopic
     | GroupCommand
     | NodeCommand
     | ChangeVoters

@@ -43,6 +43,7 @@ from chronosdb.raft.machine.commands import (
     ResumeSchedule,
     SetNodeState,
     SetReplication,
+    UpdateTopic,
 )
 
 SCHEMA = 1
@@ -93,6 +94,7 @@ _OPS: dict[str, tuple[type[Command], tuple[_Kind, ...]]] = {
     "create_topic": (CreateTopic, (str, int, dict, int)),
     "delete_topic": (DeleteTopic, (str, int)),
     "set_replication": (SetReplication, (str, int)),
+    "update_topic": (UpdateTopic, (str, int, dict, dict)),
     "put_group": (PutGroup, (str, str, str, dict)),
     "delete_group": (DeleteGroup, (str, str)),
     "put_assignment": (PutAssignment, (str, str, int, _names, _numbers)),

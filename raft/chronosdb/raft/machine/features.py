@@ -28,7 +28,9 @@ LATEST_LEVEL: Final = max(FeatureLevel)
 LEVEL_SETTING: Final = "feature_level"
 
 #: Commands added after `BASE`.
-COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {}
+COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
+    commands.UpdateTopic: FeatureLevel.V1,
+}
 
 
 def required_level(command: commands.Command) -> FeatureLevel:

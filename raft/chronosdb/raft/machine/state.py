@@ -32,6 +32,7 @@ from chronosdb.raft.machine.commands import (
     Request,
     ScheduleCommand,
     SetReplication,
+    UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode
 from chronosdb.raft.machine.features import LEVEL_SETTING
@@ -77,6 +78,7 @@ class ClusterState:
             CreateTopic: self._create_topic,
             DeleteTopic: self._delete_topic,
             SetReplication: lambda c: self._topics.set_replication(c, self._nodes.racks()),
+            UpdateTopic: lambda c: self._topics.update(c, self._nodes.racks()),
             **dict.fromkeys(GROUP_COMMANDS, self._change_groups),
             **dict.fromkeys(NODE_COMMANDS, self._change_nodes),
             ChangeVoters: self._change_voters,

@@ -17,6 +17,7 @@ from chronosdb.raft.machine.commands import (
     PartitionChange,
     PlanMoves,
     SetReplication,
+    UpdateTopic,
 )
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.partitions import (
@@ -35,6 +36,8 @@ from chronosdb.raft.machine.view import NOBODY, TopicInfo
 
 #: Racks of the nodes that may be given partitions, by node.
 Racks: TypeAlias = Mapping[str, str]
+#: Former settings kept for each topic, besides the original ones.
+_RECENT_SETTINGS = 8
 
 
 class Topics:
@@ -121,18 +124,44 @@ class Topics:
         if topic is None:
             return missing_topic(c.topic)
         settings = frozen({**topic.settings, "replication": c.replication})
+        return self._change_settings(topic, settings, topic.former_settings, racks, c.replication)
+
+    def update(self, c: UpdateTopic, racks: Racks) -> Result:
+        """Replace a topic's settings and remember the former ones."""
+        topic = self._topics.get(c.name)
+        if topic is None or topic.id != c.id:
+            return missing_topic(c.name)
+        if topic.settings != c.expected:
+            return Result(
+                Status.NOT_NOW, f"topic {quoted(c.name)} was updated meanwhile; try again"
+            )
+        original, *recent = *topic.former_settings, topic.settings
+        former = (original, *recent[-_RECENT_SETTINGS:])
+        replication = c.settings.get("replication", 1)
+        # Other settings may change while nodes are down.
+        needed = 0 if replication == topic.settings.get("replication", 1) else replication
+        return self._change_settings(topic, frozen(c.settings), former, racks, needed)
+
+    def _change_settings(
+        self,
+        topic: TopicInfo,
+        settings: Settings,
+        former: tuple[Settings, ...],
+        racks: Racks,
+        nodes_needed: int,
+    ) -> Result:
         problem = settings_problem(settings, TOPIC_SETTINGS) or _insync_problem(
-            settings, c.replication
+            settings, settings.get("replication", 1)
         )
         if problem:
             return Result(Status.INVALID, problem)
-        if c.replication > max(len(racks), *map(len, topic.replicas)):
+        if nodes_needed > max(len(racks), *map(len, topic.replicas)):
             detail = (
-                f"replication={c.replication}, but {len(racks)} nodes are alive: add nodes first"
+                f"replication={nodes_needed}, but {len(racks)} nodes are alive: add nodes first"
             )
             return Result(Status.LIMIT, detail)
         if settings != topic.settings:
-            self._put(replace(topic, settings=settings))
+            self._put(replace(topic, settings=settings, former_settings=former))
         return Result(Status.OK, id=topic.id)
 
     def alter(self, c: AlterPartitions, index: int, may_hold: Callable[[str], bool]) -> Result:
@@ -272,7 +301,7 @@ def _insync_problem(settings: Settings, copies: int) -> str | None:
 
 
 def _existing(topic: TopicInfo, asked: CreateTopic) -> Result:
-    if topic.partitions == asked.partitions and topic.settings == asked.settings:
+    if topic.matches(asked.partitions, asked.settings):
         return Result(Status.OK, id=topic.id)
     detail = (
         f"topic {quoted(topic.name)} exists with partitions={topic.partitions}, "
@@ -301,14 +330,16 @@ def _first(refusals: Iterable[Result | None]) -> Result | None:
 
 def _plain(t: TopicInfo) -> list[Any]:
     columns = [t.leaders, t.epochs, t.replicas, t.isrs, t.versions, t.targets]
-    return [t.name, t.id, dict(t.settings), t.created_ms, *columns]
+    # Absent until the first update, so that the image is unchanged at feature level 0.
+    former = [list(map(dict, t.former_settings))] if t.former_settings else []
+    return [t.name, t.id, dict(t.settings), t.created_ms, *columns, *former]
 
 
 def _from_plain(plain: list[Any]) -> TopicInfo:
     name, topic_id, settings, created_ms, leaders, epochs, *columns = plain
     # Up to image version 2 a partition was with its leader alone, and had no version.
     alone = [[leader] if leader != NOBODY else [] for leader in leaders]
-    replicas, isrs, versions, *targets = columns or (alone, alone, [0] * len(leaders))
+    replicas, isrs, versions, *newer = columns or (alone, alone, [0] * len(leaders))
     return TopicInfo(
         name,
         topic_id,
@@ -320,5 +351,6 @@ def _from_plain(plain: list[Any]) -> TopicInfo:
         tuple(map(tuple, isrs)),
         tuple(versions),
         # Up to version 3 nothing moved.
-        tuple(map(tuple, targets[0] if targets else ())),
+        tuple(map(tuple, newer[0] if newer else ())),
+        tuple(map(frozen, newer[1] if len(newer) > 1 else ())),
     )

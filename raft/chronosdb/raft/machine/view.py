@@ -49,11 +49,24 @@ class TopicInfo:
     #: Where each shall go, () where it stays; no column at all if nothing moves.
     #: Invariant: none equals the replicas.
     targets: tuple[tuple[str, ...], ...] = ()
+    #: Its settings before updates, oldest first: the original ones and the latest few.
+    former_settings: tuple[Settings, ...] = ()
 
     @property
     def partitions(self) -> int:
         """How many it has, for life."""
         return len(self.leaders)
+
+    def matches(self, partitions: int, settings: Settings) -> bool:
+        """Return whether a request to create a topic like this means this topic.
+
+        Programs create their topics at every start, so each setting may also have a former value.
+        """
+        history = (self.settings, *self.former_settings)
+        return partitions == self.partitions and all(
+            any(settings.get(key) == known.get(key) for known in history)
+            for key in {*settings, *self.settings}
+        )
 
     def target(self, partition: int) -> tuple[str, ...]:
         """Who shall hold a partition, the preferred leader first; () if it stays."""
