@@ -190,8 +190,8 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
     Use it only when a majority of the nodes is lost for good. Data that only they had is lost, and they
     can never rejoin. The command first reports what may be missing, then asks.
     """
-    disk = OsDisk()
-    with _reported(data_dir), plan_recovery(disk, data_dir) as plan:
+    env = Environment()
+    with _reported(data_dir), plan_recovery(env, data_dir) as plan:
         node = plan.charter.node_id
         if app.json:
             app.output.json(_plan_json(plan))
@@ -200,7 +200,7 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
         if dry_run:
             return
         confirm(f"Make {node} a cluster of one? This cannot be undone.", yes=yes)
-        recover(disk, plan)
+        recover(env, plan)
     app.output.note(
         f"{node} is now a cluster of one, with one replica of everything. Start it with its usual"
         " settings, then add nodes under new names with `chronos cluster add`"

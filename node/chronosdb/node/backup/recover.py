@@ -15,15 +15,20 @@ from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.markers import RECOVERING, RESTORING
 from chronosdb.node.backup.reassign import reassign
 from chronosdb.node.cluster.set_up import charter_path
+from chronosdb.node.environment import Environment
+from chronosdb.node.identity import read_identity
+from chronosdb.node.integrity.quarantine import Manifest, quarantine
+from chronosdb.node.integrity.watermarks import Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.peers.charter import Charter, read_charter
 from chronosdb.node.peers.roster import read_roster
 from chronosdb.node.removal import is_going
 from chronosdb.node.replication.fences import Fences
+from chronosdb.node.replication.messages import Trust
 from chronosdb.node.workers.stamp import has_stamp, is_worker
 from chronosdb.raft import ClusterView, NodeInfo, NodeState, TopicInfo
 from chronosdb.raft.offline import install_view, read_view
-from chronosdb.wal import DataDir, Disk, Log, LogDamaged, LogMissing, LogOptions, WalError
+from chronosdb.wal import DataDir, Disk, Log, LogMissing, LogOptions, WalError
 from chronosdb.wal.layout import join
 
 
@@ -63,15 +68,16 @@ class RecoveryPlan:
 
 
 @contextmanager
-def plan_recovery(disk: Disk, path: str) -> Iterator[RecoveryPlan]:
+def plan_recovery(env: Environment, path: str) -> Iterator[RecoveryPlan]:
     """Inspect a data directory, and keep it locked inside the block.
 
     Raises:
         BackupError: it is not a cluster member's, or a log is corrupt.
         Locked: its node is running.
     """
-    data_dir = DataDir(path)
+    disk, data_dir = env.disk, DataDir(path)
     RESTORING.check(disk, path)
+    read_identity(env, data_dir)  # Refuses a feature level whose commands this version would skip.
     charter = read_charter(disk, charter_path(data_dir))
     if charter is None or has_stamp(disk, path) or is_worker(disk, path):
         raise BackupError(
@@ -85,9 +91,9 @@ def plan_recovery(disk: Disk, path: str) -> Iterator[RecoveryPlan]:
             raise BackupError(
                 f"{path} has no metadata of its cluster: recover another node, or restore a backup"
             )
-        fences = Fences(disk, _fences_path(data_dir))
+        inspector = _Inspector(disk, data_dir, charter.node_id)
         partitions = [
-            _inspect(disk, data_dir, fences, topic, index, node_id=charter.node_id)
+            inspector.inspect(topic, index)
             for _, topic in sorted(view.topics.items())
             for index in range(topic.partitions)
         ]
@@ -99,9 +105,9 @@ def plan_recovery(disk: Disk, path: str) -> Iterator[RecoveryPlan]:
         lock.release()
 
 
-def recover(disk: Disk, plan: RecoveryPlan) -> None:
+def recover(env: Environment, plan: RecoveryPlan) -> None:
     """Make the node the only voter and the only replica of everything. Safe to repeat."""
-    data_dir, me = plan.data_dir, plan.charter.node_id
+    disk, data_dir, me = env.disk, plan.data_dir, plan.charter.node_id
     known = {name: NodeInfo(name, "", 0) for name in plan.removed} | dict(plan.view.nodes)
     nodes = [
         replace(node, state=NodeState.FENCED if name == me else NodeState.LEFT)
@@ -110,47 +116,77 @@ def recover(disk: Disk, plan: RecoveryPlan) -> None:
     epochs = {(one.id.topic_id, one.id.partition): one.epoch for one in plan.partitions}
     view = reassign(plan.view, nodes, lambda _topic, _index: (me,), epochs)
     RECOVERING.set(disk, data_dir.path)
+    _quarantine_unknown_logs(disk, plan, env.clock.now_ms())
+    if any(one.condition is Condition.INCOMPLETE for one in plan.partitions):
+        env.discard_views(data_dir.views)  # They may prove that a log was longer.
     install_view(disk, data_dir.raft, view, [me])
-    # The new epochs are above all fences, and incomplete replicas have nothing left to wait for.
-    if disk.exists(_fences_path(data_dir)):
-        disk.unlink(_fences_path(data_dir))
+    # The new epochs are above all fences, and replicas that lost data have no peer left to wait for.
+    for path in filter(disk.exists, (_fences_path(data_dir), data_dir.watermarks)):
+        disk.unlink(path)
     disk.fsync_dir(data_dir.raft)
     RECOVERING.clear(disk, data_dir.path)
+
+
+def _quarantine_unknown_logs(disk: Disk, plan: RecoveryPlan, now_ms: int) -> None:
+    """Quarantine logs of topics that the metadata has lost: their ids will be issued again."""
+    topics = Fences(disk, _fences_path(plan.data_dir)).topics
+    for name in disk.listdir(plan.data_dir.partitions):
+        partition = PartitionId.of_directory(name)
+        if partition is not None and partition.topic_id >= plan.view.next_topic_id:
+            manifest = Manifest(topics.get(name, ""), 0, now_ms)
+            quarantine(disk, plan.data_dir.partition(name), manifest)
 
 
 def _fences_path(data_dir: DataDir) -> str:
     return join(data_dir.raft, "fences")
 
 
-def _inspect(
-    disk: Disk, data_dir: DataDir, fences: Fences, topic: TopicInfo, index: int, *, node_id: str
-) -> Survivor:
-    partition = PartitionId(topic.name, topic.id, index)
-    directory, fence = data_dir.partition(partition.directory), fences.epoch(partition.directory)
-    if is_going(disk, directory):
-        return Survivor(partition, Condition.ABSENT, fence)
-    try:
-        epoch, next_offset, last_ms = _log_end(disk, directory, partition)
-    except LogMissing:
-        return Survivor(partition, Condition.ABSENT, fence)
-    except WalError as error:
-        raise BackupError(
-            f"cannot recover partition {index} of topic {topic.name}: {' '.join(str(error).split())}"
-            f" To give up this partition, move {directory} away and run the command again"
-        ) from error
-    if fences.is_part(partition.directory):
-        condition = Condition.INCOMPLETE
-    elif topic.leaders[index] == node_id:
-        condition = Condition.LEADER
-    else:
-        condition = Condition.IN_SYNC if node_id in topic.isrs[index] else Condition.OUT_OF_SYNC
-    return Survivor(partition, condition, max(epoch, fence), next_offset, last_ms or None)
+class _Inspector:
+    """Examines the replicas in a data directory."""
+
+    def __init__(self, disk: Disk, data_dir: DataDir, node_id: str) -> None:
+        self._disk = disk
+        self._data_dir = data_dir
+        self._node_id = node_id
+        self._fences = Fences(disk, _fences_path(data_dir))
+        path = data_dir.watermarks
+        self._watermarks = Watermarks(disk, path) if disk.exists(path) else None
+
+    def inspect(self, topic: TopicInfo, index: int) -> Survivor:
+        """Describe the local replica of a partition; raises BackupError if its log is corrupt."""
+        partition = PartitionId(topic.name, topic.id, index)
+        directory = self._data_dir.partition(partition.directory)
+        absent = Survivor(partition, Condition.ABSENT, self._fences.epoch(partition.directory))
+        if is_going(self._disk, directory):
+            return absent
+        try:
+            log = Log.open(
+                self._disk, directory, LogOptions(), log_id=partition.log_id, writable=False
+            )
+            with closing(log):
+                if log.recovery.damage:
+                    raise _corrupt(partition, directory, log.recovery.damage[0])
+                epoch = max(absent.epoch, log.last_epoch())
+        except LogMissing:
+            return absent
+        except WalError as error:
+            raise _corrupt(partition, directory, str(error)) from error
+        condition = self._condition(topic, partition, log.end_lsn)
+        return Survivor(partition, condition, epoch, log.next_offset, log.last_ts_ms or None)
+
+    def _condition(self, topic: TopicInfo, partition: PartitionId, end_lsn: int) -> Condition:
+        marks, trust = self._watermarks, self._fences.trust(partition.directory)
+        synced_lsn = 0 if marks is None else marks.cell(partition.log_id, Mark.SYNCED_LSN).value
+        if trust is Trust.INCOMPLETE or end_lsn < synced_lsn:
+            return Condition.INCOMPLETE
+        if trust is Trust.UNVERIFIED or self._node_id not in topic.isrs[partition.partition]:
+            return Condition.OUT_OF_SYNC
+        leads = topic.leaders[partition.partition] == self._node_id
+        return Condition.LEADER if leads else Condition.IN_SYNC
 
 
-def _log_end(disk: Disk, directory: str, partition: PartitionId) -> tuple[int, int, int]:
-    """Return the last epoch, the next offset and the last time of a log."""
-    log = Log.open(disk, directory, LogOptions(), log_id=partition.log_id, writable=False)
-    with closing(log):
-        if log.recovery.damage:
-            raise LogDamaged(log.recovery)
-        return log.last_epoch(), log.next_offset, log.last_ts_ms
+def _corrupt(partition: PartitionId, directory: str, reason: str) -> BackupError:
+    return BackupError(
+        f"the log of {partition.topic}/{partition.partition} is corrupt: {reason}. Recover another"
+        f" node, or move {directory} away to give up this partition"
+    )

@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from chronosdb.client import connect
+from chronosdb.node.backup.markers import check_complete
 from chronosdb.node.cluster.set_up import charter_path
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import Address
@@ -68,6 +69,7 @@ class Supervisor:
         disk.mkdir(config.data_dir)
         lock = disk.lock(DataDir(config.data_dir).lock)
         try:
+            check_complete(disk, config.data_dir)
             stamp = stamps.read_or_make(self._env, config)
             workers = self._workers(stamp)
             async with trio.open_nursery() as nursery:
