@@ -19,7 +19,7 @@ from chronosdb.node.clock import Clock
 from chronosdb.node.environment import Environment
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.stored.reader import RecordCache
+from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.records import Kind, RetryRow, SettleReason, read_batch
 from chronosdb.node.partition.trimming.retirement import RetentionLimits
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
@@ -171,7 +171,7 @@ class PartitionScript:
             IDENTITY,
             directory=DIRECTORY,
             views=self._views.open(),
-            cache=RecordCache(1 << 20),
+            reads=ReadResources(1 << 20),
             log_options=LOG,
             options=COMMIT,
             retention=self._retention,

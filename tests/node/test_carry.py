@@ -13,7 +13,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.reader import EventReader, RecordCache
+from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.trimming.prefix import Prefix, Room
 from chronosdb.sched import PendingSet
 from chronosdb.wal import Draft, Log, LogOptions, MemoryKV, OutOfRange
@@ -172,7 +172,7 @@ def test_an_event_is_read_while_the_record_that_held_it_is_deleted() -> None:
     index.end_checkpoint()
     log.drop_before(log.segments()[1].start.lsn)
     assert len(log.segments()) == 2
-    stored = EventReader(log, LOG_ID, RecordCache(1 << 20), index).stored(0)
+    stored = EventReader(log, index).stored(0)
     assert (stored.batch.message_id(0), len(log.segments())) == (b"id 0", 1)
 
 

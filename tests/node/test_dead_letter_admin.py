@@ -291,7 +291,7 @@ async def test_a_lost_connection_does_not_show(clock: MockClock) -> None:
             assert await db.dlq.redrive("t") == 2
 
 
-async def test_many_letters_are_read_in_turns(
+async def test_many_letters_are_read_off_the_event_loop(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each is a record of its own; after a restart none of them is in memory."""
@@ -301,7 +301,7 @@ async def test_many_letters_are_read_in_turns(
             await client.publish(event(f"e{n}"), topic="t.dlq")
         reads = Reads(monkeypatch)
         assert len(await letters(db)) == 600
-        assert 0 < reads.most < 300
+        assert reads.on_loop == 0 < reads.nbytes
 
 
 async def test_who_fails_again_after_a_reset_has_a_letter_again_also_while_the_clock_is_behind(

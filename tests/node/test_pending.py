@@ -14,7 +14,6 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import RawClient, event
-from tests.support.reads import Reads
 
 HOUR_MS = 3_600_000
 EVER = (-(2**63) + 1, 2**62 + 1)
@@ -294,35 +293,3 @@ async def test_a_page_shows_when_each_event_was_published(clock: MockClock) -> N
         assert list(array("q", bytes(page.offsets))) == [1, 0]
         published = list(array("q", bytes(page.published)))
         assert published[0] == second_ms > published[1]
-
-
-async def test_others_have_their_turn_while_events_are_read(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Neighbours in time lie anywhere in the log: each row may cost the reading of a whole batch."""
-    async with topic_broker(clock, record_cache_bytes=0) as (_, client):
-        for n in range(100):
-            due_ms = START_MS + HOUR_MS + 37 * n % 100
-            await client.publish(event(f"e{n}", due_ms, key=b"k"), event(f"f{n}", due_ms + 1000))
-        reads = Reads(monkeypatch)
-        page = await client.call(m.ListPending, "t", 0, *EVER, None, None, 150)
-        assert EventBatch(page.batch).count == 150
-        assert (await client.call(m.CountPending, "t", 0, *EVER, b"k")).count == 100
-        assert 0 < reads.most < 5
-
-
-async def test_a_rare_key_does_not_cost_the_same_reading_over_and_over(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Neighbours in time are of different batches; to count them, each batch is read once."""
-    async with topic_broker(clock, record_cache_bytes=0) as (_, client):
-        for n in range(20):
-            times = (START_MS + HOUR_MS + i for i in range(1000))
-            await client.publish(*(event(f"{n}-{ms}", ms, key=b"%d" % (ms % 1000)) for ms in times))
-        reads = Reads(monkeypatch)
-        assert (await client.call(m.CountPending, "t", 0, *EVER, b"999")).count == 20
-        assert reads.all == 20
-        page = await client.call(m.ListPending, "t", 0, *EVER, b"999", None, 100)
-        assert EventBatch(page.batch).count == 20
-        # Once more for each step, of 4,096, of 8,192 and of the rest, and for the rows themselves.
-        assert reads.all <= 20 + 3 * 20 + 20

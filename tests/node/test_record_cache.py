@@ -9,10 +9,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.reader import EventReader, Fired, RecordCache, Shelf, Stored
+from chronosdb.node.partition.stored.reader import (
+    CachedRecords,
+    Fired,
+    RecordCache,
+    Shelf,
+    Stored,
+)
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wire import EventBatch, encode_batch
-from tests.node.test_forgetting import Life
 from tests.support.partition_log import FIRST
 from tests.support.raw_client import event
 
@@ -37,12 +42,12 @@ def fired(start: int, size: int) -> Fired:
     )
 )
 @settings(max_examples=100, deadline=None)
-def test_it_finds_what_was_used_last_and_forgets_what_was_used_first(
+def test_the_oldest_record_is_evicted_first(
     story: list[tuple[Shelf, int, str, int]],
 ) -> None:
     """Records of one shelf never overlap; here each holds four of every five numbers."""
     cache = RecordCache(LIMIT_BYTES)
-    #: What should be in it, the least recently used first.
+    #: What should be in it, the oldest first.
     kept: dict[tuple[Shelf, int], tuple[Fired, int]] = {}
     for shelf, number, what, nbytes in story:
         key = (shelf, 5 * number)
@@ -58,20 +63,17 @@ def test_it_finds_what_was_used_last_and_forgets_what_was_used_first(
             found = [cache.find(shelf, key[1] + i) for i in range(5)]
             expected = kept[key][0] if key in kept else None
             assert found == [expected] * 4 + [None]
-            if key in kept:
-                kept[key] = kept.pop(key)
 
 
 def test_records_of_single_events_take_no_more_memory_than_others() -> None:
     """Their bytes are few, what is made of them is not: after days of them the cache would have ten times its size."""
-    life = Life()
-    reader = EventReader(life.log, FIRST.log_id, RecordCache(1 << 20), life.state.carried)
+    cached = CachedRecords(RecordCache(1 << 20), FIRST.log_id)
     tracemalloc.start()
     try:
         for offset in range(2000):
             blob = encode_batch([event(f"e{offset}", 1 << 40)])
-            reader.remember(Stored(EventBatch(blob), offset, 0), len(blob))
-            reader.remember(fired(offset, 1), 16)
+            cached.remember(Stored(EventBatch(blob), offset, 0), len(blob))
+            cached.remember(fired(offset, 1), 16)
         taken = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from chronosdb.client import Client, Event, Replay, ReplayedEvent
+from chronosdb.node.partition.index import event_index, lookup
 from chronosdb.node.replay import gather, schedule
 from tests.support.in_process import Broker, broker
 
@@ -236,6 +237,7 @@ def test_the_same_with_windows_and_pages_of_a_few_events(seed: int) -> None:
         patch.setattr(schedule, "_WINDOW", 3)
         patch.setattr(schedule, "_PIECES", 2)
         patch.setattr(schedule, "_STRETCH_BYTES", 200)
-        patch.setattr(gather, "_PAGE_EVENTS", 3)
-        patch.setattr(gather, "_HOARD_BYTES", 150)
+        patch.setattr(lookup, "_PAGE_EVENTS", 3)
+        patch.setattr(gather, "READ_BYTES", 150)
+        patch.setattr(event_index, "_FILE_BYTES", 1024)
         trio.run(check, clock, seed, clock=clock)

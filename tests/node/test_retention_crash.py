@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
-from chronosdb.node.partition.stored.reader import EventReader, RecordCache
+from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.wal import Log, MemoryKV
 from chronosdb.wire import messages as m
@@ -44,7 +44,7 @@ class Picture:
     @classmethod
     def of(cls, state: PartitionState, log: Log) -> Picture:
         """All of it, read through the views."""
-        reader = EventReader(log, FIRST.log_id, RecordCache(1 << 20), state.carried)
+        reader = EventReader(log, state.carried)
         due = list(state.timers.between(0, 1 << 45))
         pending = {
             offset: due_ms

@@ -20,7 +20,7 @@ from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.stored.reader import RecordCache
+from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.trimming.retirement import FOR_EVER, RetentionLimits
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -151,7 +151,7 @@ class Host:
             identity=identity,
             directory=f"/d/{identity.directory}",
             views=self.views,
-            cache=RecordCache(1024 * 1024),
+            reads=ReadResources(1024 * 1024),
             log_options=world.log_options,
             options=world.commit,
             on_dead_letters=lambda _partition, _letters: None,

@@ -231,7 +231,7 @@ async def test_who_follows_knows_what_the_leader_knows(autojump_clock: MockClock
         assert len(leader.state.timers.pending) == 2
         await trio.sleep(20.01 - trio.current_time())
         assert leader.committer.end_position == 2
-        fired = leader.reader.fired(1, 2)
+        fired = leader.events.reader().fired([(1, 2)])
         assert fired.due_ms.tolist() == [START_MS + 20_000]
 
 

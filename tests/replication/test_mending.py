@@ -272,8 +272,8 @@ async def test_who_leads_again_after_its_log_was_set_aside_delivers_what_is_in_t
         assert w["a"].copies.mended.set_aside == 1
         assert await w.elect(prefer="a") == "a"
         leader = await w.leader()
-        assert leader.reader.stored(0).batch.message_id(0) == b"new"
-        assert leader.reader.fired(0, 1).due_ms.tolist() == [START_MS + 2]
+        assert leader.events.reader().stored(0).batch.message_id(0) == b"new"
+        assert leader.events.reader().fired([(0, 1)]).due_ms.tolist() == [START_MS + 2]
 
 
 async def test_what_a_leader_lost_is_kept_if_a_newer_one_comes(autojump_clock: MockClock) -> None:

@@ -1,31 +1,33 @@
-"""How much a node reads from its logs without a break."""
+"""Counting what a node reads from its disk."""
 
-from __future__ import annotations
-
-from typing import final
-
-import pytest
-import trio
-
-from chronosdb.wal import Log, Record
+from chronosdb.testing.memory_disk import MemoryFile
+from chronosdb.testing.threads import InlineThreads
 
 
-@final
-class Reads(trio.abc.Instrument):
-    """The most records that were read while nothing else could run, and how many in all."""
+class Reads:
+    """Read calls and their bytes from now on, and the bytes that were read on the event loop."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.most = self.all = self._now = 0
-        at_offset = Log.at_offset
+    def __init__(self, monkeypatch):
+        self.calls = self.nbytes = self.on_loop = 0
+        pread, run = MemoryFile.pread, InlineThreads.run
 
-        def counted(log: Log, offset: int) -> Record:
-            self._now += 1
-            self.all += 1
-            self.most = max(self.most, self._now)
-            return at_offset(log, offset)
+        def counted(file, n, pos):
+            data = pread(file, n, pos)
+            self.calls += 1
+            self.nbytes += len(data)
+            self.on_loop += len(data)
+            return data
 
-        monkeypatch.setattr(Log, "at_offset", counted)
-        trio.lowlevel.add_instrument(self)
+        def off_loop(threads, function, *args):
+            def call():
+                before = self.on_loop
+                try:
+                    return function(*args)
+                finally:
+                    self.on_loop = before
 
-    def before_task_step(self, _task: trio.lowlevel.Task) -> None:
-        self._now = 0
+            call.__name__ = getattr(function, "__name__", "")
+            return run(threads, call)
+
+        monkeypatch.setattr(MemoryFile, "pread", counted)
+        monkeypatch.setattr(InlineThreads, "run", off_loop)

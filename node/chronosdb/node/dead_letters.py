@@ -17,6 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -42,9 +43,8 @@ _RETRY_S: Final = 1.0
 
 #: So many letters share an fsync: a handler that refuses everything makes more than fsyncs a second.
 _TOGETHER: Final = 256
-#: Fewer if they are large, or if so many records have to be read for them: nothing else runs meanwhile.
+#: Fewer if they are large.
 _BATCH_BYTES: Final = 256 * 1024
-_EFFORT: Final = 64
 
 
 class Topics(Protocol):
@@ -89,8 +89,6 @@ class DeadLetterOffice:
         self._lanes: dict[_Route, _Lane] = {}
         self._unstarted: deque[_Lane] = deque()
         self._turns: WeakValueDictionary[tuple[str, int | None], trio.Lock] = WeakValueDictionary()
-        #: Lets only one lane read its events in each pass of the event loop.
-        self._reading = trio.Lock()
         self._wake = Signal()
         self._stopping = False
 
@@ -150,8 +148,7 @@ class DeadLetterOffice:
         if source.stopping:  # Its topic may be deleted: do not create a dead-letter topic for it.
             return []
         topic = await self._topics.dead_letter_topic(source.id.topic + SUFFIX)
-        async with self._reading:
-            batch = {} if source.stopping else self._take_batch(lane, topic.partitions)
+        batch = {} if source.stopping else await self._take_batch(lane, topic.partitions)
         if target is None or not batch:
             return []
         letters = list(batch)
@@ -177,7 +174,7 @@ class DeadLetterOffice:
         lane.batch_size = min(2 * lane.batch_size, _TOGETHER)
         return letters
 
-    def _take_batch(self, lane: _Lane, partitions: int) -> dict[DeadLetter, Row]:
+    async def _take_batch(self, lane: _Lane, partitions: int) -> dict[DeadLetter, Row]:
         """Take the next letters: return those for this lane's target, and move the others to theirs.
 
         Raises:
@@ -188,7 +185,7 @@ class DeadLetterOffice:
             self._enqueue(route._replace(target=0), letters)
             return {}
         try:
-            rows = _copies(route.source, letters)
+            rows = await _copies(route.source, letters)
         except ChronosError:
             lane.letters.put_back(letters[1:])
             lane.letters.extend(letters[:1])
@@ -217,38 +214,34 @@ def _log(source: Partition, letter: DeadLetter, name: str) -> None:
     )
 
 
-def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row | None]:
+async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row | None]:
     """What the first of these say in the dead-letter topic; None for one that was acked since.
 
     Raises:
         ChronosError: the first event cannot be read.
     """
-    rows: list[Row | None] = []
-    nbytes, enough = 0, source.reader.effort + _EFFORT
-    for letter in letters:
-        if not source.dispatcher.wants(letter):
-            rows.append(None)
-            continue
-        try:
-            row = _copy(source, letter)
-        except WalError as error:  # In a cluster the others mend what is damaged here.
-            if rows:
-                break
-            raise faults.of_log(error) from None
-        rows.append(row)
-        nbytes += len(row.payload) + len(row.meta)
-        if nbytes >= _BATCH_BYTES or source.reader.effort >= enough:
-            break
-    return rows
+    wants = source.dispatcher.wants
+    wanted = list(takewhile(wants, letters))
+    if not wanted:  # Retention may have deleted these events.
+        return [None for _ in takewhile(lambda letter: not wants(letter), letters)]
+    runs = [(letter.position, letter.position + 1) for letter in wanted]
+    try:
+        due, pages = await source.events.at_positions(runs, _BATCH_BYTES)
+    except WalError as error:  # In a cluster, repair makes a later attempt succeed.
+        raise faults.of_log(error) from None
+    events = ((page.batch, i) for page in pages for i in range(page.batch.count))
+    found = zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False)
+    return [
+        _copy(source, letter, event, offset, due_ms) if wants(letter) else None
+        for letter, event, offset, due_ms in found
+    ]
 
 
-def _copy(source: Partition, letter: DeadLetter) -> Row:
-    """The event as it goes to the dead-letter topic: same key and payload, more headers."""
-    due = source.reader.fired(letter.position, letter.position + 1)
-    offset = int(due.offsets[0])
-    stored = source.reader.stored(offset)
-    index = offset - stored.start
-    batch = stored.batch
+def _copy(
+    source: Partition, letter: DeadLetter, event: tuple[EventBatch, int], offset: int, due_ms: int
+) -> Row:
+    """Return an event as it goes to the dead-letter topic: same key and payload, more headers."""
+    batch, index = event
     facts = Facts(
         reason=letter.reason,
         group=letter.group,
@@ -257,7 +250,7 @@ def _copy(source: Partition, letter: DeadLetter) -> Row:
         partition=source.id.partition,
         offset=offset,
         message_id=batch.message_id(index).decode(errors="replace"),
-        schedule_ts=int(due.due_ms[0]),
+        schedule_ts=due_ms,
     )
     return Row(
         message_id=_id(source, letter),

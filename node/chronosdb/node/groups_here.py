@@ -119,7 +119,7 @@ def _progress(partitions: Sequence[Partition], name: str) -> list[tuple[Partitio
 def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
     lag_ms = 0
     if at.lag:
-        [due_ms] = partition.reader.fired(at.low, at.low + 1).due_ms.tolist()
+        [due_ms] = partition.events.reader().fired([(at.low, at.low + 1)]).due_ms.tolist()
         lag_ms = max(0, now_ms - due_ms)
     return GroupPartition(
         partition.id.partition,

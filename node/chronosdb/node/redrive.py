@@ -14,15 +14,16 @@ from typing import Final
 from chronosdb.node.broker import Broker
 from chronosdb.node.consumers import Consumers
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.stored.delivery import deliveries
+from chronosdb.node.partition.stored.delivery import FRAME_BYTES, Loaded, deliveries
 from chronosdb.node.partition.stored.expiry import Sieve
+from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.reply import Reply
 from chronosdb.sched import Grant
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import REDRIVE_GROUP, DeadLettersPage
 
-#: Letters on a page: each may be a record of its own, and nothing else runs while they are read.
+#: Letters on a page, at most.
 _LETTERS_MAX: Final = 256
 
 
@@ -33,7 +34,7 @@ class Redrive:
         self._broker = broker
         self._consumers = consumers
 
-    def page(
+    async def page(
         self, request: int, topic: str, partition: int, position: int, limit: int
     ) -> DeadLettersPage:
         """Open letters at `position` and above: at most `limit`, and some hundreds of them.
@@ -48,8 +49,11 @@ class Redrive:
             nothing = memoryview(b"")
             return DeadLettersPage(request, nothing, nothing, nothing, nothing, None)
         grants = [Grant(start, stop, 1) for start, stop in runs]
+        group = found.state.groups.get(REDRIVE_GROUP)
+        since_ms = None if group is None else group.since_ms
+        due, pages = await found.events.at_positions(runs, FRAME_BYTES, skip_lost=True)
         frames = deliveries(
-            found.reader,
+            Loaded(due, [Slice(page, 0, page.batch.count) for page in pages]),
             grants,
             subscription=0,
             partition=partition,
@@ -60,8 +64,6 @@ class Redrive:
         [(frame, _, _)] = islice(frames, 1)
         behind = frame.positions.cast("q")[-1] + 1
         more = behind if _open(found, behind) else None
-        group = found.state.groups.get(REDRIVE_GROUP)
-        since_ms = None if group is None else group.since_ms
         return DeadLettersPage(
             request, frame.positions, frame.offsets, frame.published, frame.batch, more, since_ms
         )

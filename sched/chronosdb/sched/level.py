@@ -112,6 +112,30 @@ class Level:
             if ring is not None:
                 ring.count_into(counts, edges_ms, first_ms)
 
+    def peek_into(self, found: list[bytes], span_ms: range, start_ms: int, limit: int) -> int:
+        """Append packed timers that are due in `span_ms`, earliest slots first, until `limit` is reached.
+
+        Slot 0 of this ring begins at `start_ms`. Returns how many were appended.
+        """
+        count = 0
+        first = max(0, (span_ms.start - start_ms) >> self.shift)
+        for slot in range(first, min(SLOTS, ((span_ms.stop - 1 - start_ms) >> self.shift) + 1)):
+            if count >= limit:
+                break
+            if (ring := self._rings.get(slot)) is not None:
+                ring_ms = start_ms + (slot << self.shift)
+                count += ring.peek_into(found, span_ms, ring_ms, limit - count)
+            if (tail := self._tails.get(slot)) is None:
+                continue
+            if self.shift:
+                timers = np.frombuffer(tail, dtype=np.int64).reshape(-1, 2)
+                inside = (timers[:, 0] >= span_ms.start) & (timers[:, 0] < span_ms.stop)
+                found.append(timers.compress(inside, axis=0).tobytes())
+            else:
+                found.append(bytes(tail[: (limit - count) * TIMER_BYTES]))
+            count += len(found[-1]) // TIMER_BYTES
+        return count
+
     def due_at(self, rank: int, start_ms: int) -> int:
         """When the timer of this rank is due; those in a tail beside a ring are passed over.
 

@@ -66,6 +66,14 @@ class PendingSet:
         other._bitmap = self._bitmap.copy()
         return other
 
+    def max(self) -> int | None:
+        """Return the highest offset."""
+        return int(self._bitmap.max()) if self._bitmap else None
+
+    def count_below(self, offset: int) -> int:
+        """Count the offsets that are lower than `offset`."""
+        return int(self._bitmap.rank(offset - 1)) if offset else 0
+
     def add_range(self, start: int, stop: int) -> None:
         """Add `[start, stop)`: a batch as it was published."""
         assert 0 <= start <= stop <= OFFSET_MAX

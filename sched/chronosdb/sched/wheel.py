@@ -144,6 +144,18 @@ class Wheel:
             level.count_into(counts, edges_ms, self._ring_start_ms(level))
         return counts[1:-1]
 
+    def peek(self, start_ms: int, stop_ms: int, limit: int) -> Timers:
+        """Return timers due in `[start_ms, stop_ms)` and after the wheel's time, in no order.
+
+        If there are more than `limit`, the `limit` earliest are among those returned. None is removed.
+        """
+        found: list[bytes] = []
+        span_ms = range(start_ms, stop_ms)
+        for level in self._levels:
+            if level:
+                limit -= level.peek_into(found, span_ms, self._ring_start_ms(level), limit)
+        return unpacked(b"".join(found))
+
     def _insert_few(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         late = []
         for due, key in zip(due_ms.tolist(), keys.tolist(), strict=True):

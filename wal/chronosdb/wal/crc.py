@@ -5,6 +5,7 @@ The fast one is used only if it agrees with the definition on every vector below
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from importlib import import_module
 from typing import Protocol
 
@@ -52,3 +53,9 @@ def choose(candidate: Checksum | None) -> Checksum:
 
 
 crc32c = choose(accelerated())
+_fresh_crc32c = definition if crc32c is definition else import_module("google_crc32c.cext").value
+
+
+def crc32c_each(pieces: Iterable[bytes]) -> list[int]:
+    """Return the CRC-32C of each piece, without a Python call for each."""
+    return list(map(_fresh_crc32c, pieces))

@@ -9,6 +9,7 @@ TEMPORARY_SUFFIX = ".tmp"
 
 _SEGMENT = re.compile(r"([0-9]{20})\.log")
 _SIDECAR = re.compile(r"([0-9]{20})\.idx")
+_EVENT_INDEX = re.compile(r"([0-9]{20})-([0-9]{20})\.events")
 _START_MARK = re.compile(r"([0-9]{20})\.start")
 _CUT_MARK = re.compile(r"([0-9]{20})\.cut")
 _RESET = re.compile(r"([0-9]{20})\.reset")
@@ -37,6 +38,17 @@ def segment_path(directory: str, base_lsn: int) -> str:
 def sidecar_path(directory: str, base_lsn: int) -> str:
     """Where the sparse index of that segment lies."""
     return join(directory, f"{base_lsn:020d}.idx")
+
+
+def event_index_path(directory: str, start_lsn: int, stop_lsn: int) -> str:
+    """Return the path of the node's event index for a stretch of the log. The log ignores the file."""
+    return join(directory, f"{start_lsn:020d}-{stop_lsn:020d}.events")
+
+
+def event_index_span(name: str) -> tuple[int, int] | None:
+    """Return the LSNs in an event index's file name; None for any other name."""
+    match = _EVENT_INDEX.fullmatch(name)
+    return (int(match[1]), int(match[2])) if match else None
 
 
 def start_mark_path(directory: str, start_lsn: int) -> str:

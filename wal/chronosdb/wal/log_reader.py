@@ -52,9 +52,9 @@ class LogReader:
         view: View,
         options: LogOptions,
     ) -> None:
-        self._disk = disk
-        self._directory = directory
-        self._options = options
+        self.disk = disk
+        self.directory = directory
+        self.options = options
         self._closed = False
         self._file = lru_cache(options.open_files_max)(self._open_file)
         self._sealed_index = lru_cache(options.open_files_max)(self._load_index)
@@ -113,8 +113,8 @@ class LogReader:
 
         Nothing that a read has begun to load is kept either: a new file may have an old name.
         """
-        self._file = lru_cache(self._options.open_files_max)(self._open_file)
-        self._sealed_index = lru_cache(self._options.open_files_max)(self._load_index)
+        self._file = lru_cache(self.options.open_files_max)(self._open_file)
+        self._sealed_index = lru_cache(self.options.open_files_max)(self._load_index)
 
     def rest(self) -> None:
         """Closes every file when the last read of it is done; indexes of sealed segments are kept."""
@@ -158,7 +158,16 @@ class LogReader:
         """
         return self._find_in_view(lambda view: self._raw(view, lsn, max_bytes, stop_lsn))
 
-    def scan(self, start_lsn: int | None, stop_lsn: int | None) -> Iterator[Record]:
+    def unchecked(self, n: int, lsn: int) -> bytes:
+        """Read ``n`` bytes of one segment at ``lsn``. Raises OutOfRange, UnreadableRecord."""
+        view = self.view
+        self._checked_stop(view, lsn, lsn + n)
+        base_lsn = view.segments[view.at(lsn)].start.lsn
+        return self._pread(base_lsn, n, file_position(base_lsn, lsn))
+
+    def scan(
+        self, start_lsn: int | None, stop_lsn: int | None, read_bytes: int = 0
+    ) -> Iterator[Record]:
         """The records of a range, in order. The range is fixed when scan is called.
 
         Raises:
@@ -168,7 +177,7 @@ class LogReader:
         view = self.view
         start = self.start.lsn if start_lsn is None else start_lsn
         stop = self._checked_stop(view, start, stop_lsn)
-        return self._scan_unless_cut(view, start, stop)
+        return self._scan_unless_cut(view, start, stop, read_bytes or self.options.scan_bytes)
 
     def at_offset(self, offset: int) -> Record:
         """The record that adds this offset. Raises OutOfRange if none does."""
@@ -201,7 +210,7 @@ class LogReader:
         floor = self._indexed_before(view, i, lsn)
         while floor > start.lsn and sectors.is_bad(file_position(start.lsn, floor)):
             floor = self._indexed_before(view, i, floor)
-        items = SegmentReader(sectors.pread, start.lsn).walk(floor, stop, self._options.scan_bytes)
+        items = SegmentReader(sectors.pread, start.lsn).walk(floor, stop, self.options.scan_bytes)
         return Surroundings(
             start,
             stop,
@@ -252,9 +261,9 @@ class LogReader:
                     self.damage, self.suspect_lsn = damage, damage.lsn
                     raise
 
-    def _scan_unless_cut(self, view: View, start: int, stop: int) -> Iterator[Record]:
+    def _scan_unless_cut(self, view: View, start: int, stop: int, chunk: int) -> Iterator[Record]:
         try:
-            yield from self._scan(view, start, stop, self._options.scan_bytes)
+            yield from self._scan(view, start, stop, chunk)
         except DamagedRecord as damage:
             if self.view.cuts == view.cuts:
                 self.damage, self.suspect_lsn = damage, damage.lsn
@@ -383,21 +392,21 @@ class LogReader:
     def _ask(self, base_lsn: int, lsn: int, ask: Callable[[File], Found]) -> Found:
         # Asks the cache each time: a slow scan must not keep files open that nobody reads.
         if self._closed:
-            raise LogClosed(f"{self._directory} is closed")
+            raise LogClosed(f"{self.directory} is closed")
         try:
             return ask(self._file(base_lsn))
         except OSError as error:
             if error.errno in {EMFILE, ENFILE}:
                 raise OutOfFiles(
-                    f"cannot read {self._directory}: too many open files; raise the limit"
+                    f"cannot read {self.directory}: too many open files; raise the limit"
                     " (ulimit -n, or LimitNOFILE of systemd)"
                 ) from error
             raise UnreadableRecord(lsn, f"the disk cannot be read: {error}") from error
 
     def _open_file(self, base_lsn: int) -> File:
-        path = layout.segment_path(self._directory, base_lsn)
+        path = layout.segment_path(self.directory, base_lsn)
         try:
-            return self._disk.open(path, create=False, writable=False)
+            return self.disk.open(path, create=False, writable=False)
         except FileNotFoundError:
             # The writer forgets a segment before it removes the file.
             if all(base_lsn != segment.start.lsn for segment in self.view.segments):
@@ -412,10 +421,10 @@ class LogReader:
 
     def _load_index(self, cuts: int, start: Point, end: Point) -> SparseIndex:
         """The index of the sealed segment between two points: its sidecar, or built again."""
-        interval, chunk = self._options.index_interval_bytes, self._options.scan_bytes
+        interval, chunk = self.options.index_interval_bytes, self.options.scan_bytes
         # It is only a shortcut: one that cannot be read is like one that is missing.
         with suppress(OSError):
-            found = read_sidecar(self._disk, self._directory, start.lsn, interval)
+            found = read_sidecar(self.disk, self.directory, start.lsn, interval)
             if found and found[1] == end.lsn:
                 return found[0]
         # Not the view of now: it may have dropped the segment.

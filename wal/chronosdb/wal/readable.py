@@ -20,6 +20,9 @@ class ReadableLog:
 
     def __init__(self, reader: LogReader) -> None:
         self._reader = reader
+        self.disk = reader.disk
+        self.directory = reader.directory
+        self.options = reader.options
 
     @property
     def damage(self) -> DamagedRecord | None:
@@ -39,6 +42,11 @@ class ReadableLog:
     def start_lsn(self) -> int:
         """LSN of the oldest record."""
         return self._reader.start.lsn
+
+    @property
+    def start_offset(self) -> int:
+        """The offset at the oldest record."""
+        return self._reader.start.offset
 
     @property
     def end_lsn(self) -> int:
@@ -93,6 +101,15 @@ class ReadableLog:
         """
         return self._reader.raw(lsn, max_bytes, stop_lsn)
 
+    def unchecked(self, n: int, lsn: int) -> bytes:
+        """Read ``n`` bytes of one segment at ``lsn``. The caller must verify them by its own checksum.
+
+        Raises:
+            OutOfRange: the log does not hold the whole range.
+            UnreadableRecord: the disk cannot be read there.
+        """
+        return self._reader.unchecked(n, lsn)
+
     def point(self, lsn: int) -> Point:
         """The point at which the record at ``lsn`` begins, or the log ends.
 
@@ -137,14 +154,18 @@ class ReadableLog:
         """
         return self._reader.sound_behind(lsn)
 
-    def scan(self, start_lsn: int | None = None, stop_lsn: int | None = None) -> Iterator[Record]:
+    def scan(
+        self, start_lsn: int | None = None, stop_lsn: int | None = None, *, read_bytes: int = 0
+    ) -> Iterator[Record]:
         """The records from ``start_lsn`` up to ``stop_lsn``; by default all there are now.
+
+        ``read_bytes`` replaces the option ``scan_bytes`` for a scan that may end soon.
 
         Raises:
             OutOfRange: the log does not hold the whole range.
             DamagedRecord: while iterating, at the first damaged record.
         """
-        return self._reader.scan(start_lsn, stop_lsn)
+        return self._reader.scan(start_lsn, stop_lsn, read_bytes)
 
     def at_offset(self, offset: int) -> Record:
         """The record that adds this event offset.

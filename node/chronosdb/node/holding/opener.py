@@ -11,7 +11,7 @@ from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition, options_for, retention_for
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.stored.reader import RecordCache
+from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.trimming.retirement import RetentionLimits
 from chronosdb.node.partition.views.state import saved_meta
 from chronosdb.node.partition.views.timer_memory import TimerMemory
@@ -46,7 +46,7 @@ class Opener:
         self._env = env
         self._data_dir = data_dir
         self._views = views
-        self._cache = RecordCache(defaults.cache_bytes)
+        self._reads = ReadResources(defaults.cache_bytes)
         self._timer_memory = TimerMemory(defaults.timer_bytes)
         self.tally = Tally()
         self.defaults = defaults
@@ -61,7 +61,7 @@ class Opener:
             identity=identity,
             directory=self._data_dir.partition(identity.directory),
             views=self._views,
-            cache=self._cache,
+            reads=self._reads,
             log_options=self.defaults.log,
             options=options_for(self.defaults.commit, info.settings),
             on_dead_letters=self.on_dead_letters,

@@ -105,6 +105,12 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
         lambda r: r.wheel_timers,
     ),
     ("wheel_bytes", "Memory of the timing wheel.", lambda r: r.wheel_bytes),
+    ("index_bytes", "Disk space of the event index.", lambda r: r.index_bytes),
+    (
+        "unindexed_bytes",
+        "Bytes of log that the event index does not cover.",
+        lambda r: r.unindexed_bytes,
+    ),
 )
 
 

@@ -38,6 +38,8 @@ class Reading:
     wheel_bytes: int = 0
     #: What the logs hold.
     log_bytes: int = 0
+    index_bytes: int = 0
+    unindexed_bytes: int = 0
 
     @property
     def max_lag(self) -> int:
@@ -61,6 +63,8 @@ class Reading:
         self.wheel_timers += len(timers.wheel)
         self.wheel_bytes += timers.wheel.nbytes
         self.log_bytes += partition.log_bytes
+        self.index_bytes += partition.state.index.nbytes
+        self.unindexed_bytes += partition.state.index.unindexed_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,4 +117,6 @@ def combined(readings: Sequence[Reading], topic: str) -> Reading:
         total.wheel_timers += one.wheel_timers
         total.wheel_bytes += one.wheel_bytes
         total.log_bytes += one.log_bytes
+        total.index_bytes += one.index_bytes
+        total.unindexed_bytes += one.unindexed_bytes
     return total

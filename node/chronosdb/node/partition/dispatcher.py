@@ -7,16 +7,20 @@ and sends. Nothing is dropped because nobody was there: what is not sent stays f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+import trio
+
 from chronosdb.node.clock import Signal
 from chronosdb.node.environment import Environment
+from chronosdb.node.partition.reading.fetcher import Fetcher
+from chronosdb.node.partition.reading.group_reader import GroupReader
+from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.stored.delivery import deliveries, positions_of
 from chronosdb.node.partition.stored.expiry import Sieve
-from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.node.partition.writing import proposals
@@ -31,8 +35,8 @@ from chronosdb.wire.messages import Deliver
 _STEP: Final = 256
 #: Events of a group sent or left out in a turn, some milliseconds' work; then others have theirs.
 _TURN: Final = 4096
-#: The reader's effort in a turn: each event may cost the reading of a whole batch from the log.
-_EFFORT: Final = 64
+#: Copying a slice into a frame counts for this many events of a turn.
+_SLICE_COST: Final = 4
 #: Failed deliveries in one RETRY record.
 _RETRY_ROWS: Final = 4096
 #: Who waits for so much longer because the clock was set back does not notice.
@@ -96,6 +100,7 @@ class _Group:
     #: Invariant: what `queue` was made from; a group that begins again gets new ones of both.
     saved: GroupState
     queue: GroupQueue
+    reader: GroupReader
     #: Who may be sent to. In an ordered group that is one member at most.
     members: list[Member] = field(default_factory=list)
     #: It has members on this node, also if this partition is another one's.
@@ -124,7 +129,7 @@ class Dispatcher:
         partition: int,
         *,
         state: PartitionState,
-        reader: EventReader,
+        events: Fetcher,
         committer: Committer,
         counters: Counters,
         on_dead_letters: Callable[[Sequence[DeadLetter]], None],
@@ -132,7 +137,11 @@ class Dispatcher:
         self._env = env
         self._partition = partition
         self._state = state
-        self._reader = reader
+        self._events = events
+        self._prefetcher = Prefetcher(env.clock, state.timers, events, self._has_punctual_group)
+        committer.listeners.append(self._prefetcher.wake)
+        #: The nursery of background reads, set by `run`.
+        self._nursery: trio.Nursery
         self._committer = committer
         self._counters = counters
         self._on_dead_letters = on_dead_letters
@@ -149,6 +158,8 @@ class Dispatcher:
     def stop(self) -> None:
         """Send nothing more, and let `run` return. Leases need no end: a restart forgets them."""
         self._stopping = True
+        for group in self._groups.values():
+            group.reader.release()
         self.wake()
 
     def wake(self) -> None:
@@ -165,7 +176,8 @@ class Dispatcher:
             # Who saved its retries may have had a clock that was ahead.
             if self._committer.last_ts_ms > now_ms:
                 queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
-            self._groups[name] = _Group(name, saved, queue)
+            reader = GroupReader(self._events, self._prefetcher, self._spawn, saved.cursor.low)
+            self._groups[name] = _Group(name, saved, queue, reader)
             self._pass_over_deleted(name)
         else:
             group.queue.policy = policy
@@ -174,6 +186,7 @@ class Dispatcher:
         """A group has begun again: its leases and retries are forgotten, its members stay."""
         old = self._groups.pop(name, None)
         if old is not None:
+            old.reader.release()
             self.open_group(name, old.queue.policy)
             self.set_members(name, old.members, joined=old.joined)
 
@@ -219,6 +232,9 @@ class Dispatcher:
         group = self._open(name)
         group.members, group.joined = list(members), joined
         group.queue.present = {member.id for member in members}
+        if not members:
+            group.reader.release()
+        self._prefetcher.wake()
         self.wake()
 
     def release(self, name: str, member: Member) -> None:
@@ -326,8 +342,10 @@ class Dispatcher:
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         self.wake()
 
-    async def run(self) -> None:
-        """Deliver until stopped."""
+    async def run(self, nursery: trio.Nursery) -> None:
+        """Deliver until stopped. Reads run in `nursery`, which the caller cancels afterwards."""
+        self._nursery = nursery
+        nursery.start_soon(self._prefetcher.run)
         while True:
             # While nothing may be sent, what is due since long must not wake it again and again.
             due_ms = self._next_event_ms() if self.may_send() else None
@@ -344,6 +362,19 @@ class Dispatcher:
                     # Not those behind it in the same turn, too: they come next, and it comes last.
                     self._groups[group.name] = self._groups.pop(group.name)
                     break
+
+    def _spawn(self, read: Callable[[], Awaitable[None]]) -> None:
+        async def read_and_wake() -> None:
+            await read()
+            self.wake()
+
+        self._nursery.start_soon(read_and_wake)
+
+    def _has_punctual_group(self) -> bool:
+        """Tell whether a group has members and no backlog."""
+        end = self._committer.end_position
+        groups = () if self._stopping else self._groups.values()
+        return any(group.members and group.reader.keeps_up(end) for group in groups)
 
     def _now_ms(self) -> int:
         """The time. Leases and retries are spans, which do not become longer when the clock is set back."""
@@ -377,19 +408,23 @@ class Dispatcher:
         end = self._committer.end_position if group.letter_bytes < _LETTER_BYTES_MAX else 0
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
-        taken, enough = 0, self._reader.effort + _EFFORT
+        taken = 0
         while group.queue.has_work(end, now_ms):
-            member = group.next_member()
+            member = None if group.reader.waiting else group.next_member()
             if member is None:
                 return False
-            if taken >= _TURN or self._reader.effort >= enough:
+            if taken >= _TURN:
                 self.wake()
                 return True
             sieve = Sieve(log_ms, now_ms)
             grants = group.queue.take(member.id, min(_STEP, member.room()), end, now_ms)
             upto = sum(grant.stop - grant.start for grant in grants)
+            if (loaded := group.reader.find(grants, end)) is None:
+                group.queue.untake(grants, 0, now_ms)
+                group.turn -= 1  # The member keeps its turn.
+                return False
             frames = deliveries(
-                self._reader,
+                loaded,
                 grants,
                 subscription=member.subscription,
                 partition=self._partition,
@@ -397,7 +432,6 @@ class Dispatcher:
                 lease_ms=group.queue.policy.ack_timeout_ms,
                 since_ms=group.saved.since_ms,
                 sieve=sieve,
-                enough=enough,
             )
             for frame, due_ms, so_far in frames:
                 member.deliver(frame, len(due_ms))
@@ -410,9 +444,10 @@ class Dispatcher:
             if so_far < upto:
                 group.queue.untake(grants, so_far, now_ms)
                 upto = so_far
-            taken += upto
+            taken += upto + _SLICE_COST * len(loaded.slices)
             if expired := [place for place in sieve.left_out if place < upto]:
                 self._expired(group, positions_of(grants)[expired].tolist())
+        group.reader.release()
         return False
 
     def _expired(self, group: _Group, positions: Iterable[int]) -> None:

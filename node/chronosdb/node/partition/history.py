@@ -1,23 +1,16 @@
-"""What a replay may know of a partition: the committed part of its log, and a reader of its own."""
+"""What a replay may know of a partition: the committed part of its log."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
 
-import trio
-
-from chronosdb.node.environment import Threads
+from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.due import Int64s
-from chronosdb.node.partition.stored.reader import EventReader, first_since
+from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.wal import Log, Record
-
-#: Reading pauses after so much, that others may run.
-_STEP_RECORDS: Final = 16
-_STEP_BYTES: Final = 256 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,11 +18,9 @@ class History:
     """A partition's committed past."""
 
     log: Log
-    #: Shares nothing with the deliveries' reader: a replay must not push hot records out of its cache.
-    reader: EventReader
+    events: Fetcher
     committer: Committer
     state: PartitionState
-    threads: Threads
 
     @property
     def end_offset(self) -> int:
@@ -64,19 +55,3 @@ class History:
         listeners = self.committer.listeners
         listeners.append(woken)
         return lambda: listeners.remove(woken)
-
-
-class Breath:
-    """Lets other tasks run between the steps of long reading."""
-
-    def __init__(self) -> None:
-        self._records = 0
-        self._nbytes = 0
-
-    async def after(self, nbytes: int) -> None:
-        """A record of so many bytes was read."""
-        self._records += 1
-        self._nbytes += nbytes
-        if self._records >= _STEP_RECORDS or self._nbytes >= _STEP_BYTES:
-            self._records = self._nbytes = 0
-            await trio.lowlevel.checkpoint()

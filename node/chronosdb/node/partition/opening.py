@@ -15,7 +15,7 @@ from chronosdb.node.environment import Environment
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition, max_batch_bytes, open_log
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.stored.reader import RecordCache
+from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.trimming.retirement import FOR_EVER, RetentionLimits
 from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
 from chronosdb.node.partition.views.state import PartitionState
@@ -48,7 +48,7 @@ class OpenPartition:
     identity: PartitionId
     directory: str
     views: KeyValue
-    cache: RecordCache
+    reads: ReadResources
     log_options: LogOptions
     options: CommitOptions
     on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
@@ -64,7 +64,7 @@ class OpenPartition:
             self.identity,
             directory=self.directory,
             views=self.views,
-            cache=self.cache,
+            reads=self.reads,
             log_options=self.log_options,
             options=self.options,
             on_dead_letters=self.on_dead_letters,
@@ -109,14 +109,14 @@ class OpenPartition:
         """A partition that leads, of a copy that has applied all of its log."""
         assert copy.state.applied_lsn == copy.log.end_lsn
         # Since it last led, this copy may have been made anew, after a leader that had lost some of it.
-        self.cache.forget(self.identity.log_id)
+        self.reads.cache.forget(self.identity.log_id)
         return Partition(
             self.env,
             self.identity,
             log=copy.log,
             max_batch_bytes=max_batch_bytes(self.log_options, self.identity.topic),
             state=copy.state,
-            cache=self.cache,
+            reads=self.reads,
             options=self.options,
             retention=self.retention,
             on_dead_letters=self.on_dead_letters,

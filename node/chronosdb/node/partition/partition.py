@@ -6,15 +6,18 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final
+from functools import partial
 
 import trio
 
 from chronosdb.node.environment import Environment
 from chronosdb.node.partition.dispatcher import DeadLetter, Dispatcher
 from chronosdb.node.partition.history import History
+from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.stored.reader import EventReader, RecordCache, Stored, first_since
+from chronosdb.node.partition.reading.fetcher import Fetcher
+from chronosdb.node.partition.reading.resources import ReadResources
+from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.node.partition.trimming.retirement import FOR_EVER, RetentionLimits, Retirement
 from chronosdb.node.partition.views.standing import Standing, standing
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
@@ -44,9 +47,6 @@ from chronosdb.wire.messages import REDRIVE_GROUP
 
 logger = logging.getLogger(__name__)
 
-#: Of each replay: it reads every record about once.
-_REPLAY_CACHE_BYTES: Final = 2 * 1024 * 1024
-
 
 @dataclass(frozen=True, slots=True)
 class Found:
@@ -54,10 +54,8 @@ class Found:
 
     state: Standing
     offset: int
-    #: When it is due now, or was when it fired.
-    due_ms: int
-    stored: Stored
-    index: int
+    #: The time to which it was rescheduled, if it was.
+    moved_ms: int | None
 
 
 class Partition:
@@ -71,7 +69,7 @@ class Partition:
         log: Log,
         max_batch_bytes: int,
         state: PartitionState,
-        cache: RecordCache,
+        reads: ReadResources,
         options: CommitOptions,
         retention: RetentionLimits,
         on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None],
@@ -81,7 +79,9 @@ class Partition:
         self.id = identity
         self._acks = Acks(options.acks)
         self.state = state
-        self.reader = EventReader(log, identity.log_id, cache, state.carried)
+        name = f"{identity.topic}/{identity.partition}"
+        self.events = Fetcher(env.threads, identity.log_id, state, reads)
+        self._indexer = Indexer(env.threads, state.index, reads.indexers, name)
         self._log = log
         self._replication = replication
         self._threads = env.threads
@@ -94,18 +94,18 @@ class Partition:
             env,
             log,
             state,
-            reader=self.reader,
+            events=self.events,
             options=options,
             counters=counters,
             limits=Limits(identity.topic, options.max_delay_ms, options.max_pending),
-            name=f"{identity.topic}/{identity.partition}",
+            name=name,
             replication=replication,
         )
         self.dispatcher = Dispatcher(
             env,
             identity.partition,
             state=state,
-            reader=self.reader,
+            events=self.events,
             committer=self.committer,
             counters=counters,
             on_dead_letters=lambda letters: on_dead_letters(self, letters),
@@ -120,7 +120,7 @@ class Partition:
             limits=retention,
             window_ms=options.dedup_window_ms,
             record_bytes=max_batch_bytes,
-            name=f"{identity.topic}/{identity.partition}",
+            name=name,
         )
 
     @classmethod
@@ -131,7 +131,7 @@ class Partition:
         *,
         directory: str,
         views: KeyValue,
-        cache: RecordCache,
+        reads: ReadResources,
         log_options: LogOptions,
         options: CommitOptions,
         on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None],
@@ -167,7 +167,7 @@ class Partition:
             log=log,
             max_batch_bytes=max_batch_bytes(log_options, identity.topic),
             state=state,
-            cache=cache,
+            reads=reads,
             options=options,
             retention=retention,
             on_dead_letters=on_dead_letters,
@@ -181,7 +181,9 @@ class Partition:
             LogFailed: the disk failed; the partition is over until a restart.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(unless_damaged, self._replication, self.dispatcher.run)
+            nursery.start_soon(
+                unless_damaged, self._replication, partial(self.dispatcher.run, nursery)
+            )
             nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
             task_status.started()
 
@@ -199,7 +201,7 @@ class Partition:
         began = trio.Event()
         self.committer.submit(proposals.begin_epoch(node_id, epoch, lambda _: began.set()))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.dispatcher.run)
+            nursery.start_soon(self.dispatcher.run, nursery)
             nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
             await began.wait()
             logger.debug("%s/%d: epoch %d begins", self.id.topic, self.id.partition, epoch)
@@ -308,24 +310,15 @@ class Partition:
 
     def history(self) -> History:
         """What a replay reads."""
-        reader = self.reader.apart(RecordCache(_REPLAY_CACHE_BYTES))
-        return History(self._log, reader, self.committer, self.state, self._threads)
+        return History(self._log, self.events, self.committer, self.state)
 
     def find(self, message_id: bytes) -> Found | None:
-        """The event with this id, inside the dedup window.
-
-        Raises:
-            DamagedRecord: its bytes on disk are not what was written.
-        """
+        """Look up the event with this id, inside the dedup window."""
         known = self.state.dedup.find([message_id])
         if known is None or known[0] is None:
             return None
         offset = known[0]
-        stored = self.reader.stored(offset)
-        index = offset - stored.start
-        moved_ms = self.state.timers.due_of(offset)
-        due_ms = stored.batch.due[index] if moved_ms is None else moved_ms
-        return Found(standing(self.state.timers, offset), offset, due_ms, stored, index)
+        return Found(standing(self.state.timers, offset), offset, self.state.timers.due_of(offset))
 
     def change(self, message_id: bytes, due_ms: int | None, outcome: ChangeOutcome) -> None:
         """Cancel an event (`due_ms` None), or let it be due at another time.
@@ -346,7 +339,11 @@ class Partition:
         self.committer.submit(CancelManyProposal(offsets, due_ms, outcome))
 
     async def _commit_until_stopped(self, scope: trio.CancelScope) -> None:
-        await self.committer.run()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._indexer.run)
+            await self.committer.run()
+            nursery.cancel_scope.cancel()
+        self.events.close()
         async with self.retirement.passing:
             # In a thread: of a topic that is deleted hundreds may close at a time, with some fsyncs each.
             with trio.CancelScope(shield=True):

@@ -16,10 +16,9 @@ import trio
 
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Due, joined
-from chronosdb.node.partition.stored.reader import Stored
+from chronosdb.node.partition.stored.page import Page as EventPage
 
-#: Candidates whose keys are compared before the next are looked for: so many at first, then more and more,
-#: because for each step all those records may be read again that neighbours in time are spread over.
+#: Candidates whose keys are compared at a time. The number doubles, because larger reads are cheaper.
 _STEP: Final = 4096
 _STEP_MAX: Final = 64 * _STEP
 
@@ -107,15 +106,11 @@ async def _chosen(partition: Partition, due: Due, key: bytes | None) -> Due:
     if key is None:
         return due
     mask = np.zeros(due.size, dtype=np.bool_)
-    last: Stored | None = None
-    # In offset order, so that each record is read once.
-    for i in np.argsort(due.offsets).tolist():
-        offset = int(due.offsets[i])
-        stored = partition.reader.stored(offset)
-        mask[i] = stored.batch.key(offset - stored.start) == key
-        if stored is not last:  # it may have been read from disk, all of it
-            last = stored
-            await trio.lowlevel.checkpoint()
+
+    def compare(first: int, events: EventPage) -> None:
+        mask[first:][events.with_key(key)] = True
+
+    await partition.events.visit(due.offsets, compare)
     return due.where(mask)
 
 

@@ -157,7 +157,7 @@ class Scheduler:
         # Without a topic it was just deleted, and so will be the partition.
         if topic is None or not (partition.committer.end_offset and view.schedules):
             return
-        now_ms = _last_made_ms(partition, self._env.clock.now_ms())
+        now_ms = await _last_made_ms(partition, self._env.clock.now_ms())
         await self._look()
         for plan in list(self._plans.values()):
             if plan.info.topic != partition.id.topic or not plan.is_near(now_ms):
@@ -386,17 +386,17 @@ class Scheduler:
             return None
 
 
-def _last_made_ms(partition: Partition, now_ms: int) -> int:
+async def _last_made_ms(partition: Partition, now_ms: int) -> int:
     """By when the last event of a partition must have been made.
 
     What has occurred since, in a long outage, nobody has made: to look for all of that would keep the node
     from everything else for minutes.
     """
     try:
-        last = partition.reader.stored(partition.committer.end_offset - 1)
+        last = await partition.events.one(partition.committer.end_offset - 1)
     except WalError:
         return now_ms
-    return min(now_ms, last.published_ms + _SKEW_MS)
+    return min(now_ms, last.stored.published_at(last.start) + _SKEW_MS)
 
 
 class _Share:

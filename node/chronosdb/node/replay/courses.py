@@ -5,6 +5,7 @@ Both orders are those of the log, so a course is one number that grows: an offse
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import numpy as np
@@ -12,14 +13,15 @@ import numpy as np
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due, Int64s, joined
-from chronosdb.node.partition.stored.reader import Stored
+from chronosdb.node.partition.stored.reader import EventReader, Stored
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wal import DamagedRecord, Record
+from chronosdb.wire.limits import MIN_TIME_MS
 
 #: Beyond any offset, position and time.
 UNBOUNDED: Final = 2**63 - 1
 #: Of single events, about so many make one answer; the log is read so far for them.
-_ROWS: Final = 4096
+_ROWS: Final = 16_384
 _STRETCH_BYTES: Final = 256 * 1024
 
 
@@ -71,24 +73,34 @@ class PublishCourse:
     async def next(self) -> Rows | None:
         """See `Course.next`."""
         committed = min(self._stop, self._history.end_offset)
+        if self._at < committed and self._span == (MIN_TIME_MS, UNBOUNDED):
+            start, self._at = self._at, min(self._at + _ROWS, committed)
+            return Rows(np.arange(start, self._at, dtype=np.int64))
+        if self._at >= committed:
+            return self._next(committed)
+        return await self._history.events.in_thread(partial(self._next, committed))
+
+    def _next(self, committed: int) -> Rows | None:
+        """Find the next rows below `committed`. Blocks, if there are any."""
+        reader = self._history.events.reader()
         while self._at < committed:
-            first = self._history.reader.stored(self._at)
+            first = reader.stored(self._at)
             if first.published_ms >= self._span.end_ms:
                 return None
             # Of records that are small, many at once.
             stop = min(max(first.stop, self._at + _ROWS), committed)
-            if not self._are_all_wanted(first, stop):
+            if not self._are_all_wanted(reader, first, stop):
                 stop = min(first.stop, committed)
             start, self._at = self._at, stop
             if first.published_ms >= self._span.start_ms:
                 return Rows(np.arange(start, stop, dtype=np.int64))
         return NO_ROWS if self._follows and self._at < self._stop else None
 
-    def _are_all_wanted(self, first: Stored, stop: int) -> bool:
+    def _are_all_wanted(self, reader: EventReader, first: Stored, stop: int) -> bool:
         """Whether all events from a record on to before `stop` were published in the span."""
         if stop <= first.stop:
             return True
-        last = self._history.reader.stored(stop - 1)
+        last = reader.stored(stop - 1)
         return self._span.start_ms <= first.published_ms <= last.published_ms < self._span.end_ms
 
 
@@ -105,6 +117,12 @@ class FireCourse:
     async def next(self) -> Rows | None:
         """See `Course.next`."""
         committed = min(self._stop, self._history.end_position)
+        if self._at >= committed:
+            return self._next(committed)
+        return await self._history.events.in_thread(partial(self._next, committed))
+
+    def _next(self, committed: int) -> Rows | None:
+        """Find the next rows below `committed`. Blocks, if there are any."""
         while self._at < committed:
             record = self._history.log.at_position(self._at)
             if record.ts_ms >= self._span.end_ms:

@@ -1,9 +1,8 @@
 """The course in order of (schedule_ts, offset), over events pending and fired alike.
 
-No index holds this order for what has fired, so it is found by selection: each pass over the log keeps
-the smallest rows behind the last one sent, a window of them, whatever the number of events. Passes are
-kept short by a survey, made once: for each stretch of the log, the due times that occur in it. Where
-events are stored roughly in the order in which they are due, a pass reads only what it sends.
+The order is found by selection: each pass over the stretches of the log keeps a window of the smallest
+rows after the last one sent. A stretch with an index file has its rows in order, and only those in
+question are read. Other stretches are scanned, after a survey of the due times that occur in each.
 
 What the log says is taken literally. PUBLISH, MOVE and CARRY each say "this offset is due then"; the
 last one below the cut holds. So a window may contain rows that a later MOVE made stale; they are struck out
@@ -14,11 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import numpy as np
 
-from chronosdb.node.partition.history import Breath, History
+from chronosdb.node.partition.history import History
+from chronosdb.node.partition.index.index_file import IndexFile, UnusableIndex
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, joined
@@ -58,8 +59,9 @@ class _Extent:
 class _Stretch:
     """A part of the log: what lies in it."""
 
-    def __init__(self, start_lsn: int) -> None:
+    def __init__(self, start_lsn: int, file: IndexFile | None = None) -> None:
         self.start_lsn = self.stop_lsn = start_lsn
+        self.file = file
         #: Due times of the range, as PUBLISH and MOVE say them.
         self.due = _Extent()
         #: Offsets that a MOVE in here is about.
@@ -82,7 +84,7 @@ class ScheduleCourse:
         self._after = after
         self._span = span
         self._window = _WINDOW
-        self._breath = Breath()
+        self._in_thread = history.events.in_thread
         #: Invariant: every stretch that holds a row of the range or a MOVE; None before the survey.
         self._stretches: list[_Stretch] | None = None
         #: The last window was not full: there is nothing behind it.
@@ -103,23 +105,72 @@ class ScheduleCourse:
         return None
 
     async def _survey(self) -> list[_Stretch]:
-        """One pass over the log, for what there is and where."""
-        start_lsn = self._history.log.start_lsn
-        nbytes = max(_STRETCH_BYTES, (self._cut_lsn - start_lsn) // _STRETCHES)
+        """Divide the log into stretches, and learn what each holds."""
+        lsn = self._history.log.start_lsn
+        nbytes = max(_STRETCH_BYTES, (self._cut_lsn - lsn) // _STRETCHES)
+        usable = self._history.state.index.usable()
         stretches: list[_Stretch] = []
-        current = _Stretch(start_lsn)
-        for record, due in self._said(start_lsn, self._cut_lsn):
-            if record.lsn >= current.start_lsn + nbytes:
-                stretches.append(current)
-                current = _Stretch(record.lsn)
-            current.stop_lsn = record.next_lsn
-            current.due.add(self._inside(due).due_ms)
-            if record.kind == Kind.MOVE:
-                current.moved.add(due.offsets)
-            await self._breath.after(len(record.body))
-        stretches.append(current)
+        for file in [*(file for file in usable if file.header.stop_lsn <= self._cut_lsn), None]:
+            gap_end = self._cut_lsn if file is None else file.header.start_lsn
+            while lsn < gap_end:
+                stretches.append(
+                    await self._in_thread(partial(self._scanned, lsn, gap_end, nbytes))
+                )
+                lsn = stretches[-1].stop_lsn
+            if file is not None:
+                stretches.append(await self._in_thread(partial(self._indexed, file)))
+                lsn = file.header.stop_lsn
         kept = [s for s in stretches if s.due.low < UNBOUNDED or s.moved.low < UNBOUNDED]
         return sorted(kept, key=lambda stretch: stretch.due.low)
+
+    def _scanned(self, start_lsn: int, stop_lsn: int, nbytes: int) -> _Stretch:
+        """Survey about `nbytes` of the log. Blocks."""
+        stretch = _Stretch(start_lsn)
+        for record, due in self._said(start_lsn, stop_lsn):
+            stretch.stop_lsn = record.next_lsn
+            stretch.due.add(self._inside(due).due_ms)
+            if record.kind == Kind.MOVE:
+                stretch.moved.add(due.offsets)
+            if record.next_lsn >= start_lsn + nbytes:
+                break
+        return stretch
+
+    def _indexed(self, file: IndexFile) -> _Stretch:
+        """Survey the stretch of an index file. Blocks."""
+        header = file.header
+        stretch = _Stretch(header.start_lsn, file)
+        stretch.stop_lsn = header.stop_lsn
+        if header.events and header.first_ms < self._span.end_ms:
+            stretch.due.add(np.array([header.first_ms, header.last_ms]))
+        moves = self._moves(stretch)
+        stretch.due.add(self._inside(moves).due_ms)
+        stretch.moved.add(moves.offsets)
+        return stretch
+
+    def _rows(self, stretch: _Stretch, last: Place) -> Due:
+        """Read the rows of a stretch from after the last one sent up to `last`. Blocks."""
+
+        def wanted(due: Due) -> Due:
+            return _up_to(_behind(self._inside(due), self._after), last)
+
+        if (file := stretch.file) is not None:
+            try:
+                stored = file.timetable(self._after, min(last, (self._span.end_ms, -1)))
+                return wanted(joined([stored, file.moves()]))
+            except UnusableIndex as error:
+                self._history.state.index.reject(file, error)
+        found = (wanted(due) for _, due in self._said(stretch.start_lsn, stretch.stop_lsn))
+        return joined([due for due in found if due.size])
+
+    def _moves(self, stretch: _Stretch) -> Due:
+        """Read the contents of a stretch's MOVE records, in log order. Blocks."""
+        if stretch.file is not None:
+            try:
+                return stretch.file.moves()
+            except UnusableIndex as error:
+                self._history.state.index.reject(stretch.file, error)
+        scan = self._history.log.scan(stretch.start_lsn, stretch.stop_lsn)
+        return joined([records.read_due(record) for record in scan if record.kind == Kind.MOVE])
 
     async def _select(self, stretches: list[_Stretch]) -> Due:
         """The next rows that the log speaks of, a window at most, in order."""
@@ -131,21 +182,19 @@ class ScheduleCourse:
                 break  # and so is every one after it
             if stretch.due.high < self._after[0]:
                 continue
-            for record, due in self._said(stretch.start_lsn, stretch.stop_lsn):
-                rows = _up_to(_behind(self._inside(due), self._after), last)
-                if rows.size:
-                    found.append(rows)
-                    count += rows.size
-                if count >= 2 * self._window:
-                    found = [await self._smallest(found)]
-                    count, last = found[0].size, _last(found[0])
-                elif len(found) >= _PIECES:
-                    found = [joined(found)]
-                await self._breath.after(len(record.body))
+            rows = await self._in_thread(partial(self._rows, stretch, last))
+            if rows.size:
+                found.append(rows)
+                count += rows.size
+            if count >= 2 * self._window:
+                found = [await self._smallest(found)]
+                count, last = found[0].size, _last(found[0])
+            elif len(found) >= _PIECES:
+                found = [joined(found)]
         return await self._smallest(found)
 
     async def _smallest(self, found: list[Due]) -> Due:
-        ordered = await self._history.threads.run(joined(found).ordered)
+        ordered = await self._in_thread(joined(found).ordered)
         return Due(ordered.due_ms[: self._window], ordered.offsets[: self._window])
 
     async def _current(self, window: Due, stretches: list[_Stretch]) -> Due:
@@ -155,13 +204,12 @@ class ScheduleCourse:
         latest = np.full(len(offsets), NOW, np.int64)
         moves = [stretch for stretch in stretches if stretch.moved.meets(low, high)]
         for stretch in sorted(moves, key=lambda stretch: stretch.start_lsn):
-            for record, due in self._said(stretch.start_lsn, stretch.stop_lsn):
-                if record.kind == Kind.MOVE:
-                    places = np.searchsorted(offsets, due.offsets)
-                    places[places == len(offsets)] = 0
-                    ours = offsets[places] == due.offsets
-                    latest[places[ours]] = due.due_ms[ours]
-                await self._breath.after(len(record.body))
+            due = await self._in_thread(partial(self._moves, stretch))
+            places = np.searchsorted(offsets, due.offsets)
+            places[places == len(offsets)] = 0
+            ours = offsets[places] == due.offsets
+            # Where an index repeats, NumPy assigns the last value.
+            latest[places[ours]] = due.due_ms[ours]
         said = latest[np.searchsorted(offsets, window.offsets)]
         holds = (said == NOW) | (said == window.due_ms)
         # Moved away and back: the log says the same twice.

@@ -14,7 +14,7 @@ from chronosdb.node.clock import Signal
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.replay.courses import Course, Rows
-from chronosdb.node.replay.gather import Gatherer, Page
+from chronosdb.node.replay.gather import Gatherer, Selection
 from chronosdb.node.replay.opening import course_from, first_place, is_gone
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
@@ -116,7 +116,7 @@ class _Stream:
         self._partition = partition
         self._history = history
         self._course = course
-        self._gatherer = Gatherer(history.reader, message.key)
+        self._gatherer = Gatherer(history.events, message.key)
         self._send = send
         self._has_room = has_room
         self._wake = Signal()
@@ -180,8 +180,8 @@ class _Stream:
         return m.ReplayEnd(self.number, error.code, error.message, error.retryable, error.details)
 
 
-def _frame(stream: int, rows: Rows, page: Page) -> m.Replayed:
-    chosen, batch = page.chosen, page.batch
+def _frame(stream: int, rows: Rows, page: Selection) -> m.Replayed:
+    chosen, batch = page.chosen, page.events.batch
     if rows.due_ms is not None:
         batch = batch.with_due(rows.due_ms[chosen].tobytes())
     positions = fired = b""
@@ -191,7 +191,7 @@ def _frame(stream: int, rows: Rows, page: Page) -> m.Replayed:
     return m.Replayed(
         stream,
         memoryview(rows.offsets[chosen].tobytes()),
-        memoryview(page.published_ms.tobytes()),
+        memoryview(page.events.published_ms.tobytes()),
         memoryview(positions),
         memoryview(fired),
         memoryview(batch.blob),

@@ -16,6 +16,7 @@ import trio
 from chronosdb.node.clock import Signal
 from chronosdb.node.integrity.quarantine import save_tail
 from chronosdb.node.integrity.watermarks import LogWatermarks
+from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.opening import OpenCopy, OpenPartition
 from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.trimming.prefix import Forgettable, what_goes
@@ -76,6 +77,7 @@ class Follower:
             timings=plan.counters.disk.checkpoint_s,
             name=name,
         )
+        self._indexer = Indexer(self._env.threads, copy.state.index, plan.reads.indexers, name)
         self._checkpointer.before = self._tidy
         #: Held by who changes the log.
         self._lock = lock
@@ -106,6 +108,7 @@ class Follower:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._checkpointer.run)
+            nursery.start_soon(self._indexer.run)
             if self._plan.options.fsync == "periodic":
                 nursery.start_soon(self._sync_late)
             while True:
@@ -314,6 +317,7 @@ class Follower:
                 await self._env.threads.run(_drop, log, state.carried, gone, lsn)
             except DiskFull:
                 return
+        state.index.on_change()
         state.timers.cancelled.discard_all(gone.cancels)
         start = log.segments()[0].start
         self._copy.epochs.begin_at(start.lsn)

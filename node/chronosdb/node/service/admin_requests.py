@@ -60,7 +60,7 @@ class AdminRequests:
         self._answer(m.Done(message.request))
 
     async def _list_dead_letters(self, message: m.ListDeadLetters) -> None:
-        page = self._redrive.page(
+        page = await self._redrive.page(
             message.request, message.topic, message.partition, message.position, message.limit
         )
         self._answer(page)

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-import numpy as np
-import trio
-
 from chronosdb.node.broker import Broker
 from chronosdb.node.partition import pending
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.pending import Page, Range
+from chronosdb.node.partition.stored.page import fitting
 from chronosdb.node.reply import Reply
 from chronosdb.wire import BatchBuilder
 from chronosdb.wire import messages as m
@@ -71,24 +69,22 @@ async def _page_message(
 ) -> m.PendingPage:
     """As many of the rows as a frame should hold; the rest is on the next page."""
     builder = BatchBuilder()
-    published: list[int] = []
-    for piece in partition.reader.slices(page.rows.offsets) if page.rows.size else ():
-        for index in range(piece.start, piece.stop):
-            builder.add(piece.stored.batch, index, index + 1)
-            published.append(piece.stored.published_ms)
-            if builder.nbytes >= nbytes:
+    published: list[bytes] = []
+    is_full = False
+    while builder.count < page.rows.size and not is_full:
+        for events in await partition.events.pages(page.rows.offsets[builder.count :], nbytes):
+            stop = fitting(events.batch, 0, events.batch.count, nbytes - builder.nbytes)
+            builder.add(events.batch, 0, stop)
+            published.append(events.published_column(0, stop))
+            if is_full := stop < events.batch.count or builder.nbytes >= nbytes:
                 break
-        if builder.nbytes >= nbytes:
-            break
-        # The next one may lie in another record, which is read from disk, all of it.
-        await trio.lowlevel.checkpoint()
     count = builder.count
     due_ms, offsets = page.rows.due_ms[:count], page.rows.offsets[:count]
     cut = count < page.rows.size
     return m.PendingPage(
         request,
         memoryview(offsets.tobytes()),
-        memoryview(np.array(published, np.int64).tobytes()),
+        memoryview(b"".join(published)),
         memoryview(builder.build(due_ms.tobytes()) if count else b""),
         (int(due_ms[-1]), int(offsets[-1])) if cut else page.next,
     )

@@ -24,7 +24,8 @@ from chronosdb.node.consumers import Consumers
 from chronosdb.node.groups import AnyGroups
 from chronosdb.node.members.subscription import Subscription
 from chronosdb.node.observe.stats import Stats
-from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.partition import Found, Partition
+from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Outcome, Placement
 from chronosdb.node.recurring.schedules import Schedules
@@ -210,15 +211,21 @@ class Requests:
         self._topics.follow(message.topic)
         self.inflight_bytes += nbytes
 
-    def _get(self, message: m.Get) -> None:
-        found = self._partition(message).find(message.message_id)
+    def _get(self, message: m.Get) -> Work | None:
+        partition = self._partition(message)
+        found = partition.find(message.message_id)
         if found is None:
             self._answer(m.GetReply(message.request, ""))
-            return
-        one = found.stored.batch.select([found.index])
-        one = one.with_due(found.due_ms.to_bytes(8, "little", signed=True))
-        published_ms = found.stored.published_ms
-        self._answer(m.GetReply(message.request, found.state, found.offset, published_ms, one.blob))
+            return None
+        if (cached := partition.events.cached.event(found.offset)) is not None:
+            self._answer(_get_reply(message.request, found, cached))
+            return None
+
+        async def read() -> None:
+            event = await partition.events.one(found.offset)
+            self._answer(_get_reply(message.request, found, event))
+
+        return read
 
     def _change(self, message: m.Change) -> None:
         if message.due_ms is not None and message.due_ms > MAX_TIME_MS:
@@ -339,6 +346,14 @@ def _as_work(
 ) -> dict[type, Callable[[Any], Work]]:
     """Handlers that do nothing at once: all of it is left for a task."""
     return {kind: partial(partial, handler) for kind, handler in handlers.items()}
+
+
+def _get_reply(request: int, found: Found, event: Slice) -> m.GetReply:
+    one = event.stored.batch.select([event.start])
+    if found.moved_ms is not None:
+        one = one.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
+    published_ms = event.stored.published_at(event.start)
+    return m.GetReply(request, found.state, found.offset, published_ms, one.blob)
 
 
 def _published(request: int, placement: Placement) -> m.Published:

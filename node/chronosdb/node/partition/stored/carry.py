@@ -24,8 +24,8 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wal import Draft, OutOfRange, Record
 from chronosdb.wire import BatchBuilder, EventBatch
 
-#: Of one record. Small, because a publisher may have to wait for it; not too small, because a reader of
-#: one event reads the record. The first may not be lowered: `carried.py` looks so far for a run.
+#: Of one record. Small, because a publisher may have to wait for it.
+#: The first may not be lowered: `carried.py` looks so far for a run.
 EVENTS_MAX: Final = 2048
 BYTES_MAX: Final = 256 * 1024
 
@@ -137,7 +137,7 @@ class Carry:
         self.due_ms: Int64s = np.frombuffer(body, "<i8", count, at)
         self.pending: Bools = np.frombuffer(body, np.bool_, count, at + 8 * count)
         self.batch = EventBatch(body[at + 9 * count :])
-        #: Where the record lies: a cache of records is asked by such numbers.
+        #: Where the record lies.
         self.start, self.stop = record.lsn, record.next_lsn
 
     @property
@@ -149,6 +149,11 @@ class Carry:
     def offsets(self) -> Int64s:
         """Of every event."""
         return _spread(self.starts, self._counts)
+
+    @property
+    def published_ms(self) -> Int64s:
+        """The publish time of every event."""
+        return self._published_ms.repeat(self._counts)
 
     @property
     def count(self) -> int:

@@ -1,29 +1,32 @@
-"""Building delivery frames: positions → offsets → slices of stored records → columns."""
+"""Building delivery frames: slices of records or pages → columns."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from math import inf
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from chronosdb.node.partition.stored.due import Int64s, joined
+from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.stored.expiry import Sieve
-from chronosdb.node.partition.stored.reader import EventReader, Slice
+from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.sched import Grant
-from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
+from chronosdb.wire import BatchBuilder
 from chronosdb.wire.messages import Deliver
 
 #: A frame is closed when it has grown past this; one event may be larger.
 FRAME_BYTES: Final = 1024 * 1024
 
-#: Where a copy that was being made anew had to go on alone, events may have fired that it never got. They
-#: are passed over as if they had expired.
-_LOST: Final = EventBatch(encode_batch([Row(b"?", 0, b"", b"", b"", expires_ms=1)]))
-
 #: A slice, and the place of its first event among all that are granted.
 _Piece = tuple[int, Slice]
+
+
+class Loaded(NamedTuple):
+    """The first of some granted events, in memory."""
+
+    #: The offsets and due times of at least these events.
+    due: Due
+    slices: Sequence[Slice]
 
 
 class Delivery(NamedTuple):
@@ -42,7 +45,7 @@ def positions_of(grants: Sequence[Grant]) -> Int64s:
 
 
 def deliveries(
-    reader: EventReader,
+    loaded: Loaded,
     grants: Sequence[Grant],
     *,
     subscription: int,
@@ -51,19 +54,15 @@ def deliveries(
     lease_ms: int,
     since_ms: int = 0,
     sieve: Sieve,
-    enough: float = inf,
 ) -> Iterator[Delivery]:
-    """The frames that carry what `sieve` leaves of `grants`; nothing is read before it is asked for.
-
-    They end early when the reader's effort is `enough`; `sieve` knows where.
-    """
+    """Yield the frames of the loaded events that pass `sieve`; each is built when it is asked for."""
     positions = positions_of(grants)
-    due_ms, offsets = joined([reader.fired(g.start, g.stop) for g in grants])
+    due_ms, offsets = loaded.due
     attempts = np.repeat(
         np.array([g.attempt for g in grants], dtype=np.uint16),
         [g.stop - g.start for g in grants],
     )
-    for pieces in _frames(sieve.pieces(reader.slices(offsets, enough, _LOST))):
+    for pieces in _frames(sieve.pieces(loaded.slices)):
         builder = BatchBuilder()
         for _, piece in pieces:
             builder.add(piece.stored.batch, piece.start, piece.stop)
@@ -131,5 +130,4 @@ def _cut(piece: Slice, ends: Sequence[int]) -> Iterator[tuple[Slice, int]]:
 
 
 def _published(pieces: Sequence[_Piece]) -> bytes:
-    times = np.array([piece.stored.published_ms for _, piece in pieces], dtype=np.int64)
-    return np.repeat(times, [piece.stop - piece.start for _, piece in pieces]).tobytes()
+    return b"".join([stored.published_column(start, stop) for _, (stored, start, stop) in pieces])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from chronosdb.node.partition.stored.reader import Slice
 
@@ -25,7 +25,7 @@ class Sieve:
         #: How many were let through or left out, when that is known of all there were.
         self.done = 0
 
-    def pieces(self, slices: Iterator[Slice]) -> Iterator[tuple[int, Slice]]:
+    def pieces(self, slices: Iterable[Slice]) -> Iterator[tuple[int, Slice]]:
         """What is left of `slices`, each with its place. No work per event where none can expire."""
         at = 0
         for whole in slices:
@@ -43,7 +43,7 @@ class Sieve:
             if expires_ms is None:
                 continue
             # What came after the clock was set back may have no life by the time of the log.
-            has_life = expires_ms > whole.stored.published_ms
+            has_life = expires_ms > whole.stored.published_at(i)
             if expires_ms <= (now_ms if has_life else self._clock_ms):
                 self.left_out.append(at + i - whole.start)
                 if start < i:

@@ -1,14 +1,15 @@
-"""Reading stored events back: by offset, and by position through the FIRE records.
+"""Reading whole records: events by offset, and the delivery order by position.
 
-Decoded records are kept in one cache per node, least recently used out first, bounded in bytes.
+One cache per node keeps the records that were written or read last. The event loop looks only there
+(`CachedRecords`); worker threads also read the log (`EventReader`).
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections import OrderedDict
-from collections.abc import Iterator
-from itertools import pairwise
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Final, NamedTuple
 
@@ -16,11 +17,12 @@ import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carried import CarriedIndex
-from chronosdb.node.partition.stored.carry import Carry, Run
-from chronosdb.node.partition.stored.due import Due, Int64s, joined
-from chronosdb.node.partition.stored.records import Kind
-from chronosdb.wal import Log, OutOfRange, Record
-from chronosdb.wire import BatchBuilder, EventBatch
+from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.due import Due, joined
+from chronosdb.node.partition.stored.page import Page, streaks
+from chronosdb.node.partition.stored.records import Kind, Run
+from chronosdb.wal import DamagedRecord, Log, OutOfRange, Record
+from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 
 
 class Stored(NamedTuple):
@@ -35,6 +37,14 @@ class Stored(NamedTuple):
     def stop(self) -> int:
         """The offset after its last event."""
         return self.start + self.batch.count
+
+    def published_column(self, start: int, stop: int) -> bytes:
+        """Return the publish times of events `start` … `stop` - 1 as an i64 column."""
+        return self.published_ms.to_bytes(8, "little", signed=True) * (stop - start)
+
+    def published_at(self, _i: int) -> int:
+        """Return the publish time of an event, which is that of the record."""
+        return self.published_ms
 
     def ids(self) -> dict[bytes, int]:
         """The offset of each event by id: of the last, where a batch that is not checked has an id twice."""
@@ -54,65 +64,86 @@ class Fired(NamedTuple):
 
 
 class Slice(NamedTuple):
-    """Neighbouring events of one record: `start` … `stop` - 1 of `stored.batch`."""
+    """Neighbouring events of a record or page: `start` … `stop` - 1 of `stored.batch`."""
 
-    stored: Stored
+    stored: Stored | Page
     start: int
     stop: int
 
 
-#: Records of one kind of one log. CARRY records are kept by their lsn.
+def count_of(slices: Iterable[Slice]) -> int:
+    """Count the events of slices."""
+    return sum(piece.stop - piece.start for piece in slices)
+
+
+def page_of(slices: Sequence[Slice]) -> Page:
+    """Join slices. A single slice of a whole batch is not copied."""
+    published = b"".join([stored.published_column(start, stop) for stored, start, stop in slices])
+    batch = slices[0].stored.batch
+    if len(slices) > 1 or count_of(slices) < batch.count:
+        builder = BatchBuilder()
+        for stored, start, stop in slices:
+            builder.add(stored.batch, start, stop)
+        batch = EventBatch(builder.build())
+    return Page(batch, np.frombuffer(published, np.int64))
+
+
+#: The records of one kind in one log.
 Shelf = tuple[bytes, Kind]
 
-#: Reading and decoding so much of a large record takes as long as finding a small one.
-_EFFORT_BYTES: Final = 128 * 1024
-#: What decoded records take in the cache besides their bodies, about. Of single events that is nearly all.
+#: The memory of a decoded record besides its body. For single events that is nearly all of it.
 _STORED_BYTES: Final = 2048
 _FIRED_BYTES: Final = 512
-
-
-_Cached = Stored | Fired | Carry
+#: A reader offers this much of the records that it read last to the cache.
+_RECENT_BYTES: Final = 1024 * 1024
+#: After a smaller record than this, scanning for the next of its kind is cheaper than a lookup.
+_SMALL_BYTES: Final = 4096
+#: Stands in for an event that fired but is not stored, as when an incomplete replica was forced to
+#: lead. It has expired, so deliveries skip it.
+_LOST: Final = EventBatch(encode_batch([Row(b"?", 0, b"", b"", b"", expires_ms=1)]))
 
 
 class RecordCache:
-    """Decoded records of every partition of a node, at most `limit_bytes` of them.
+    """Decoded records of all partitions of a node, at most `limit_bytes`; the oldest leaves first.
 
-    A record is found by any offset (or position) that it holds: events that come due are spread
-    over many records, and asking the log for each would cost more than delivering it.
+    Only the event loop changes the cache. Any thread may call `find`.
     """
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit = limit_bytes
         self._size = 0
-        #: Least recently used first. Invariant: its keys are the `_starts`.
-        self._entries: OrderedDict[tuple[Shelf, int], tuple[_Cached, int]] = OrderedDict()
+        #: The part of the limit that holds pages instead of records.
+        self.lent = 0
+        #: Oldest first. Invariant: its keys are the `_starts`.
+        self._entries: OrderedDict[tuple[Shelf, int], tuple[Stored | Fired, int]] = OrderedDict()
         #: The first offset (or position) of each record here, in order.
         self._starts: dict[Shelf, list[int]] = {}
 
-    def find(self, shelf: Shelf, at: int) -> _Cached | None:
-        """The record that holds offset (or position, or lsn) `at`, if it is here."""
+    def find(self, shelf: Shelf, at: int) -> Stored | Fired | None:
+        """Return the record that holds offset (or position) `at`, if it is here."""
         starts = self._starts.get(shelf, ())
-        i = bisect_right(starts, at) - 1
-        if i < 0:
+        try:
+            value, _ = self._entries[shelf, starts[bisect_right(starts, at) - 1]]
+        except LookupError:  # the shelf is empty, or the event loop has just changed it
             return None
-        value, _ = self._entries[shelf, starts[i]]
-        if at >= value.stop:
-            return None
-        self._entries.move_to_end((shelf, starts[i]))
-        return value
+        return value if value.start <= at < value.stop else None
 
-    def put(self, shelf: Shelf, value: _Cached, nbytes: int) -> None:
-        """Keep a record; older ones make room."""
+    def put(self, shelf: Shelf, value: Stored | Fired, nbytes: int) -> None:
+        """Keep a record, evicting older ones."""
         if (shelf, value.start) in self._entries:
             return
         self._entries[shelf, value.start] = (value, nbytes)
         insort(self._starts.setdefault(shelf, []), value.start)
         self._size += nbytes
-        while self._size > self._limit and len(self._entries) > 1:
-            self._evict()
+        self._evict()
+
+    def lend(self, nbytes: int) -> None:
+        """Give up part of the limit, or take it back (`nbytes` < 0)."""
+        self.lent += nbytes
+        self._evict()
 
     def forget(self, log_id: bytes) -> None:
-        """Drop all records of a log: there may be others in their places now."""
+        """Drop all records of a log, which may have been replaced."""
         for kind in Kind:
             shelf = (log_id, kind)
             for start in self._starts.pop(shelf, ()):
@@ -120,136 +151,202 @@ class RecordCache:
                 self._size -= nbytes
 
     def _evict(self) -> None:
-        (shelf, start), (_, nbytes) = self._entries.popitem(last=False)
-        starts = self._starts[shelf]
-        del starts[bisect_left(starts, start)]
-        self._size -= nbytes
+        while self._size + self.lent > self._limit and len(self._entries) > 1:
+            (shelf, start), (_, nbytes) = self._entries.popitem(last=False)
+            starts = self._starts[shelf]
+            del starts[bisect_left(starts, start)]
+            self._size -= nbytes
 
 
-class EventReader:
-    """One partition's events and delivery order, read from its log."""
+class CachedRecords:
+    """One partition's part of the cache. No method touches the disk."""
 
-    def __init__(self, log: Log, log_id: bytes, cache: RecordCache, carried: CarriedIndex) -> None:
-        self._log = log
-        self._carried = carried
-        self._log_id = log_id
+    def __init__(self, cache: RecordCache, log_id: bytes) -> None:
         self._cache = cache
         self._events: Shelf = (log_id, Kind.PUBLISH)
         self._fires: Shelf = (log_id, Kind.FIRE)
-        self._carries: Shelf = (log_id, Kind.CARRY)
-        self._last: Stored | None = None
-        #: How many events' records were not in the cache so far; a large one counts for several.
-        self.effort = 0
 
     def remember(self, value: Stored | Fired, nbytes: int) -> None:
-        """A record of `nbytes` that was just written: most are read again within the millisecond."""
+        """Cache a record whose body has `nbytes`."""
         if isinstance(value, Stored):
             self._cache.put(self._events, value, nbytes + _STORED_BYTES)
         else:
             self._cache.put(self._fires, value, nbytes + _FIRED_BYTES)
 
-    def apart(self, cache: RecordCache) -> EventReader:
-        """Another reader of the same events, which shares no cache with this one."""
-        return EventReader(self._log, self._log_id, cache, self._carried)
+    def stored(self, offset: int) -> Stored | None:
+        """Return the PUBLISH record that holds `offset`."""
+        found = self._cache.find(self._events, offset)
+        assert not isinstance(found, Fired)
+        return found
+
+    def fire(self, position: int) -> Fired | None:
+        """Return the FIRE record that holds `position`."""
+        found = self._cache.find(self._fires, position)
+        assert not isinstance(found, Stored)
+        return found
+
+    def event(self, offset: int) -> Slice | None:
+        """Return one event."""
+        stored = self.stored(offset)
+        return stored and Slice(stored, offset - stored.start, offset - stored.start + 1)
+
+    def slices(self, offsets: list[int]) -> list[Slice]:
+        """Return the events at `offsets`, up to the first that is not cached."""
+        return list(_slices(self.stored, offsets))
+
+    def fired(self, runs: Iterable[Run]) -> Due:
+        """Return the offsets and due times at runs of positions, up to the first that is not cached."""
+        return joined(list(_dues(self.fire, runs)))
+
+
+class EventReader:
+    """Reads records from the cache or the log. It blocks, and serves one thread at a time.
+
+    Its methods raise OutOfRange for what is not stored, and DamagedRecord for what is corrupt.
+    """
+
+    def __init__(
+        self,
+        log: Log,
+        carried: CarriedIndex,
+        cached: CachedRecords | None = None,
+        *,
+        skip_lost: bool = False,
+    ) -> None:
+        """With `skip_lost`, an event that is not stored reads as an expired one."""
+        self._log = log
+        self._carried = carried
+        self._cached = cached or CachedRecords(RecordCache(0), b"")
+        self._skip_lost = skip_lost
+        self._stored: Stored | None = None
+        self._fired: Fired | None = None
+        self._carry: Carry | None = None
+        #: The last record, if it was small, and the scan that found it.
+        self._small: Record | None = None
+        self._scan: Iterator[Record] | None = None
+        self._may_scan = True
+        self._recent_bytes = 0
+        #: The large records that were read last, with their sizes.
+        self.recent: deque[tuple[Stored | Fired, int]] = deque()
+        #: How many records of events were not cached.
+        self.misses = 0
 
     def stored(self, offset: int) -> Stored:
-        """The record that holds the event at `offset`; of one that was carried, its run.
-
-        Raises:
-            OutOfRange: there is none, or no more.
-            DamagedRecord: its bytes on disk are not what was written.
-        """
-        last = self._last
-        if last is None or not 0 <= offset - last.start < last.batch.count:
-            found = self._cache.find(self._events, offset)
-            if found is None:
-                found = self._fetch(offset)
-            assert isinstance(found, Stored)
-            self._last = last = found
+        """Return the record that holds the event at `offset`; for a carried event, its run."""
+        last = self._stored
+        if last is None or not last.start <= offset < last.stop:
+            self._stored = last = self._cached.stored(offset) or self._read_stored(offset)
         return last
 
-    def _fetch(self, offset: int) -> Stored:
-        self.effort += 1
+    def slices(self, offsets: list[int]) -> Iterator[Slice]:
+        """Yield the events at `offsets` in that order, neighbours in a record together."""
+        return _slices(self.stored, offsets)
+
+    def fired(self, runs: Iterable[Run], enough: float = inf) -> Due:
+        """Return the offsets and due times at runs of positions.
+
+        The result ends early after `enough` of them, or before an unreadable record that is not the first.
+        """
+        parts: list[Due] = []
         try:
-            record = self._log.at_offset(offset)
-        except OutOfRange:
-            run = self._carried_run(offset)
-            if run is None:
+            for part in _dues(self._fire, runs):
+                parts.append(part)
+                enough -= part.size
+                if enough <= 0:
+                    break
+        except (OutOfRange, DamagedRecord):
+            if not parts:
                 raise
-            builder = BatchBuilder()
-            builder.add(run.batch, run.first, run.stop)
-            return Stored(EventBatch(builder.build()), run.offset, run.published_ms)
-        self.effort += len(record.body) // _EFFORT_BYTES
-        found = self._read(record)
+        return joined(parts)
+
+    def _fire(self, position: int) -> Fired:
+        last = self._fired
+        if last is None or not last.start <= position < last.stop:
+            found = self._cached.fire(position) or self._read(Kind.FIRE, position)
+            assert isinstance(found, Fired)
+            self._fired = last = found
+        return last
+
+    def _read_stored(self, offset: int) -> Stored:
+        self.misses += 1
+        try:
+            found = self._read(Kind.PUBLISH, offset)
+        except OutOfRange:
+            if (carried := self._read_carried(offset)) is not None:
+                return carried
+            if self._skip_lost:
+                return Stored(_LOST, offset, 0)
+            raise
         assert isinstance(found, Stored)
         return found
 
-    def _carried_run(self, offset: int) -> Run | None:
-        """The run with an event; None: it was not carried."""
+    def _read_carried(self, offset: int) -> Stored | None:
         while (lsn := self._carried.find(offset)) is not None:
             try:
-                return self._carry(lsn).run_with(offset)
+                if self._carry is None or self._carry.start != lsn:
+                    self._carry = Carry(self._log.read(lsn))
+                run = self._carry.run_with(offset).apart()
+                return Stored(run.batch, run.offset, run.published_ms)
             except OutOfRange:
-                # Unless that record has just been deleted: then another one holds the event.
+                # If that record has just been deleted, a later one holds the event.
                 if lsn >= self._log.start_lsn:
                     raise
         return None
 
-    def _carry(self, lsn: int) -> Carry:
-        found = self._cache.find(self._carries, lsn)
-        if found is None:
-            record = self._log.read(lsn)
-            self.effort += len(record.body) // _EFFORT_BYTES
-            found = Carry(record)
-            self._cache.put(self._carries, found, len(record.body))
-        assert isinstance(found, Carry)
-        return found
-
-    def fired(self, start: int, stop: int) -> Due:
-        """The offsets at positions `start` … `stop` - 1, and when they were due; raises as `stored`."""
-        parts = []
-        while start < stop:
-            found = self._cache.find(self._fires, start)
-            if found is None:
-                found = self._read(self._log.at_position(start))
-            assert isinstance(found, Fired)
-            span = slice(start - found.start, stop - found.start)
-            parts.append(Due(found.due.due_ms[span], found.due.offsets[span]))
-            start += parts[-1].size
-        return joined(parts)
-
-    def slices(
-        self, offsets: Int64s, enough: float = inf, lost: EventBatch | None = None
-    ) -> Iterator[Slice]:
-        """The events at `offsets`, in this order, neighbours of one record together.
-
-        They end early, behind the first at least, when the `effort` is `enough`. In the place of one that
-        is not stored comes the event `lost`; without that, this raises as `stored`.
-        """
-        breaks = np.flatnonzero(np.diff(offsets) != 1) + 1
-        bounds = [0, *breaks.tolist(), len(offsets)]
-        places = offsets.tolist()
-        for first, after in pairwise(bounds):
-            offset = places[first]
-            end = offset + after - first
-            while offset < end:
-                try:
-                    stored = self.stored(offset)
-                except OutOfRange:
-                    if lost is None:
-                        raise
-                    stored = Stored(lost, offset, 0)
-                start = stored.start
-                stop = min(end, start + stored.batch.count)
-                yield Slice(stored, offset - start, stop - start)
-                if self.effort >= enough:
-                    return
-                offset = stop
-
-    def _read(self, record: Record) -> Stored | Fired:
-        value = decode(record)
-        self.remember(value, len(record.body))
+    def _read(self, kind: Kind, at: int) -> Stored | Fired:
+        record = self._scan_for(kind, at)
+        if record is None:
+            self._small = self._scan = None
+            record = self._log.at_position(at) if kind == Kind.FIRE else self._log.at_offset(at)
+        value, nbytes = decode(record), len(record.body)
+        self._small = record if nbytes < _SMALL_BYTES else None
+        if self._small is None:
+            while self._recent_bytes >= _RECENT_BYTES:
+                self._recent_bytes -= self.recent.popleft()[1]
+            self.recent.append((value, nbytes))
+            self._recent_bytes += nbytes
         return value
+
+    def _scan_for(self, kind: Kind, at: int) -> Record | None:
+        """Find the record that continues a small one, if it follows closely."""
+        last = self._small
+        if last is None or last.kind != kind or not self._may_scan:
+            return None
+        if at != (last.end.position if kind == Kind.FIRE else last.end.offset):
+            return None
+        with suppress(OutOfRange, DamagedRecord):  # the lookup may not have to pass there
+            self._scan = self._scan or self._log.scan(last.next_lsn, read_bytes=_SMALL_BYTES)
+            for record in self._scan:
+                if record.kind == kind:
+                    return record
+                if record.next_lsn - last.next_lsn > _SMALL_BYTES:
+                    self._may_scan = False
+                    break
+        return None
+
+
+def _slices(find: Callable[[int], Stored | None], offsets: list[int]) -> Iterator[Slice]:
+    for first, after in streaks(offsets):
+        offset = offsets[first]
+        end = offset + after - first
+        while offset < end:
+            if (stored := find(offset)) is None:
+                return
+            start = stored.start
+            stop = min(end, start + stored.batch.count)
+            yield Slice(stored, offset - start, stop - start)
+            offset = stop
+
+
+def _dues(find: Callable[[int], Fired | None], runs: Iterable[Run]) -> Iterator[Due]:
+    for start, stop in runs:
+        position = start
+        while position < stop:
+            if (fired := find(position)) is None:
+                return
+            span = slice(position - fired.start, stop - fired.start)
+            yield Due(fired.due.due_ms[span], fired.due.offsets[span])
+            position = fired.stop
 
 
 def decode(record: Record) -> Stored | Fired:

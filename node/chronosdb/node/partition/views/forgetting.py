@@ -9,23 +9,24 @@ import the first event comes: then some go with each checkpoint, for what comes 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 import numpy as np
 
+from chronosdb.node.partition.index.event_index import EventIndex
+from chronosdb.node.partition.index.lookup import Lookup
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.stored.due import Int64s
-from chronosdb.node.partition.stored.reader import EventReader, RecordCache
+from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.sched import PendingSet
-from chronosdb.wal import Log, OutOfRange, Record
+from chronosdb.wal import Record
 
-#: Ended events are looked up in the order of the log: few records are needed twice.
-_CACHE_BYTES: Final = 1024 * 1024
+#: Ended events are read this much at a time.
+_READ_BYTES: Final = 4 * 1024 * 1024
 #: So many are looked up at a time: each takes 200 bytes until it is forgotten.
 _LOOKED_UP: Final = 10_000
 #: What a checkpoint forgets besides as many as came since the last: some seconds' work.
@@ -53,11 +54,11 @@ class Forgetting:
     """One partition's."""
 
     def __init__(
-        self, log: Log, log_id: bytes, dedup: DedupIndex, timers: Timers, carried: CarriedIndex
+        self, index: EventIndex, dedup: DedupIndex, timers: Timers, carried: CarriedIndex
     ) -> None:
-        self._log = log
+        self._log = index.log
         self._carried = carried
-        self._log_id = log_id
+        self._lookup = Lookup(index)
         self._dedup = dedup
         self._timers = timers
         self.begin_at(Place(0, 0))
@@ -117,15 +118,13 @@ class Forgetting:
 
     def _noted(self, offsets: Int64s) -> list[tuple[bytes, int]]:
         """Ids and offsets of ended events."""
-        reader = EventReader(self._log, self._log_id, RecordCache(_CACHE_BYTES), self._carried)
-        rows = []
-        for offset in offsets.tolist():
-            # One that was cancelled may be gone with the oldest part of the log. Its row then stays,
-            # and means nothing.
-            with suppress(OutOfRange):
-                stored = reader.stored(offset)
-                rows.append((stored.batch.message_id(offset - stored.start), offset))
-        return rows
+        # Retention may have deleted a cancelled event. Its row then stays, and means nothing.
+        reader = EventReader(self._log, self._carried, skip_lost=True)
+        ids: list[bytes] = []
+        while len(ids) < len(offsets):
+            for page in self._lookup.read(reader, offsets[len(ids) :], _READ_BYTES):
+                ids += page.batch.ids()
+        return list(zip(ids, offsets.tolist(), strict=True))
 
 
 def _rows(record: Record, kept: PendingSet) -> list[tuple[bytes, int]]:

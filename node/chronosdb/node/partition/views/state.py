@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from chronosdb.node.partition.index.event_index import EventIndex
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.stored.carry import Carry
@@ -120,7 +121,8 @@ class PartitionState:
         self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory or TimerMemory())
         self.dedup = DedupIndex(store.namespaced(_IDS), lambda o: o in self.timers.pending)
         self.carried = CarriedIndex(store.namespaced(_CARRIED), log)
-        self._forgetting = Forgetting(log, log_id, self.dedup, self.timers, self.carried)
+        self.index = EventIndex(log)
+        self._forgetting = Forgetting(self.index, self.dedup, self.timers, self.carried)
         self.groups: dict[str, GroupState] = {}
         #: Groups that ended since the last checkpoint began; rows of them may be in the store.
         self._ended: set[str] = set()
@@ -167,6 +169,8 @@ class PartitionState:
             self._apply_to_groups(record)
         else:
             self._apply_change(record)
+        if record.offsets or record.kind == Kind.CARRY:
+            self.index.grow(record.next_lsn)
         self.applied_lsn = record.next_lsn
         self.applied_ms = record.ts_ms
         self._applied_offset = record.offset + record.offsets
@@ -255,6 +259,7 @@ class PartitionState:
                 self._save()
         self.timers.place()
         self.timers.fill()
+        self.index.load(self.applied_lsn)
         self._log.rest()
         return count
 

@@ -184,6 +184,12 @@ class Timers:
             [edge for edge in edges_ms if horizon_ms is None or edge <= horizon_ms]
         )
 
+    def upcoming(self, start_ms: int, stop_ms: int, limit: int) -> Due:
+        """Return about the first `limit` pending timers that the wheel has in a range, in no order."""
+        due = Due(*self.wheel.peek(start_ms, stop_ms, limit))
+        mask = self.pending.filter(due.offsets) if len(self.cancelled) else None
+        return due if mask is None else due.where(mask)
+
     def between(self, start_ms: int, end_ms: int) -> Iterator[Due]:
         """Pending timers due in [start_ms, end_ms), slice by slice, each in (due, offset) order.
 

@@ -7,7 +7,6 @@ withdrawn, never both, and whichever is in the log first holds for ever.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final, Literal
 
 import numpy as np
@@ -16,8 +15,8 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.views.standing import Standing
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.wal import Draft, OutOfRange
+from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
+from chronosdb.wal import Draft
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 
@@ -41,6 +40,8 @@ class ChangeProposal:
         self._due_ms = due_ms
         self._outcome = outcome
         self._change: Change = "not_found"
+        #: The expiry of the event at an offset, once it was read from disk.
+        self._expiries: dict[int, int | None] = {}
 
     def decide(self, staging: Staging) -> Draft | None:
         """See `Proposal.decide`. Raises InvalidArgument when the event must not be due then."""
@@ -74,12 +75,23 @@ class ChangeProposal:
         if known is not None and known[0] is not None:
             return known[0]
         offset = staging.state.dedup.last(self._message_id)
-        if offset is not None:
-            # A row that has outlived what the log says of its event means nothing.
-            with suppress(OutOfRange):
-                staging.stored(offset)
-                return offset
-        return None
+        if offset is None or offset >= staging.state.index.log.start_offset:
+            return offset
+        # A row that has outlived what the log says of its event means nothing.
+        return None if staging.state.carried.find(offset) is None else offset
+
+    def _expiry(self, staging: Staging, offset: int) -> int | None:
+        """Return the time at which the event expires. Raises ReadNeeded."""
+        if offset in self._expiries:
+            return self._expiries[offset]
+        if (stored := staging.in_memory(offset)) is not None:
+            return stored.batch.expires(offset - stored.start)
+
+        async def read() -> None:
+            event = await staging.events.one(offset)
+            self._expiries[offset] = event.stored.batch.expires(event.start)
+
+        raise ReadNeeded(read)
 
     def _cancel(self, staging: Staging, offset: int) -> Draft:
         self._change = "cancelled"
@@ -90,7 +102,7 @@ class ChangeProposal:
         if due_ms == NOW:
             due_ms = staging.now_ms
         staging.limits.check_due(due_ms, staging.now_ms)
-        _check_life(staging, offset, due_ms)
+        _check_life(self._expiry(staging, offset), due_ms)
         self._change = "rescheduled"
         staging.move(offset, due_ms)
         due = Due(np.array([due_ms], np.int64), np.array([offset], np.int64))
@@ -140,10 +152,8 @@ class CancelManyProposal:
         return moved_ms is None or moved_ms in self._due_ms
 
 
-def _check_life(staging: Staging, offset: int, due_ms: int) -> None:
+def _check_life(expires_ms: int | None, due_ms: int) -> None:
     """That an event which is due at `due_ms` has not expired by then."""
-    stored = staging.stored(offset)
-    expires_ms = stored.batch.expires(offset - stored.start)
     if expires_ms is not None and due_ms >= expires_ms:
         raise InvalidArgument(
             f"the event expires at {expires_ms}: due at {due_ms}, it would never be delivered."

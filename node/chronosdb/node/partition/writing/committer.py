@@ -18,9 +18,10 @@ import trio
 from chronosdb.node import faults
 from chronosdb.node.clock import Signal
 from chronosdb.node.environment import Environment
+from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due, joined
-from chronosdb.node.partition.stored.reader import EventReader, Fired, Stored
+from chronosdb.node.partition.stored.reader import Fired, Stored
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks, Deposed, Replication, unless_damaged
@@ -33,13 +34,15 @@ from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
 from chronosdb.node.partition.writing.proposals import PublishProposal
-from chronosdb.node.partition.writing.staging import Proposal, Staging
+from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Staging
 from chronosdb.node.reply import Reply
 from chronosdb.wal import DamagedRecord, DiskFull, Draft, Log, OutOfRange, Record
 from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
 
 #: Expired timers may take a sixteenth of a group, 16 bytes each: publishes go between two parts of many.
 _FIRE_SHARE: Final = 16 * 16
+#: A write group is closed after this many disk reads for its proposals, because timers wait for it.
+_READS_MAX: Final = 16
 _WINDOW_CHECK_MS: Final = 1000
 _FULL_DISK_PAUSE_S: Final = 0.1
 
@@ -91,7 +94,7 @@ class Committer:
         log: Log,
         state: PartitionState,
         *,
-        reader: EventReader,
+        events: Fetcher,
         options: CommitOptions,
         counters: Counters,
         limits: Limits,
@@ -103,7 +106,7 @@ class Committer:
         self._replication = replication
         self._log = log
         self._state = state
-        self._reader = reader
+        self._events = events
         self._options = options
         self._counters = counters
         self._limits = limits
@@ -297,7 +300,7 @@ class Committer:
 
     async def _commit(self, proposals: Sequence[Proposal]) -> None:
         now_ms = self._env.clock.now_ms()
-        group = self._decide(proposals, now_ms)
+        group = await self._decide(proposals, now_ms)
         self._loader.changed()
         # One that is alone has no other beside it: see `ProposalQueue.take`.
         alone = bool(proposals) and proposals[0].alone
@@ -356,19 +359,24 @@ class Committer:
             raise
         return rest
 
-    def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> _Group:
+    async def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> _Group:
         """Turn proposals and due timers into drafts.
 
         Changes nothing but the wheel, and, for retention, where groups may begin at the earliest.
         """
         state = self._state
         next_offset = self._log.next_offset
-        staging = Staging(now_ms, state, state.epoch, self._reader, next_offset, self._limits)
+        staging = Staging(now_ms, state, state.epoch, self._events, next_offset, self._limits)
         accepted: list[Proposal] = []
         drafts: list[Draft] = []
-        for proposal in proposals:
+        reads = 0
+        for i, proposal in enumerate(proposals):
+            if reads == _READS_MAX:
+                self._queue.put_back(proposals[i:])
+                break
             try:
-                draft = proposal.decide(staging)
+                draft, has_read = await _draft_of(proposal, staging)
+                reads += has_read
             except ChronosError as error:
                 proposal.refused(error)
                 continue
@@ -407,6 +415,7 @@ class Committer:
     async def _save_space(self, group: _Group, error: DiskFull) -> None:
         """Nothing was written: refuse what may be refused, write the rest into the reserve."""
         self._disk.full()
+        self._state.index.on_change()  # The indexer may have space to give back.
         self._state.timers.put_back(group.expired)
         kept = [p for p in group.proposals if not p.sheddable]
         for proposal in group.proposals:
@@ -436,7 +445,7 @@ class Committer:
             elif record.kind == Kind.FIRE:
                 value = Fired(group.fired, record.position)
             if value is not None:
-                self._reader.remember(value, len(record.body))
+                self._events.cached.remember(value, len(record.body))
             self._state.apply(record, value, ids)
             self._counters.committed(record)
         self._state.timers.place()
@@ -460,6 +469,7 @@ class Committer:
             error = faults.of_log(full)
         if self._replication is not None:
             self._replication.trimmed()
+        self._state.index.on_change()
         self._drop = None
         reply.set(error)
 
@@ -470,6 +480,17 @@ class Committer:
             self.observe_time()
             log_ms = max(now_ms, self._log.last_ts_ms)
             self._state.slide_window(log_ms, self._options.dedup_window_ms)
+
+
+async def _draft_of(proposal: Proposal, staging: Staging) -> tuple[Draft | None, bool]:
+    """Decide a proposal; also tell whether that took a disk read. Without one, nothing else runs."""
+    has_read = False
+    while True:
+        try:
+            return proposal.decide(staging), has_read
+        except ReadNeeded as needed:
+            await needed.read()
+            has_read = True
 
 
 def _again(error: ChronosError) -> ChronosError:

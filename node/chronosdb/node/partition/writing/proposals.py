@@ -7,16 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.state import GroupState
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
 from chronosdb.sched import RetryRows, RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
@@ -57,6 +59,8 @@ class PublishProposal:
         self._batch = batch
         self._outcome = outcome
         self._placement: Placement | None = None
+        #: Whether event i equals the stored event at an offset, by (i, offset).
+        self._same: dict[tuple[int, int], bool] = {}
         self.nbytes = len(batch.blob) + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
@@ -96,6 +100,7 @@ class PublishProposal:
         self, staging: Staging, ids: list[bytes], known: list[int | None]
     ) -> tuple[EventBatch, list[bytes]]:
         """The events to store; every duplicate gets the offset of its original."""
+        self._compare(staging, known)
         batch = self._batch
         offsets: list[int] = []
         new: list[int] = []
@@ -103,8 +108,8 @@ class PublishProposal:
         for i, (message_id, offset) in enumerate(zip(ids, known, strict=True)):
             twin = first_with.setdefault(message_id, i)
             if offset is not None:
-                if not self._is_stored(staging, i, offset):
-                    raise ids_taken(self._taken(staging, ids, known, i))
+                if not self._same[i, offset]:
+                    raise ids_taken(self._taken(ids, known, i))
                 offsets.append(offset)
             elif twin != i:
                 if not batch.same_content(i, batch, twin):
@@ -117,25 +122,38 @@ class PublishProposal:
         self._placement = Placement(offsets[0], offsets, [i not in fresh for i in range(len(ids))])
         return (batch.select(new) if new else batch), [ids[i] for i in new]
 
-    def _taken(
-        self, staging: Staging, ids: list[bytes], known: list[int | None], first: int
-    ) -> list[str]:
+    def _taken(self, ids: list[bytes], known: list[int | None], first: int) -> list[str]:
         """The taken ids from `first` on: whoever sent many of them need not find each by a request."""
         names: list[str] = []
         room = _NAMED_BYTES
         for i in range(first, len(ids)):
             offset = known[i]
-            if offset is not None and not self._is_stored(staging, i, offset):
+            if offset is not None and not self._same[i, offset]:
                 names.append(_text(ids[i]))
                 room -= len(ids[i])
                 if room <= 0:
                     break
         return names
 
-    def _is_stored(self, staging: Staging, i: int, offset: int) -> bool:
-        """Whether event `i` is the one at `offset`, which has its id."""
-        stored = staging.stored(offset)
-        return self._batch.same_content(i, stored.batch, offset - stored.start)
+    def _compare(self, staging: Staging, known: list[int | None]) -> None:
+        """Compare each event whose id is known with the stored one. Raises ReadNeeded."""
+        cold: list[tuple[int, int]] = []
+        for i, offset in enumerate(known):
+            if offset is None:
+                continue
+            if (stored := staging.in_memory(offset)) is not None:
+                row = offset - stored.start
+                self._same[i, offset] = self._batch.same_content(i, stored.batch, row)
+            elif (i, offset) not in self._same:
+                cold.append((i, offset))
+
+        def compare(first: int, page: Page) -> None:
+            for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
+                self._same[i, offset] = self._batch.same_content(i, page.batch, row)
+
+        if cold:
+            offsets = np.array([offset for _, offset in cold], np.int64)
+            raise ReadNeeded(partial(staging.events.visit, offsets, compare))
 
 
 class SettleProposal:

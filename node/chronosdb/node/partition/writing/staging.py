@@ -7,20 +7,29 @@ through `committed` or `refused`. Deciding sees the state with everything before
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 import numpy as np
 
+from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.reader import EventReader, Stored
+from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.standing import Standing, standing
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import ChronosError
+
+
+class ReadNeeded(Exception):
+    """A proposal needs events from disk. The committer awaits `read`, then decides it again."""
+
+    def __init__(self, read: Callable[[], Awaitable[None]]) -> None:
+        super().__init__()
+        self.read = read
 
 
 @dataclass(slots=True)
@@ -31,7 +40,7 @@ class Staging:
     state: PartitionState
     #: The leader's; its first record begins it, and whatever is written with that is of it, too.
     epoch: int
-    reader: EventReader
+    events: Fetcher
     #: The offset of the next event.
     next_offset: int
     limits: Limits
@@ -72,9 +81,9 @@ class Staging:
         """Whether the consumer group is still the one that it was when it had this state."""
         return name not in self.groups and self.state.groups.get(name) is group
 
-    def stored(self, offset: int) -> Stored:
-        """The batch that holds `offset`, on disk or in this group."""
-        return self._published_with(offset) or self.reader.stored(offset)
+    def in_memory(self, offset: int) -> Stored | None:
+        """Return the batch that holds `offset`, if it is in this group or in the cache."""
+        return self._published_with(offset) or self.events.cached.stored(offset)
 
     def standing(self, offset: int) -> Standing:
         """Where the event at `offset` will stand when this group is applied, so far."""
@@ -157,7 +166,12 @@ class Proposal(Protocol):
         ...
 
     def decide(self, staging: Staging) -> Draft | None:
-        """What to append; None: nothing. Raises ChronosError to refuse."""
+        """What to append; None: nothing.
+
+        Raises:
+            ChronosError: the proposal is refused.
+            ReadNeeded: it cannot be decided yet; `staging` is unchanged.
+        """
         ...
 
     def committed(self) -> None:

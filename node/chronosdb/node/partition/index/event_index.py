@@ -1,0 +1,192 @@
+"""The index files of one log: which exist, which holds an event, and which to build next.
+
+The index is a view. Any file may be missing or wrong at any time; readers then use the log, and the
+indexer builds the file again. Only the event loop changes the list of files, and it replaces the
+whole tuple, so that threads can read it without a lock.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from chronosdb.node.partition.index.index_file import Header, IndexFile, UnusableIndex
+from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.wal import Log, OutOfRange, layout
+
+logger = logging.getLogger(__name__)
+
+#: A file covers about this much of the log at most. Its builder holds that in memory.
+_FILE_BYTES: Final = 16 * 1024 * 1024
+FILE_EVENTS: Final = 65_536
+#: A tail shorter than this fraction of a file is not indexed.
+_TAIL_FRACTION: Final = 16
+
+
+class Plan(NamedTuple):
+    """A stretch of one segment to index."""
+
+    start_lsn: int
+    #: The records before this have smaller files already, which the new one replaces.
+    new_lsn: int
+    #: The file ends with the record that reaches `full_lsn`, or at `stop_lsn`.
+    full_lsn: int
+    stop_lsn: int
+
+
+class EventIndex:
+    """The index of one replica."""
+
+    def __init__(self, log: Log) -> None:
+        self.log = log
+        self.file_bytes = min(_FILE_BYTES, log.options.segment_bytes)
+        #: Invariant: in log order, disjoint, and only of records that are committed.
+        self.files: tuple[IndexFile, ...] = ()
+        #: The end of the last committed record that may hold events.
+        self.events_lsn = 0
+        #: Whether a reader had to use the log for lack of a file. Any thread sets it.
+        self.missed = False
+        #: Called on the event loop when there may be work for the indexer.
+        self.on_change: Callable[[], None] = lambda: None
+        self._rejected: set[IndexFile] = set()
+
+    @property
+    def nbytes(self) -> int:
+        """The disk space of all files."""
+        return sum(file.nbytes for file in self.files)
+
+    @property
+    def unindexed_bytes(self) -> int:
+        """The length of the log, up to its last event, that no file covers."""
+        covered = sum(file.header.stop_lsn - file.header.start_lsn for file in self.usable())
+        return max(0, self.events_lsn - self.log.start_lsn - covered)
+
+    def load(self, committed_lsn: int) -> None:
+        """Open the files that match the log below `committed_lsn`, and delete the others. Blocks."""
+        log = self.log
+        spans = filter(None, map(layout.event_index_span, log.disk.listdir(log.directory)))
+        files: list[IndexFile] = []
+        reached = log.start_lsn
+        # A crash may have left a merged file beside the files that it replaces.
+        for start, stop in sorted(spans, key=lambda span: (span[0], -span[1])):
+            path = layout.event_index_path(log.directory, start, stop)
+            if reached <= start < stop <= committed_lsn:
+                with suppress(UnusableIndex, OutOfRange):
+                    file = IndexFile(log, path)
+                    if file.header[:2] == (start, stop):
+                        files.append(file)
+                        reached = stop
+                        continue
+            self.delete([path])
+        self.files, self.events_lsn = tuple(files), committed_lsn
+
+    def usable(self) -> list[IndexFile]:
+        """Return the files that readers may use."""
+        start_lsn, rejected = self.log.start_lsn, self._rejected
+        return [f for f in self.files if f.header.start_lsn >= start_lsn and f not in rejected]
+
+    def file_with(self, offset: int) -> IndexFile | None:
+        """Return the file that covers an event's PUBLISH record."""
+        files = self.files
+        i = bisect_right(files, offset, key=lambda file: file.header.stop_offset)
+        return files[i] if i < len(files) and files[i].header.first_offset <= offset else None
+
+    def locate(self, offsets: Int64s) -> Iterator[tuple[IndexFile | None, Int64s]]:
+        """Group the indices of `offsets` by the file that holds the event; None: no file does."""
+        files = self.usable()
+        stops = np.array([file.header.stop_offset for file in files], np.int64)
+        firsts = np.array([*(file.header.first_offset for file in files), 0])
+        numbers = stops.searchsorted(offsets, side="right")
+        numbers[offsets < firsts[numbers]] = len(files)
+        carried = np.flatnonzero(offsets < self.log.start_offset)
+        for number, file in enumerate(files):
+            if len(carried) and len(file.carried):
+                numbers[_held(file, offsets, carried)] = number
+        # A stable sort of narrow integers is a radix sort.
+        order = numbers.astype(np.min_scalar_type(len(files))).argsort(kind="stable")
+        ends = np.bincount(numbers).cumsum().tolist()
+        for holder, (start, stop) in zip([*files, None], pairwise([0, *ends]), strict=False):
+            if start < stop:
+                yield holder, order[start:stop]
+
+    def reject(self, file: IndexFile, error: UnusableIndex) -> None:
+        """Stop using a file, and have it built again. Any thread may call this."""
+        if file in self.usable():
+            logger.warning("index file %s is unusable and will be rebuilt: %s", file.path, error)
+            self._rejected.add(file)
+            self.missed = True
+
+    def add(self, new: IndexFile) -> list[str]:
+        """Start using a file; return the paths of the files that it replaces."""
+        start, stop = new.header[:2]
+        replaced = [file for file in self.files if start <= file.header.start_lsn < stop]
+        kept = [file for file in self.files if file not in replaced]
+        self.files = tuple(sorted([*kept, new], key=lambda file: file.header.start_lsn))
+        return [file.path for file in replaced]
+
+    def remove(self, files: Collection[IndexFile]) -> list[str]:
+        """Stop using files; return their paths."""
+        self.files = tuple(file for file in self.files if file not in files)
+        self._rejected.difference_update(files)
+        return [file.path for file in files]
+
+    def remove_unusable(self) -> list[str]:
+        """Remove the files that were rejected or whose segment is deleted; return their paths."""
+        usable = set(self.usable())
+        return self.remove([file for file in self.files if file not in usable])
+
+    def delete(self, paths: Iterable[str]) -> None:
+        """Delete files that are not in use. Blocks. `load` deletes any that are left."""
+        for path in paths:
+            with suppress(OSError):
+                self.log.disk.unlink(path)
+
+    def grow(self, events_lsn: int) -> None:
+        """Note that a record with events, which ends at `events_lsn`, has been committed."""
+        self.events_lsn = events_lsn
+        indexed_lsn = self.files[-1].header.stop_lsn if self.files else 0
+        if events_lsn - indexed_lsn >= self.file_bytes // _TAIL_FRACTION:
+            self.on_change()
+
+    def plans(self, *, tail: bool) -> Iterator[Plan]:
+        """Yield a plan for each gap; with `tail`, also for a last gap that does not fill a file."""
+        least = self.file_bytes // _TAIL_FRACTION if tail else self.file_bytes
+        headers = [file.header for file in self.files]
+        i = 0
+        for segment in self.log.segments():
+            at, first = segment.start.lsn, i
+            while i < len(headers) and headers[i].start_lsn < segment.end.lsn:
+                if at < headers[i].start_lsn:
+                    yield self._plan([], at, headers[i].start_lsn)
+                    first = i
+                at = max(at, headers[i].stop_lsn)
+                i += 1
+            stop = min(segment.end.lsn, self.events_lsn)
+            if stop - at >= (1 if stop < self.events_lsn else least):
+                yield self._plan(headers[first:i], at, stop)
+
+    def _plan(self, before: list[Header], new_lsn: int, stop_lsn: int) -> Plan:
+        """Plan a file that absorbs its small predecessors, so that file sizes grow geometrically."""
+        start_lsn, events = new_lsn, 0
+        for header in reversed(before):
+            events += header.events
+            is_small = header.stop_lsn - header.start_lsn <= 2 * (stop_lsn - start_lsn)
+            fits = stop_lsn - header.start_lsn <= self.file_bytes and 2 * events <= FILE_EVENTS
+            if not (is_small and fits):
+                break
+            start_lsn = header.start_lsn
+        return Plan(start_lsn, new_lsn, start_lsn + self.file_bytes, stop_lsn)
+
+
+def _held(file: IndexFile, offsets: Int64s, indices: Int64s) -> Int64s:
+    """Return those `indices` into `offsets` whose events were carried into a file's stretch."""
+    wanted = offsets[indices]
+    near = indices[(wanted >= (file.carried.min() or 0)) & (wanted <= (file.carried.max() or 0))]
+    mask = file.carried.filter(offsets[near])
+    return near if mask is None else near[mask]

@@ -1,0 +1,281 @@
+"""An index file: the events of one stretch of the log, sorted by due time (node/FORMAT.md).
+
+Events that fire together are neighbours in the file, so a thousand of them cost four reads. Any
+other event costs three small ones: its rank, its entry and its body.
+
+The file is immutable, and any thread may read it. Every entry and body is verified when it is read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from chronosdb.node.partition.index.rows import (
+    WORD_BYTES,
+    Bodies,
+    Entries,
+    Rows,
+    as_bodies,
+    body_sizes,
+    fields,
+    split,
+)
+from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s
+from chronosdb.sched import CorruptStateError, PendingSet
+from chronosdb.wal import DamagedRecord, File, Log, crc32c
+from chronosdb.wal.crc import crc32c_each
+from chronosdb.wal.record import HEADER_BYTES as RECORD_HEADER_BYTES
+
+#: Files of another version are deleted and built again.
+_MAGIC: Final = b"CHREVX01"
+_HEADER: Final = struct.Struct("<8s15q")
+HEADER_BYTES: Final = _HEADER.size + WORD_BYTES
+RANK_BYTES: Final = 4
+MOVE_BYTES: Final = 16
+#: Two reads are joined when at most this many unwanted bytes lie between them.
+_GAP_BYTES: Final = 512
+#: A range of entries is read whole if at least one entry in this many is wanted.
+_SPARSEST: Final = 16
+#: Odd, so that any change within one word changes an entry's checksum.
+_MULTIPLIERS: Final = np.frombuffer(hashlib.shake_128(_MAGIC).digest(512), "<u8") | np.uint64(1)
+
+#: (size, position) → bytes
+_Read = Callable[[int, int], bytes]
+
+
+class UnusableIndex(Exception):
+    """An index file is missing, corrupt, or does not match the log. The log has the events."""
+
+
+class Header(NamedTuple):
+    """The start of an index file."""
+
+    start_lsn: int
+    stop_lsn: int
+    #: The stretch's last record and the CRC of that record's header, which tie the file to the log.
+    last_lsn: int
+    last_crc: int
+    #: The events of PUBLISH records. Carried events have lower offsets.
+    first_offset: int
+    stop_offset: int
+    #: Events, carried ones included, and the records that hold them.
+    events: int
+    records: int
+    #: The width of an entry.
+    words: int
+    #: The sort keys of the first and last entry.
+    first_ms: int
+    last_ms: int
+    carried_bytes: int
+    moves: int
+    moves_crc: int
+    copied_bytes: int
+
+    @property
+    def moves_at(self) -> int:
+        """The position of the section of rescheduled events."""
+        return HEADER_BYTES + self.carried_bytes
+
+    @property
+    def ranks_at(self) -> int:
+        """The position of the table that maps events, in offset order, to their entries."""
+        return self.moves_at + MOVE_BYTES * self.moves
+
+    @property
+    def entries_at(self) -> int:
+        """The position of the entries."""
+        return self.ranks_at + RANK_BYTES * self.events
+
+    @property
+    def bodies_at(self) -> int:
+        """The position of the copied bodies."""
+        return self.entries_at + WORD_BYTES * self.words * self.events
+
+    def encode(self) -> bytes:
+        """Return the header with its checksum."""
+        packed = _HEADER.pack(_MAGIC, *self)
+        return packed + crc32c(packed).to_bytes(WORD_BYTES, "little")
+
+    def checksums(self, entries: Entries) -> NDArray[np.uint64]:
+        """Compute each entry's checksum: a multilinear hash, salted so that zeros fail it."""
+        salt = np.uint64(2 * self.last_crc + 1)
+        return entries[:, 1:] @ _MULTIPLIERS[1 : self.words] + salt
+
+
+def record_crc(log: Log, lsn: int) -> int:
+    """Return the CRC of the header of the record at `lsn`, which covers its body's checksum."""
+    return crc32c(log.unchecked(RECORD_HEADER_BYTES, lsn))
+
+
+class IndexFile:
+    """A reader of one file. It holds no descriptor between calls.
+
+    Methods that read raise UnusableIndex, and OutOfRange if retention has deleted the stretch.
+    """
+
+    def __init__(self, log: Log, path: str) -> None:
+        """Read the header and check it against the log."""
+        self._log = log
+        self.path = path
+        with self._opened() as file:
+            raw = _exactly(file, HEADER_BYTES, 0)
+            self.header = header = Header(*_HEADER.unpack_from(raw)[1:])
+            self.nbytes = header.bodies_at + header.copied_bytes
+            if header.encode() != raw or file.size() != self.nbytes:
+                raise UnusableIndex("its header or its size is wrong")
+            if record_crc(log, header.last_lsn) != header.last_crc:
+                raise UnusableIndex("it was built from other records")
+            #: The offsets of the events that came from CARRY records.
+            self.carried = PendingSet.from_bytes(_exactly(file, header.carried_bytes, HEADER_BYTES))
+        self._ranks_at, self._entries_at = header.ranks_at, header.entries_at
+
+    def read(self, offsets: Int64s, charge: Callable[[int, int], None]) -> Rows:
+        """Read events that this file holds, in the order of `offsets`.
+
+        `charge` gets their number and their size before the bodies are read, and may raise.
+        """
+        with self._opened() as file:
+            entries = self._entries_of(file, offsets)
+            named = fields(entries)
+            sizes = body_sizes(named)
+            charge(len(sizes), int(sizes.sum()) + entries.nbytes)
+            bodies = self._bodies(file, named["body_at"], sizes)
+        if crc32c_each(bodies.tolist()) != named["body_crc"].tolist():
+            raise UnusableIndex("the checksum of an event's body does not match")
+        return Rows(entries, bodies)
+
+    def timetable(self, after: tuple[int, int], last: tuple[int, int]) -> Due:
+        """Return the events with `after` < (due time, offset) <= `last`, in that order."""
+        with self._opened() as file:
+
+            def key(rank: int) -> tuple[int, int]:
+                entry = fields(self._entry_range(file, rank, rank + 1))[0]
+                return int(entry["sort_ms"]), int(entry["offset"])
+
+            ranks = range(self.header.events)
+            start = bisect_right(ranks, after, key=key)
+            stop = bisect_right(ranks, last, start, key=key)
+            named = fields(self._entry_range(file, start, stop))
+        return Due(named["sort_ms"].copy(), named["offset"].copy())
+
+    def moves(self) -> Due:
+        """Return the contents of the stretch's MOVE records, in log order."""
+        if not self.header.moves:
+            return NOTHING
+        with self._opened() as file:
+            raw = _exactly(file, MOVE_BYTES * self.header.moves, self.header.moves_at)
+        if crc32c(raw) != self.header.moves_crc:
+            raise UnusableIndex("the checksum of its rescheduled events does not match")
+        return Due(*np.frombuffer(raw, np.int64).reshape(2, -1))
+
+    @contextmanager
+    def _opened(self) -> Iterator[File]:
+        try:
+            file = self._log.disk.open(self.path, create=False, writable=False)
+            try:
+                yield file
+            finally:
+                file.close()
+        except (OSError, DamagedRecord, CorruptStateError) as error:
+            raise UnusableIndex(str(error)) from error
+
+    def _entries_of(self, file: File, offsets: Int64s) -> Entries:
+        """Find entries, on the guess that they lie between those of the first and last offset."""
+        if len(offsets) <= 2:
+            return self._single_entries(file, offsets)
+        start, stop = self._rank(file, int(offsets[0])), self._rank(file, int(offsets[-1])) + 1
+        if not 0 < stop - start <= _SPARSEST * len(offsets):
+            return self._single_entries(file, offsets)
+        entries = self._entry_range(file, start, stop)
+        held = fields(entries)["offset"]
+        if held.tobytes() == offsets.tobytes():
+            return entries
+        order = held.argsort()
+        rows = order.take(held.searchsorted(offsets, sorter=order), mode="clip")
+        entries = entries.take(rows, axis=0)
+        if (elsewhere := held[rows] != offsets).any():
+            entries[elsewhere] = self._single_entries(file, offsets[elsewhere])
+        return entries
+
+    def _single_entries(self, file: File, offsets: Int64s) -> Entries:
+        slots = np.array([self._slot(offset) for offset in offsets.tolist()])
+        ranks = np.frombuffer(_cells(file, self._ranks_at, RANK_BYTES, slots), "<u4")
+        width = WORD_BYTES * self.header.words
+        entries = self._verified(_cells(file, self._entries_at, width, ranks.astype(np.int64)))
+        # This is the only check that ranks need.
+        if fields(entries)["offset"].tobytes() != offsets.tobytes():
+            raise UnusableIndex("a rank leads to another event")
+        return entries
+
+    def _slot(self, offset: int) -> int:
+        """Return how many events of this file have a lower offset."""
+        if offset < self.header.first_offset:
+            return self.carried.count_below(offset)
+        return self.header.events - (self.header.stop_offset - offset)
+
+    def _rank(self, file: File, offset: int) -> int:
+        position = self._ranks_at + RANK_BYTES * self._slot(offset)
+        return int.from_bytes(_exactly(file, RANK_BYTES, position), "little")
+
+    def _entry_range(self, file: File, start: int, stop: int) -> Entries:
+        width = WORD_BYTES * self.header.words
+        position = self._entries_at + width * start
+        return self._verified(_exactly(file, width * (stop - start), position))
+
+    def _verified(self, raw: bytes) -> Entries:
+        entries = np.frombuffer(raw, np.uint64).reshape(-1, self.header.words)
+        if self.header.checksums(entries).tobytes() != entries[:, 0].tobytes():
+            raise UnusableIndex("the checksum of an entry does not match")
+        return entries
+
+    def _bodies(self, file: File, body_at: Int64s, sizes: Int64s) -> Bodies:
+        read_copy = partial(_exactly, file)
+        copied = body_at < 0
+        if copied.all():
+            return _pieces(read_copy, -body_at, sizes)
+        bodies = np.empty(len(sizes), np.object_)
+        bodies[~copied] = _pieces(self._log.unchecked, body_at[~copied], sizes[~copied])
+        if copied.any():
+            bodies[copied] = _pieces(read_copy, -body_at[copied], sizes[copied])
+        return bodies
+
+
+def _exactly(file: File, size: int, position: int) -> bytes:
+    data = file.pread(size, position)
+    if len(data) != size:
+        raise UnusableIndex("it is too short")
+    return data
+
+
+def _cells(file: File, table_at: int, width: int, indices: Int64s) -> bytes:
+    """Read cells of a fixed-width table."""
+    sizes = np.full(len(indices), width)
+    return b"".join(_pieces(partial(_exactly, file), table_at + width * indices, sizes).tolist())
+
+
+def _pieces(read: _Read, starts: Int64s, sizes: Int64s) -> Bodies:
+    """Read byte ranges that are disjoint or equal, with one call for ranges that lie close."""
+    stops = starts + sizes
+    if starts[1:].tobytes() == stops[:-1].tobytes():
+        return as_bodies(split(read(int(stops[-1] - starts[0]), int(starts[0])), sizes.tolist()))
+    order = np.lexsort((stops, starts))
+    starts, stops = starts[order], stops[order]
+    breaks = (np.flatnonzero(starts[1:] - stops[:-1] > _GAP_BYTES) + 1).tolist()
+    ranges = list(zip(starts.tolist(), stops.tolist(), strict=True))
+    found: list[bytes] = []
+    for first, after in zip([0, *breaks], [*breaks, len(ranges)], strict=True):
+        base = ranges[first][0]
+        data = read(ranges[after - 1][1] - base, base)
+        found += [data[start - base : stop - base] for start, stop in ranges[first:after]]
+    pieces = np.empty(len(found), np.object_)
+    pieces[order] = as_bodies(found)
+    return pieces

@@ -1,0 +1,153 @@
+"""The indexer: the background task that keeps a replica's event index up to date.
+
+Followers run it too, so that a new leader starts with a complete index. It never fails the partition,
+and it gives disk space back before the logs run out of it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from itertools import islice
+from math import inf
+from typing import Final
+
+import trio
+
+from chronosdb.node.clock import Signal
+from chronosdb.node.environment import Threads
+from chronosdb.node.partition.index.builder import Builder
+from chronosdb.node.partition.index.event_index import EventIndex, Plan
+from chronosdb.node.partition.index.index_file import UnusableIndex
+from chronosdb.wal import LogClosed, OutOfRange, WalError
+
+logger = logging.getLogger(__name__)
+
+#: Indexing starts when no event was stored for `_QUIET_S`, or after that many such waits: a short
+#: burst of publishes has the interpreter to itself.
+_QUIET_S: Final = 0.25
+_WAITS_MAX: Final = 12
+#: An indexer that is up to date pauses after each step; one that is behind runs several at a time.
+_PAUSE_S: Final = 0.001
+_HURRIED_STEPS: Final = 16
+_BEHIND_FILES: Final = 3
+_RETRY_S: Final = 60.0
+#: Free space, in full files, that building needs, and below which files are deleted.
+_BUILD_SPACE: Final = 16
+_EVICT_SPACE: Final = 8
+
+
+class Indexers:
+    """The state that the indexers of a node share."""
+
+    def __init__(self) -> None:
+        #: One file is built at a time, which bounds memory.
+        self.building = trio.Lock()
+        self.indexes: list[EventIndex] = []
+
+    @property
+    def nbytes(self) -> int:
+        """The disk space of all indexes."""
+        return sum(index.nbytes for index in self.indexes)
+
+
+class Indexer:
+    """Builds and deletes the index files of one replica."""
+
+    def __init__(self, threads: Threads, index: EventIndex, shared: Indexers, name: str) -> None:
+        self._threads = threads
+        self._index = index
+        self._shared = shared
+        self._name = name
+        self._wake = Signal()
+        #: When to retry the gaps that could not be indexed, by their first lsn.
+        self._retry_s: dict[int, float] = {}
+
+    async def run(self) -> None:
+        """Keep the index up to date until cancelled."""
+        index = self._index
+        index.on_change = self._wake.set
+        self._shared.indexes.append(index)
+        try:
+            if next(index.plans(tail=True), None):
+                self._wake.set()
+            while True:
+                with trio.move_on_at(min(self._retry_s.values(), default=inf)):
+                    await self._wake.wait()
+                await self._delete(index, index.remove_unusable())
+                await self._catch_up(tail=await self._wait_for_quiet())
+        finally:
+            self._shared.indexes.remove(index)
+
+    async def _wait_for_quiet(self) -> bool:
+        """Wait for a pause in publishing or for a reader's need; False if neither came."""
+        for _ in range(_WAITS_MAX):
+            events_lsn = self._index.events_lsn
+            await self._free_space()
+            await trio.sleep(_QUIET_S)
+            if self._index.missed or self._index.events_lsn == events_lsn:
+                return True
+        self._wake.set()
+        return False
+
+    async def _catch_up(self, *, tail: bool) -> None:
+        index = self._index
+        now_s, goal_lsn = trio.current_time(), index.events_lsn
+        self._retry_s = {lsn: at_s for lsn, at_s in self._retry_s.items() if at_s > now_s}
+        while True:
+            await self._delete(index, index.remove_unusable())
+            plans = (plan for plan in index.plans(tail=tail) if plan.new_lsn not in self._retry_s)
+            if (plan := next(plans, None)) is None:
+                break
+            async with self._shared.building:
+                if not await self._try_to_build(plan):
+                    self._retry_s[plan.new_lsn] = now_s + _RETRY_S
+            if index.files and index.files[-1].header.stop_lsn >= goal_lsn:
+                tail = False
+        index.missed = False
+        index.log.rest()
+
+    async def _try_to_build(self, plan: Plan) -> bool:
+        index = self._index
+        free = self._free_bytes()
+        if free < _BUILD_SPACE * index.file_bytes:
+            return False
+        # Copies never take more than half of the space that the logs leave.
+        builder = Builder(index.log, plan, may_copy=free > self._shared.nbytes)
+        steps = builder.steps()
+        try:
+            hurry = index.missed or index.unindexed_bytes > _BEHIND_FILES * index.file_bytes
+            while await self._threads.run(_advance, steps, _HURRIED_STEPS if hurry else 1):
+                if not hurry:
+                    await trio.sleep(_PAUSE_S)
+        except (OSError, WalError, UnusableIndex) as error:
+            if not isinstance(error, OutOfRange | LogClosed):
+                logger.warning("%s: cannot build an index file, will retry: %s", self._name, error)
+            await self._threads.run(builder.abandon)
+            return False
+        assert builder.result is not None
+        await self._delete(index, index.add(builder.result))
+        return True
+
+    async def _free_space(self) -> None:
+        """Delete the oldest files of the largest indexes while the disk is nearly full."""
+        while self._free_bytes() < _EVICT_SPACE * self._index.file_bytes and self._shared.nbytes:
+            largest = max(self._shared.indexes, key=lambda index: index.nbytes)
+            logger.warning("the disk is nearly full: deleting index file %s", largest.files[0].path)
+            await self._delete(largest, largest.remove(largest.files[:1]))
+            largest.on_change()
+
+    def _free_bytes(self) -> float:
+        try:
+            return self._index.log.spendable(emergency=False)
+        except OSError:  # the next write reports it
+            return inf
+
+    async def _delete(self, index: EventIndex, paths: list[str]) -> None:
+        if paths:
+            await self._threads.run(index.delete, paths)
+
+
+def _advance(steps: Iterator[None], count: int) -> bool:
+    """Run `count` steps; return False after the last one."""
+    return len(list(islice(steps, count))) == count

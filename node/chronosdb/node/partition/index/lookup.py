@@ -1,0 +1,145 @@
+"""Reading events by offset in any order, with bounded memory. Blocks: for worker threads.
+
+Events that are wanted in log order come from their records. All others come from the index, and from
+their records only where the index has no usable file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import numpy as np
+
+from chronosdb.node.partition.index.event_index import EventIndex
+from chronosdb.node.partition.index.index_file import UnusableIndex
+from chronosdb.node.partition.index.rows import Rows
+from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.reader import EventReader, Slice, page_of
+from chronosdb.wal import DamagedRecord, OutOfRange
+
+#: Events in one read, at most.
+EVENTS_MAX: Final = 65_536
+#: A page is encoded without a break for other threads, and freed as a whole.
+_PAGE_EVENTS: Final = 1024
+#: Records stay in memory until their events are copied to a page: this much of them at most.
+_PINNED_BYTES: Final = 1024 * 1024
+#: With fewer events than this in a record, decoding records costs more than the index.
+_RECORD_EVENTS: Final = 16
+
+
+class _OverBudget(Exception):
+    """The events are much larger than estimated."""
+
+
+class _Budget:
+    """Counts the events of one read."""
+
+    def __init__(self, limit: float) -> None:
+        self._limit = limit
+        self.events = self.nbytes = 0
+
+    def charge(self, events: int, nbytes: int) -> None:
+        self.events += events
+        self.nbytes += nbytes
+        if self.nbytes > self._limit:
+            raise _OverBudget
+
+
+class Lookup:
+    """Reads one partition's events. Threads may share it; each brings its own `EventReader`."""
+
+    def __init__(self, index: EventIndex) -> None:
+        self._index = index
+        #: The mean size of the events that were read last.
+        self.event_bytes = 256
+
+    def read(self, reader: EventReader, offsets: Int64s, nbytes: int) -> list[Page]:
+        """Read the first of `offsets`: about `nbytes`, at most twice that, but at least one event.
+
+        Raises:
+            OutOfRange: the first event is not stored.
+            DamagedRecord: the first event is corrupt.
+        """
+        count = min(len(offsets), EVENTS_MAX)
+        while True:
+            count = max(1, min(count, nbytes // self.event_bytes))
+            budget = _Budget(2 * nbytes if count > 1 else np.inf)
+            try:
+                if self._is_in_log_order(offsets[:count]):
+                    return list(_log_pages(reader, offsets[:count], budget))
+                return self._gather(reader, offsets[:count], budget)
+            except (_OverBudget, OutOfRange, DamagedRecord):
+                if count == 1:
+                    raise
+                count //= 2
+            finally:
+                if budget.events:
+                    self.event_bytes = budget.nbytes // budget.events
+
+    def _is_in_log_order(self, offsets: Int64s) -> bool:
+        """Tell whether most of each record that holds one of these events is wanted."""
+        streak = len(offsets) / (1 + np.count_nonzero(np.diff(offsets) != 1))
+        first = int(offsets[0])
+        if streak < _RECORD_EVENTS or first < self._index.log.start_offset:
+            return False
+        file = self._index.file_with(first)
+        if file is None:
+            return bool(streak >= min(len(offsets), _PAGE_EVENTS))
+        return bool(_RECORD_EVENTS <= file.header.events / file.header.records <= streak)
+
+    def _gather(self, reader: EventReader, offsets: Int64s, budget: _Budget) -> list[Page]:
+        """Read each index file once, then put the events into the order of `offsets`."""
+        parts: list[Rows] = []
+        places: list[Int64s] = []
+        for file, indices in self._index.locate(offsets):
+            if file is not None:
+                try:
+                    parts.append(file.read(offsets[indices], budget.charge))
+                    places.append(indices)
+                    continue
+                except UnusableIndex as error:
+                    self._index.reject(file, error)
+                except OutOfRange:  # retention has just carried these events elsewhere
+                    pass
+            places.append(indices[offsets[indices].argsort()])
+            misses = reader.misses
+            parts += map(Rows.of, _log_pages(reader, offsets[places[-1]], budget))
+            if reader.misses > misses:
+                self._index.missed = True
+        rows = Rows.joined(parts)
+        parts.clear()
+        order = np.empty(len(offsets), np.int64)
+        order[np.concatenate(places)] = np.arange(len(offsets))
+        pages = []
+        for start in range(0, len(order), _PAGE_EVENTS):
+            some = order[start : start + _PAGE_EVENTS]
+            pages.append(rows.take(some).page())
+            rows.bodies[some] = None
+        return pages
+
+
+def _log_pages(reader: EventReader, offsets: Int64s, budget: _Budget) -> Iterator[Page]:
+    """Copy events out of their records."""
+    for slices in _page_slices(reader.slices(offsets.tolist())):
+        page = page_of(slices)
+        budget.charge(page.batch.count, len(page.batch.blob))
+        yield page
+
+
+def _page_slices(slices: Iterator[Slice]) -> Iterator[list[Slice]]:
+    """Group slices into pages. A long slice gets its own, so that a whole record is not copied."""
+    group: list[Slice] = []
+    events = pinned = 0
+    for piece in slices:
+        count = piece.stop - piece.start
+        is_new = not group or piece.stored is not group[-1].stored
+        if group and (events + count > _PAGE_EVENTS or (is_new and pinned >= _PINNED_BYTES)):
+            yield group
+            group, events, pinned = [], 0, 0
+        group.append(piece)
+        events += count
+        if is_new:
+            pinned += len(piece.stored.batch.blob)
+    yield group

@@ -1,0 +1,1 @@
+"""Reading events without blocking the event loop: fetches, read-ahead and prefetch."""

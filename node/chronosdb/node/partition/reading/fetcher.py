@@ -1,0 +1,113 @@
+"""The event loop's access to stored events: from the cache at once, from disk in a worker thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
+
+import numpy as np
+import trio
+
+from chronosdb.node.environment import Threads
+from chronosdb.node.partition.index.lookup import Lookup
+from chronosdb.node.partition.reading.resources import ReadResources
+from chronosdb.node.partition.stored.due import Due, Int64s
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, Slice
+from chronosdb.node.partition.stored.records import Run
+from chronosdb.node.partition.views.state import PartitionState
+
+T = TypeVar("T")
+
+#: The size of one read on behalf of a request.
+READ_BYTES: Final = 4 * 1024 * 1024
+
+
+class Fetcher:
+    """Reads one partition's events.
+
+    The async methods raise OutOfRange if the first event is not stored, DamagedRecord if it is
+    corrupt, and LogClosed after the partition has stopped.
+    """
+
+    def __init__(
+        self, threads: Threads, log_id: bytes, state: PartitionState, resources: ReadResources
+    ) -> None:
+        self._threads = threads
+        self._state = state
+        self._lookup = Lookup(state.index)
+        self._closed = False
+        self.resources = resources
+        self.cached = CachedRecords(resources.cache, log_id)
+
+    @property
+    def event_bytes(self) -> int:
+        """An estimate of the size of an event."""
+        return self._lookup.event_bytes
+
+    def close(self) -> None:
+        """Cache nothing more: the next leader's log may differ."""
+        self._closed = True
+
+    def reader(self, *, skip_lost: bool = False) -> EventReader:
+        """Return a new blocking reader of the log's records."""
+        state = self._state
+        return EventReader(state.index.log, state.carried, self.cached, skip_lost=skip_lost)
+
+    async def in_thread(self, read: Callable[[], T]) -> T:
+        """Run a blocking read in one of the threads that reads may use."""
+        try:
+            async with self.resources.threads:
+                return await self._threads.run(read)
+        finally:
+            if self._state.index.missed:
+                self._state.index.on_change()
+
+    async def pages(
+        self, offsets: Int64s, nbytes: int = READ_BYTES, reader: EventReader | None = None
+    ) -> list[Page]:
+        """Read the first of `offsets`: about `nbytes`, and at least one event.
+
+        A caller that brings its own `reader` leaves the cache unchanged.
+        """
+        used = reader or self.reader()
+        pages = await self.in_thread(lambda: self._lookup.read(used, offsets, nbytes))
+        if reader is None:
+            self._keep(used)
+        return pages
+
+    async def at_positions(
+        self, runs: Iterable[Run], nbytes: int, *, skip_lost: bool = False
+    ) -> tuple[Due, list[Page]]:
+        """Read the first events at runs of positions, as `pages` does, and their due times."""
+        reader = self.reader(skip_lost=skip_lost)
+
+        def read() -> tuple[Due, list[Page]]:
+            due = reader.fired(runs, max(1, nbytes // self.event_bytes))
+            return due, self._lookup.read(reader, due.offsets, nbytes)
+
+        found = await self.in_thread(read)
+        self._keep(reader)
+        return found
+
+    async def one(self, offset: int) -> Slice:
+        """Read one event."""
+        if (cached := self.cached.event(offset)) is not None:
+            return cached
+        [page] = await self.pages(np.array([offset], np.int64))
+        return Slice(page, 0, 1)
+
+    async def visit(self, offsets: Int64s, visitor: Callable[[int, Page], None]) -> None:
+        """Read all of `offsets`, and pass each page to `visitor` with the index of its first event."""
+        at = 0
+        while at < len(offsets):
+            for page in await self.pages(offsets[at:]):
+                visitor(at, page)
+                at += page.batch.count
+                await trio.lowlevel.checkpoint()
+
+    def _keep(self, reader: EventReader) -> None:
+        """Cache the records that a read ended with: the next read often needs their other events."""
+        if not self._closed:
+            for record, nbytes in reader.recent:
+                self.cached.remember(record, nbytes)

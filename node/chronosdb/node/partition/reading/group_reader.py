@@ -1,0 +1,139 @@
+"""The events of one group's next deliveries: found in memory, or read in the background.
+
+A group that keeps up is served from the prefetcher and the record cache. For a backlog, positions are
+read ahead in windows that double while the group consumes them. Retries are read when they are due.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import numpy as np
+
+from chronosdb.node.partition.index.lookup import EVENTS_MAX
+from chronosdb.node.partition.reading.fetcher import Fetcher
+from chronosdb.node.partition.reading.prefetcher import Prefetcher
+from chronosdb.node.partition.reading.resources import PageBuffer
+from chronosdb.node.partition.stored.delivery import Loaded, positions_of
+from chronosdb.node.partition.stored.page import streaks
+from chronosdb.node.partition.stored.reader import Slice
+from chronosdb.sched import Grant
+from chronosdb.wal import WalError
+
+#: The first window. A group that is fewer positions behind than this has no backlog.
+_WINDOW_MIN: Final = 1024
+#: A backlog whose deliveries come from more cached records than this is faster from the index.
+_SCATTERED: Final = 64
+
+#: Runs a read in a task, and has `find` called again afterwards.
+Spawn = Callable[[Callable[[], Awaitable[None]]], None]
+
+
+class GroupReader:
+    """Reads for one group in one partition, one window at a time."""
+
+    def __init__(
+        self, fetcher: Fetcher, prefetcher: Prefetcher, spawn: Spawn, position: int
+    ) -> None:
+        self._fetcher = fetcher
+        self._prefetcher = prefetcher
+        self._spawn = spawn
+        #: Invariant: each is in position order, and the backlog has no gaps.
+        self._backlog = PageBuffer(fetcher.resources)
+        self._retries = PageBuffer(fetcher.resources)
+        #: The first position that was never granted, about.
+        self._position = position
+        #: Events in the last window of the backlog.
+        self._window = 0
+        self._reading = False
+        #: The position at which the last read failed, and why.
+        self._failure: tuple[int, WalError] | None = None
+        #: Whether `find` has nothing until the running read ends.
+        self.waiting = False
+
+    def keeps_up(self, end: int) -> bool:
+        """Tell whether the group has been sent nearly all positions below `end`."""
+        return end - self._position < _WINDOW_MIN
+
+    def release(self) -> None:
+        """Free the pages that were read."""
+        self._backlog.clear()
+        self._retries.clear()
+
+    def find(self, grants: Sequence[Grant], end: int) -> Loaded | None:
+        """Return the first granted events; None if they are being read. `end` is the next position.
+
+        Raises:
+            WalError: the first event cannot be read.
+        """
+        first = grants[0]
+        is_retry = first.attempt > 1
+        buffer = self._retries if is_retry else self._backlog
+        found = _buffered(buffer, grants) or self._cached(grants)
+        if not is_retry:
+            self._position = first.start
+        if found is not None:
+            if not is_retry and (buffer.pages or len(found.slices) > _SCATTERED):
+                self._read_ahead(end)
+            return found
+        failure, self._failure = self._failure, None
+        if failure is not None and failure[0] == first.start:
+            raise failure[1]
+        self.waiting = True
+        if not self._reading:
+            buffer.clear()
+            window = Grant(first.start, min(end, first.start + _WINDOW_MIN), 1)
+            self._start(buffer, [g for g in grants if g.attempt > 1] if is_retry else [window])
+        return None
+
+    def _cached(self, grants: Sequence[Grant]) -> Loaded | None:
+        due = self._fetcher.cached.fired((grant.start, grant.stop) for grant in grants)
+        slices = self._prefetcher.slices(due) if due.size else []
+        return Loaded(due, slices) if slices else None
+
+    def _read_ahead(self, end: int) -> None:
+        """Start on the next window when delivery has reached the last one that was read."""
+        pages, fetcher = self._backlog.pages, self._fetcher
+        start = int(pages[-1].keys[-1]) + 1 if pages else self._position
+        if self._reading or self._failure or end - start < _WINDOW_MIN:
+            return
+        if start - self._position <= self._window and (
+            fetcher.resources.share() >= fetcher.event_bytes
+        ):
+            size = min(EVENTS_MAX, max(_WINDOW_MIN, 2 * self._window))
+            self._start(self._backlog, [Grant(start, min(end, start + size), 1)])
+
+    def _start(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
+        self._reading = True
+        self._spawn(lambda: self._read(buffer, grants))
+
+    async def _read(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
+        fetcher, positions = self._fetcher, positions_of(grants)
+        runs = [(grant.start, grant.stop) for grant in grants]
+        try:
+            with fetcher.resources.reserve(len(positions) * fetcher.event_bytes) as nbytes:
+                due, pages = await fetcher.at_positions(runs, nbytes, skip_lost=True)
+        except WalError as error:
+            self._failure = (grants[0].start, error)
+        else:
+            count = buffer.extend(pages, due, positions)
+            if buffer is self._backlog:
+                self._window = count
+        self._reading = self.waiting = False
+
+
+def _buffered(buffer: PageBuffer, grants: Sequence[Grant]) -> Loaded | None:
+    """Return the first granted events from a buffer, and free the pages before them."""
+    while buffer.pages and buffer.pages[0].keys[-1] < grants[0].start:
+        buffer.drop_first()
+    if not buffer.pages:
+        return None
+    held = buffer.pages[0]
+    rows = held.rows(positions_of(grants))
+    if len(missing := np.flatnonzero(rows < 0)):
+        rows = rows[: missing[0]]
+    if not (numbers := rows.tolist()):
+        return None
+    slices = [Slice(held.page, numbers[a], numbers[b - 1] + 1) for a, b in streaks(numbers)]
+    return Loaded(held.due.where(rows), slices)

@@ -1,0 +1,120 @@
+"""The memory and threads that all readers of a node share."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import numpy as np
+import trio
+
+from chronosdb.node.partition.index.indexer import Indexers
+from chronosdb.node.partition.stored.due import Due, Int64s
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.reader import RecordCache
+
+#: Reads in progress. The other worker threads stay free for commits and for the metadata.
+_THREADS: Final = 16
+#: A delivery that waits may read this much even when no memory is free.
+_READ_BYTES_MIN: Final = 32 * 1024
+#: Such reads may exceed the limit by this much before the oldest buffers are emptied.
+_OVERDRAFT_BYTES: Final = 16 * 1024 * 1024
+#: A buffer that was last filled this long ago belongs to a slow consumer, and yields to others.
+_STALE_S: Final = 5.0
+#: Memory of a buffered event besides its bytes in the batch.
+_EVENT_OVERHEAD: Final = 40
+
+
+class ReadResources:
+    """One per node. Pages that wait for delivery take up to half of `cache_bytes` from the cache."""
+
+    def __init__(self, cache_bytes: int) -> None:
+        self.cache = RecordCache(cache_bytes)
+        self.indexers = Indexers()
+        self.threads = trio.Semaphore(_THREADS)
+        self._limit = cache_bytes // 2
+        #: When each non-empty buffer was last filled, oldest first.
+        self._filled_s: dict[PageBuffer, float] = {}
+
+    def share(self) -> int:
+        """Return how much the next read may take: half of what is free, leaving some for others."""
+        stale_s = trio.current_time() - _STALE_S
+        while self._filled_s and 2 * self.cache.lent > self._limit:
+            buffer, filled_s = next(iter(self._filled_s.items()))
+            if filled_s > stale_s and self.cache.lent <= self._limit + _OVERDRAFT_BYTES:
+                break
+            buffer.clear()
+        return max(0, self._limit - self.cache.lent) // 2
+
+    @contextmanager
+    def reserve(self, wanted: int) -> Iterator[int]:
+        """Hold memory for a read in progress; yield how much it may read."""
+        granted = max(_READ_BYTES_MIN, min(wanted, self.share()))
+        self.cache.lend(granted)
+        try:
+            yield granted
+        finally:
+            self.cache.lend(-granted)
+
+    def resized(self, buffer: PageBuffer, nbytes: int) -> None:
+        """Account for pages that were added to a buffer, or removed (`nbytes` < 0)."""
+        self.cache.lend(nbytes)
+        if nbytes > 0 or not buffer.pages:
+            self._filled_s.pop(buffer, None)
+        if nbytes > 0:
+            self.share()
+            self._filled_s[buffer] = trio.current_time()
+
+
+class BufferedPage:
+    """A page that waits for delivery. Its events are found by `keys`: positions or offsets."""
+
+    __slots__ = ("_order", "due", "keys", "nbytes", "page")
+
+    def __init__(self, page: Page, due: Due, keys: Int64s) -> None:
+        self.page = page
+        self.due = due
+        self.keys = keys
+        self.nbytes = len(page.batch.blob) + _EVENT_OVERHEAD * len(keys)
+        self._order: Int64s | None = None
+
+    def rows(self, keys: Int64s) -> Int64s:
+        """Return the row of each key. Missing keys get negative numbers that count up."""
+        if self._order is None:
+            self._order = self.keys.argsort(kind="stable")
+        rows = self._order.take(self.keys.searchsorted(keys, sorter=self._order), mode="clip")
+        held = self.keys[rows]
+        if held.tobytes() == keys.tobytes():
+            return rows
+        return np.where(held == keys, rows, np.arange(-len(keys) - 1, -1))
+
+
+class PageBuffer:
+    """A queue of pages. It may be emptied whenever another buffer needs the memory."""
+
+    def __init__(self, resources: ReadResources) -> None:
+        self._resources = resources
+        self.pages: deque[BufferedPage] = deque()
+
+    def extend(self, pages: Iterable[Page], due: Due, keys: Int64s) -> int:
+        """Append the pages of the first events of `due`; return how many events they hold."""
+        start = nbytes = 0
+        for page in pages:
+            span = slice(start, start + page.batch.count)
+            own = Due(due.due_ms[span].copy(), due.offsets[span].copy())
+            self.pages.append(BufferedPage(page, own, keys[span].copy()))
+            nbytes += self.pages[-1].nbytes
+            start = span.stop
+        self._resources.resized(self, nbytes)
+        return start
+
+    def drop_first(self) -> None:
+        """Free the first page."""
+        self._resources.resized(self, -self.pages.popleft().nbytes)
+
+    def clear(self) -> None:
+        """Free all pages."""
+        while self.pages:
+            self.drop_first()
