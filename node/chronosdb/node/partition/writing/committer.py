@@ -197,6 +197,12 @@ class Committer:
         """Whether there is disk space for a checkpoint."""
         return self._log.has_space()
 
+    def reconfigure(self, options: CommitOptions, limits: Limits) -> None:
+        """Apply changed topic settings from the next write group on."""
+        if options.dedup_window_ms != self._options.dedup_window_ms:
+            self._window_checked_ms = 0
+        self._options, self._limits = options, limits
+
     def stop(self) -> None:
         """Finish what is queued, save the views, and let `run` return."""
         self._stopping = True
