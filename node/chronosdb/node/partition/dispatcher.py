@@ -182,6 +182,11 @@ class Dispatcher:
         else:
             group.queue.policy = policy
 
+    def set_policy(self, policy: RetryPolicy) -> None:
+        """Use `policy` for all groups from now on. Open leases and scheduled retries keep their times."""
+        for group in self._groups.values():
+            group.queue.policy = policy
+
     def renew_group(self, name: str) -> None:
         """A group has begun again: its leases and retries are forgotten, its members stay."""
         old = self._groups.pop(name, None)
