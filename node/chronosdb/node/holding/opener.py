@@ -70,6 +70,11 @@ class Opener:
             timer_memory=self._timer_memory,
         )
 
+    def reconfigure(self, plan: OpenPartition, info: TopicInfo) -> None:
+        """Give an open replica its topic's changed settings."""
+        plan.options = options_for(self.defaults.commit, info.settings)
+        plan.retention = retention_for(self.defaults.retention, info.name, info.settings)
+
     def check_room(self) -> None:
         """See that a partition can begin. Blocks.
 

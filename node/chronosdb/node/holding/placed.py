@@ -17,6 +17,7 @@ from chronosdb.node.holding.holding import Hooks
 from chronosdb.node.holding.opener import Opener
 from chronosdb.node.holding.serving import Serving
 from chronosdb.node.metadata import Metadata
+from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.peers.calls import Calls
@@ -43,6 +44,8 @@ class _Seat:
         self.held = False
         #: A task of its own is changing that.
         self.busy = False
+        #: Shared with the replica, once it is being opened.
+        self.plan: OpenPartition | None = None
 
     @property
     def is_settled(self) -> bool:
@@ -215,9 +218,14 @@ class Placed:
             if held and key not in self._seats:
                 self._seats[key] = _Seat(PartitionId(info.name, info.id, index))
             if key in self._seats:
-                self._seats[key].wanted = info if held else None
+                seat = self._seats[key]
+                seat.wanted = info if held else None
+                if seat.plan is not None and (
+                    before is None or before.settings is not info.settings
+                ):
+                    self._opener.reconfigure(seat.plan, info)
                 if before is None or _is_changed(before, info, index):
-                    self._act(self._seats[key])
+                    self._act(seat)
 
     def _act(self, seat: _Seat) -> None:
         """Bring a seat to where it is wanted; one that is busy looks again by itself."""
@@ -254,9 +262,8 @@ class Placed:
         if info is None or self._stopping.is_set():
             return  # it had to wait for its turn, and is not wanted any more
         assignment = assignment_of(info, seat.identity.partition)
-        await self._copies.hold(
-            seat.identity, assignment, self._opener.opening(seat.identity, info)
-        )
+        seat.plan = self._opener.opening(seat.identity, info)
+        await self._copies.hold(seat.identity, assignment, seat.plan)
         seat.held = True
 
 

@@ -40,9 +40,9 @@ class OpenCopy:
     epochs: EpochHistory
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class OpenPartition:
-    """Everything that a partition is opened with."""
+    """Everything that a partition is opened with. Only `options` and `retention` ever change."""
 
     env: Environment
     identity: PartitionId
