@@ -39,6 +39,8 @@ OTHER = {
     "fsync_interval": "20ms",
     "segment_bytes": "1GiB",
     "disk_reserve": "1GB",
+    "scrub_rate": "1MiB",
+    "scrub_interval": "7d",
     "dedup_window": "36h",
     "max_delay": "30d",
     "max_pending": "1000",

@@ -74,15 +74,24 @@ def test_a_bad_sector_inside_a_payload_of_zeros_is_repaired():
     assert log.raw(0, 1) == raw
 
 
-def test_the_block_being_appended_to_is_repaired_only_in_a_closed_log():
+def test_the_block_being_appended_to_is_repaired_when_the_log_closes():
     replica = Replica()
     replica.disk.break_sector(replica.newest, replica.end)
     with pytest.raises(UnreadableTail):
         replica.repair(replica.scrub())
     replica.log.close()
-    replica.log = open_log(replica.disk, OPTIONS, writable=False)
-    assert replica.repair(replica.log.end_lsn)
     assert records_of(open_log(replica.disk, OPTIONS)) == replica.records
+
+
+def test_a_deferred_repair_does_not_overwrite_later_appends():
+    replica = Replica()
+    replica.disk.break_sector(replica.newest, replica.end)
+    with pytest.raises(UnreadableTail):
+        replica.repair(replica.scrub())
+    replica.disk._inode(replica.newest).bad_blocks.clear()
+    later = grow(replica.log, groups=1)
+    replica.log.close()
+    assert records_of(open_log(replica.disk, OPTIONS)) == replica.records + later
 
 
 def test_a_bad_sector_at_the_end_is_not_cut_off_as_a_torn_tail():

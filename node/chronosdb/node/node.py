@@ -38,6 +38,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.retirement import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.retention import Retention
+from chronosdb.node.scrub.scrubber import Scrubber
 from chronosdb.node.service.connection import Connection, ConnectionOptions
 from chronosdb.node.service.requests import Services
 from chronosdb.node.service.server import Server
@@ -148,18 +149,20 @@ class Node:
         scheduler = duties.schedules.scheduler
         admin = member.administration()
         server = self._server(identity, member, broker, duties, address, admin=admin)
+        scrubber = self._scrubber(member, admin.overview)
         retention = Retention(self._env, broker)
         _connect(broker.hooks, duties, retention, server)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retention.run)
             if config.http is not None:
-                nursery.start_soon(self._measure, member, broker, server, admin.overview)
+                nursery.start_soon(self._measure, member, broker, server, admin.overview, scrubber)
             drained = trio.Event()
             await member.begin_life(address)
             await nursery.start(_run_broker, broker, drained)
             await member.be_counted()
             nursery.start_soon(scheduler.run)
             nursery.start_soon(member.run_duties)
+            nursery.start_soon(scrubber.run)
             ended = trio.Event()
             nursery.start_soon(_run_server, server, listeners, ended)
             self._health.able = member.may_lead
@@ -187,12 +190,16 @@ class Node:
             scope.cancel()
 
     async def _measure(
-        self, member: Member, broker: Broker, server: Server, overview: Overview
+        self, member: Member, broker: Broker, server: Server, overview: Overview, scrubber: Scrubber
     ) -> None:
         """Let the HTTP port show how the node does. Runs for ever."""
 
         async def figures() -> list[Figure]:
-            return [*await member.figures(), problem_figure(await overview.problems())]
+            return [
+                *await member.figures(),
+                *scrubber.figures(),
+                problem_figure(await overview.problems()),
+            ]
 
         loop_lag = LoopLag()
         self._health.metrics = Metrics(
@@ -204,6 +211,17 @@ class Node:
             figures=figures,
         )
         await loop_lag.run()
+
+    def _scrubber(self, member: Member, overview: Overview) -> Scrubber:
+        scrubber = Scrubber(
+            self._env,
+            self._config.data_dir,
+            member.scrub_targets,
+            bytes_per_s=self._config.scrub_rate_bytes,
+            interval_ms=self._config.scrub_interval_ms,
+        )
+        overview.add_check(scrubber.problems)
+        return scrubber
 
     def _server(
         self,

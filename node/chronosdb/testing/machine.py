@@ -135,7 +135,9 @@ class Machine:
     def launch(self) -> None:
         """Starts the node and does not wait for it: one of a cluster may wait for the others."""
         assert self._life is None, "the node is running"
-        config = Config(data_dir=DATA_DIR, http=None, **self.settings)
+        # No scrub unless a test asks for it: skipping a year would scrub the logs 365 times.
+        settings: dict[str, Any] = {"scrub_rate_bytes": 0, **self.settings}
+        config = Config(data_dir=DATA_DIR, http=None, **settings)
         self._life = _Life(Node(config, self.environment()))
         self._nursery.start_soon(self._life.run)
 

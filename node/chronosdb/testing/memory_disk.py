@@ -176,6 +176,7 @@ class MemoryFile:
 
     def truncate(self, size: int) -> None:
         self._enter("truncate", size)
+        self._inode.remap(0, size)  # the rest of the last block is zeroed
         self._inode.resize(size)
 
     def size(self) -> int:

@@ -82,7 +82,7 @@ class PartialRepair(BadCopy):
 
 
 class UnreadableTail(UnreadableRecord):
-    """The block that the log appends to is bad. Close the log, then repair it."""
+    """The block that the log appends to is bad. Closing the log completes the repair."""
 
 
 class OutOfRange(WalError):

@@ -6,6 +6,7 @@ says why that is safe. There is no lock in here.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, final
 
 from chronosdb.wal import layout
@@ -77,6 +78,8 @@ class Log(ReadableLog):
         self._segment: SegmentWriter | None = None
         # Epoch of the last record; None: it must be read.
         self._last_epoch: int | None = None
+        # A repair of the last block that waits for `close`; valid while the log ends as in this view.
+        self._tail_repair: tuple[View, Callable[[], None]] | None = None
         if writable:
             self._start_writing()
 
@@ -334,7 +337,7 @@ class Log(ReadableLog):
         Raises:
             BadCopy: this is not the record that is missing there; nothing was written.
             PartialRepair: more records are needed to cover a bad sector; nothing was written.
-            UnreadableTail: the log must be closed for this repair; nothing was written.
+            UnreadableTail: the records will be written by ``close``.
             OSError, UnreadableRecord: the segment cannot be read now; nothing was written.
             OutOfRange: the log does not reach there.
             LogFailed: a write or fsync failed, now or earlier.
@@ -343,16 +346,19 @@ class Log(ReadableLog):
         damaged = bool(self.recovery.damage)
         if not damaged:
             self._writer()
-        newest = self._reader.view.segments[-1].start
+        view = self._reader.view
         there = self._reader.surroundings(lsn, end_is_lost=damaged)
         hole = find_hole(replacement_records(raw, lsn), there)
         if hole is None:
             return False
         padding = padding_for_bad_blocks(lsn, lsn + len(raw), hole, there)
-        if padding and not damaged and there.start.lsn >= newest.lsn:
+        header = SegmentHeader(self._log_id, there.start)
+        write = partial(self._overwrite, header, lsn, raw, padding=padding)
+        if padding and not damaged and lsn >= view.segments[-1].start.lsn:
             # The padding could overwrite what another thread appends meanwhile.
+            self._tail_repair = view, write
             raise UnreadableTail(lsn, "bad sector at the end of the log")
-        self._overwrite(SegmentHeader(self._log_id, there.start), lsn, raw, padding=padding)
+        write()
         return True
 
     def close(self) -> None:
@@ -366,6 +372,8 @@ class Log(ReadableLog):
         segment, self._segment = self._segment, None
         try:
             if segment is not None and self.failed is None:
+                if self._tail_repair is not None and self._tail_repair[0] is self._reader.view:
+                    self._tail_repair[1]()
                 with self._fail_stop.watch():
                     self._seal(segment)
         except DiskFull:

@@ -21,6 +21,7 @@ from chronosdb.node.identity import Identity
 from chronosdb.node.metadata import Metadata
 from chronosdb.node.observe.figure import Figure
 from chronosdb.node.recurring.schedules import Schedules
+from chronosdb.node.scrub.targets import ScrubTarget, StandaloneTarget
 from chronosdb.node.upgrade.finalizer import Finalizer
 from chronosdb.raft import BumpEpochs, RegisterNode
 
@@ -84,6 +85,10 @@ class Alone:
     async def figures(self) -> Sequence[Figure]:
         """See `Member.figures`."""
         return ()
+
+    def scrub_targets(self) -> Sequence[ScrubTarget]:
+        """See `Member.scrub_targets`."""
+        return [StandaloneTarget(partition) for partition in self.holding.open_partitions()]
 
     async def run_duties(self) -> None:
         """See `Member.run_duties`."""

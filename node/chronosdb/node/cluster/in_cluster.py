@@ -51,6 +51,7 @@ from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.copies import Copies
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.options import ReplicationOptions
+from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.upgrade.finalizer import Finalizer
 from chronosdb.node.workers.stamp import is_worker
 from chronosdb.raft import NOBODY, AdmitNode, TopicInfo
@@ -243,6 +244,10 @@ class InCluster:
         }
         counts = await count_copies(self.copies, view)
         return [*copy_figures(counts), *node_figures(facts)]
+
+    def scrub_targets(self) -> Sequence[ScrubTarget]:
+        """See `Member.scrub_targets`."""
+        return self.copies.replicas()
 
     async def run_duties(self) -> None:
         """See `Member.run_duties`."""

@@ -18,6 +18,7 @@ from chronosdb.node.holding.holding import Holding
 from chronosdb.node.metadata import Metadata
 from chronosdb.node.observe.figure import Figure
 from chronosdb.node.recurring.schedules import Schedules
+from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.upgrade.finalizer import Finalizer
 
 
@@ -84,6 +85,10 @@ class Member(Protocol):
 
     async def figures(self) -> Sequence[Figure]:
         """The metrics of it."""
+        ...
+
+    def scrub_targets(self) -> Sequence[ScrubTarget]:
+        """List the partitions stored on this node, by topic id and number."""
         ...
 
     async def run_duties(self) -> None:

@@ -108,6 +108,21 @@ class Config:
         key="disk_reserve",
         high="1TiB",
     )
+    scrub_rate_bytes: int = setting(
+        "4MiB",
+        SIZE,
+        "The most that the background scrub reads per second. It finds corrupt records, repairs them "
+        "from replicas, and checks that every pending event has a timer. 0B: no scrub.",
+        key="scrub_rate",
+        high="1GiB",
+    )
+    scrub_interval_ms: int = setting(
+        "1d",
+        DURATION,
+        "Time from the start of one scrub pass to the start of the next.",
+        low="1s",
+        high="366d",
+    )
 
     dedup_window_ms: int = setting(
         "7d",

@@ -204,6 +204,10 @@ class Copies:
         """All that is held, in order."""
         return [self._copies[key].identity for key in sorted(self._copies)]
 
+    def replicas(self) -> list[Copy]:
+        """List this node's replicas, by topic id and partition."""
+        return [self._copies[key] for key in sorted(self._copies)]
+
     def leading(self, identity: PartitionId) -> Partition | None:
         """The partition, if this node serves it, and may just now."""
         copy = self._copies.get(_key(identity))

@@ -19,7 +19,7 @@ from chronosdb.node.partition.opening import OpenCopy, OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.epochs import Extent
 from chronosdb.node.replication.assignment import Assignment
-from chronosdb.node.replication.damaged import Trouble, mend_closed, until_damaged
+from chronosdb.node.replication.damaged import ReadErrorGrace, Trouble, mend_closed, until_damaged
 from chronosdb.node.replication.follower import CommittedLost, Follower
 from chronosdb.node.replication.leader import Leadership
 from chronosdb.node.replication.mending import place_of
@@ -32,7 +32,7 @@ from chronosdb.node.replication.messages import (
     Trust,
 )
 from chronosdb.node.replication.owner import CopyOwner
-from chronosdb.wal import DamagedRecord, DiskFull, Log, LogDamaged, Point
+from chronosdb.wal import DamagedRecord, DiskFull, Log, LogDamaged, Point, UnreadableTail
 
 logger = logging.getLogger(__name__)
 
@@ -70,6 +70,7 @@ class Copy:
         self._trouble: Trouble | None = None
         #: The last epoch whose leader wanted to send what this copy, in trouble, could not take.
         self._wanted_by = 0
+        self._read_error_grace = ReadErrorGrace()
         #: Set when its log is closed, after `stop`.
         self.closed = trio.Event()
 
@@ -161,6 +162,11 @@ class Copy:
     def opened(self) -> OpenCopy | None:
         """The log and what is known from it; None while it is being opened, or cannot be."""
         return self._open
+
+    @property
+    def log_lock(self) -> trio.Lock:
+        """Held while the log is truncated or replaced."""
+        return self._lock
 
     @property
     def is_damaged(self) -> bool:
@@ -317,7 +323,7 @@ class Copy:
         """Until it is deposed, or to stop."""
         async with self._lock:
             # What came in while this waited may have changed everything.
-            if not self._may_lead or self._stopping:
+            if not self._may_lead or self._stopping or self._trouble is not None:
                 return
             assert self._open is not None
             known_lsn = self.high_watermark
@@ -368,16 +374,20 @@ class Copy:
                 self._call_election()
             return
         must_be_copied = self._open is None or isinstance(trouble, CommittedLost)
-        if not (must_be_copied and await self._set_aside(trouble)):
+        is_permanent = self._read_error_grace.is_over(trouble)
+        if not (must_be_copied and is_permanent and await self._set_aside(trouble)):
             self._call_election()
             await self._pause()
 
     async def _is_mended(self, damage: LogDamaged | DamagedRecord) -> bool:
         """Whether the first record that is damaged was put right; there may be more."""
+        if isinstance(damage, UnreadableTail):
+            async with self._lock:
+                await self._shut()
         opened, follower = self._open, self._follower
         if opened is not None and follower is not None:
             is_right = follower.is_over(damage) or await self.mend_record(opened, place_of(damage))
-            self._trouble = None if is_right else damage
+            self._trouble = None if is_right else self._trouble
             return is_right
         replicas = self.assignment.replicas
         if not await mend_closed(self._owner.mender, self._plan, replicas, damage, self._lock):
@@ -392,9 +402,18 @@ class Copy:
         """Whether a record that somebody could not read is right now."""
         log = opened.log
         mine = Extent(log.start_lsn, log.end_lsn, opened.epochs.reigns)
-        return await self._owner.mender.mend(
-            self.identity, self.assignment.replicas, log, mine, lsn=lsn, lock=self._lock
-        )
+        try:
+            return await self._owner.mender.mend(
+                self.identity, self.assignment.replicas, log, mine, lsn=lsn, lock=self._lock
+            )
+        except UnreadableTail as error:
+            logger.warning("%s: reopening the log to repair it: %s", self._name, error)
+            if self._leadership is not None:
+                self._leadership.damaged(error)
+            elif not isinstance(self._trouble, CommittedLost):
+                self._trouble = error
+                self._change()
+            return False
 
     async def _set_aside(self, why: Exception) -> bool:
         """Begin with nothing, if the newest leader there is wants to send all that is committed."""

@@ -28,7 +28,7 @@ from chronosdb.wal import (
 #: What keeps a copy from following and leading.
 Trouble: TypeAlias = LogDamaged | DamagedRecord | CommittedLost | DiskFull
 #: A log with read errors is quarantined only after they have lasted this long.
-_READ_ERROR_GRACE_S: Final = 30.0
+_READ_ERROR_GRACE_S: Final = 10.0
 
 
 class ReadErrorGrace:

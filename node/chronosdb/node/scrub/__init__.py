@@ -1,0 +1,1 @@
+"""The background scrub: finds corruption before a delivery does, and repairs it."""

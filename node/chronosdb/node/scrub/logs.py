@@ -1,0 +1,120 @@
+"""Scrubbing a log: verify its records, repair the corrupt ones, and remember those that stay corrupt."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+from chronosdb.node.environment import Threads
+from chronosdb.node.partition.opening import OpenCopy
+from chronosdb.node.scrub.progress import CorruptRange, Progress
+from chronosdb.node.scrub.targets import ScrubTarget
+from chronosdb.node.scrub.throttle import Throttle
+from chronosdb.wal import DamagedRecord, LogClosed, OutOfRange
+
+logger = logging.getLogger(__name__)
+
+
+class LogScrubber:
+    """Scrubs committed records only: the others may be truncated while they are read."""
+
+    def __init__(self, threads: Threads, throttle: Throttle, progress: Progress) -> None:
+        self._threads = threads
+        self._throttle = throttle
+        self._progress = progress
+        self.scrubbed_bytes = 0
+        self.repairs = 0
+
+    async def scrub(
+        self,
+        target: ScrubTarget,
+        lsn: int,
+        stop_lsn: int | None = None,
+        on_progress: Callable[[int], None] = lambda _lsn: None,
+    ) -> bool:
+        """Scrub a range, by default to the present end; return False if that was interrupted.
+
+        Neither bound needs to be a record boundary.
+
+        Raises:
+            LogFailed: the disk failed during a repair.
+        """
+        opened = target.opened
+        if opened is None:
+            return False
+        log, committed_lsn = opened.log, opened.state.applied_lsn
+        stop_lsn = committed_lsn if stop_lsn is None else min(stop_lsn, committed_lsn)
+        try:
+            if lsn > log.start_lsn:
+                lsn = await self._threads.run(log.boundary_near, lsn)
+            while (lsn := max(lsn, log.start_lsn)) < stop_lsn and target.opened is opened:
+                async with self._throttle.step():
+                    with suppress(OutOfRange):  # retention has just deleted the segment
+                        next_lsn = await self._step(target, opened, lsn)
+                        self._throttle.charge(next_lsn - lsn)
+                        self.scrubbed_bytes += next_lsn - lsn
+                        on_progress(lsn := next_lsn)
+        except (LogClosed, OutOfRange):
+            return False
+        except OSError as error:
+            logger.warning("%s: cannot scrub the log now: %s", _name(target), error)
+            return False
+        return lsn >= stop_lsn
+
+    async def _step(self, target: ScrubTarget, opened: OpenCopy, lsn: int) -> int:
+        """Verify, repair or skip the records at `lsn`; return the LSN after them."""
+        with suppress(DamagedRecord):  # one failed read proves nothing
+            return await self._verify(target, opened, lsn)
+        try:
+            return await self._verify(target, opened, lsn)
+        except DamagedRecord as error:
+            reason = error.why
+        if await self._rewrite(target, opened, lsn) or await target.mend_record(opened, lsn):
+            with suppress(DamagedRecord):
+                next_lsn = await self._verify(target, opened, lsn)
+                self.repairs += 1
+                logger.warning("%s: the scrub repaired lsn %d: %s", _name(target), lsn, reason)
+                return next_lsn
+        next_lsn = await self._threads.run(opened.log.skip_corrupt, lsn)
+        _require_open(target, opened)
+        found = CorruptRange(lsn, next_lsn, reason)
+        if self._progress.mark_corrupt(target.identity.directory, found):
+            logger.error("%s", describe(target, found))
+        return next_lsn
+
+    async def _verify(self, target: ScrubTarget, opened: OpenCopy, lsn: int) -> int:
+        next_lsn = await self._threads.run(opened.log.scrub, lsn, opened.state.applied_lsn)
+        self._progress.mark_intact(target.identity.directory, lsn, next_lsn)
+        return next_lsn
+
+    async def _rewrite(self, target: ScrubTarget, opened: OpenCopy, lsn: int) -> bool:
+        """Restore a record from the page cache; return False if the cache has no intact copy."""
+        async with target.log_lock:
+            _require_open(target, opened)
+            try:
+                await self._threads.run(opened.log.rewrite, lsn)
+            except DamagedRecord:
+                # This failed read needs no second repair beside the one under way.
+                opened.log.forget_damage()
+                opened.log.take_suspect_lsn()
+                return False
+        return True
+
+
+def describe(target: ScrubTarget, found: CorruptRange) -> str:
+    """State a corrupt range and its remedy."""
+    return (
+        f"the log of {_name(target)} (partitions/{target.identity.directory}) is corrupt from lsn"
+        f" {found.start_lsn} to {found.stop_lsn} ({found.reason}), and no replica could repair it;"
+        " start a node that has an intact replica or restore a backup, and check the disk"
+    )
+
+
+def _require_open(target: ScrubTarget, opened: OpenCopy) -> None:
+    if target.opened is not opened:
+        raise LogClosed(f"the log of {_name(target)} was closed")
+
+
+def _name(target: ScrubTarget) -> str:
+    return f"{target.identity.topic}/{target.identity.partition}"

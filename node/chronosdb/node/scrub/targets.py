@@ -1,0 +1,51 @@
+"""The partitions that a node scrubs: its replicas in a cluster, or those of a standalone node."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import trio
+
+from chronosdb.node.partition.opening import OpenCopy
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.partition_id import PartitionId
+
+
+class ScrubTarget(Protocol):
+    """One partition's data on this node."""
+
+    identity: PartitionId
+
+    @property
+    def opened(self) -> OpenCopy | None:
+        """The log and its views, or None while closed. Reopening yields a new object."""
+        ...
+
+    @property
+    def log_lock(self) -> trio.Lock:
+        """Held while the log is truncated or replaced."""
+        ...
+
+    async def mend_record(self, opened: OpenCopy, lsn: int, /) -> bool:
+        """Repair a record from another replica; return whether it is intact now."""
+        ...
+
+
+class StandaloneTarget:
+    """Implements `ScrubTarget` for a partition of a standalone node."""
+
+    def __init__(self, partition: Partition) -> None:
+        self.identity = partition.id
+        #: Never contended: a standalone log is neither truncated nor replaced.
+        self.log_lock = trio.Lock()
+        self._partition = partition
+        self._opened = OpenCopy(partition.history().log, partition.state, partition.state.epochs)
+
+    @property
+    def opened(self) -> OpenCopy | None:
+        """See `ScrubTarget.opened`."""
+        return None if self._partition.stopping else self._opened
+
+    async def mend_record(self, _opened: OpenCopy, _lsn: int, /) -> bool:
+        """Return False: there is no other replica."""
+        return False
