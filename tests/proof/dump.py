@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from chronosdb.client.meta import decode_meta
-from chronosdb.node.log_commands import find_logs
+from chronosdb.node.log_commands import find_live_logs
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
@@ -36,7 +36,7 @@ def dump(
     """
     if topics is None:
         topics = topic_names(disk, data_dir)
-    for directory in find_logs(disk, DataDir(data_dir).partitions):
+    for directory in find_live_logs(disk, DataDir(data_dir).partitions):
         topic_id, partition = directory.rpartition("/")[2].split("-")
         topic = topics.get(int(topic_id), f"deleted {topic_id}")
         dump_log(recorder, disk, directory, topic, int(partition))

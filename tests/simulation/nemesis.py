@@ -9,6 +9,7 @@ from typing import Final, final
 
 import trio
 
+from tests.simulation.bad_disk import BadDisk
 from tests.simulation.computer import Computer
 from tests.simulation.cuts import cut_between
 from tests.simulation.keeper import ROOM, Keeper
@@ -40,6 +41,7 @@ class Nemesis:
 
     async def run(self) -> None:
         """One task for each kind of fault that this run has."""
+        bad_disk = BadDisk(self._world, self.keepers)
         deeds: dict[str, Callable[[], Awaitable[None]]] = {
             "power cut": lambda: self._any().strike(power=True),
             "kill": lambda: self._any().strike(power=False),
@@ -51,6 +53,8 @@ class Nemesis:
             "process stopped": lambda: self._any().stand_still(self._for_s(*_PAUSES_S)),
             "disk error": self._disk_error,
             "disk full": self._disk_full,
+            "files truncated": bad_disk.truncate,
+            "files rolled back": bad_disk.roll_back,
             "disk slow": self._disk_slow,
             "connection broken": self._break_connection,
             "link blocked": self._block_link,

@@ -103,7 +103,8 @@ class Operator(Person):
         self._leaving = keeper = self.random.choice(self._nemesis.keepers)
         keeper.leaves = True
         min_insync: int = self.world.swarm.topic["min_insync"]
-        if self.random.random() < 0.5 and min_insync > 1 and self._others_hold_all(keeper):
+        is_spare = min_insync > 1 and self.world.bad_disk in {"", keeper.computer.name}
+        if self.random.random() < 0.5 and is_spare and self._others_hold_all(keeper):
             self.world.trace.say(keeper.computer.name, "is gone with its disk")
             # What was on two disks is on one until it has been copied.
             self.world.copies = 1

@@ -14,7 +14,7 @@ from typing import Final, final
 import trio
 
 from chronosdb.testing.machine import DATA_DIR
-from chronosdb.wal import UnreadableRecord
+from chronosdb.wal import LogDamaged, UnreadableRecord
 from tests.proof.checker import check
 from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
@@ -71,7 +71,7 @@ def run(
             peculiar = swarm(seed, nodes, trouble_s)
             world = trio.run(_live, peculiar, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
-        violations = [*world.violations, *complaints, *_judged(history)]
+        violations = [*world.violations, *complaints.unexcused(world), *_judged(history)]
     except BaseException as error:
         if not _is_endless(error):
             raise
@@ -194,13 +194,21 @@ class _Complaints(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
-        self.texts: list[str] = []
+        self._logged: list[tuple[BaseException | None, str]] = []
+
+    def unexcused(self, world: World) -> list[str]:
+        """Return the errors, except for reports of logs that the simulation did truncate."""
+        return [
+            text
+            for error, text in self._logged
+            if not (world.bad_disk and isinstance(error, LogDamaged))
+        ]
 
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info else _told(record)
         if error is None or not only_of_disk(error):
             cause = "".join(format_exception(error)) if error else ""
-            self.texts.append(f"the node complains: {record.getMessage()}\n{cause}")
+            self._logged.append((error, f"the node complains: {record.getMessage()}\n{cause}"))
 
 
 def _told(record: logging.LogRecord) -> BaseException | None:
@@ -210,13 +218,13 @@ def _told(record: logging.LogRecord) -> BaseException | None:
 
 
 @contextmanager
-def _complaints() -> Iterator[list[str]]:
+def _complaints() -> Iterator[_Complaints]:
     handler, logger = _Complaints(), logging.getLogger("chronosdb")
     propagated = logger.propagate
     logger.addHandler(handler)
     logger.propagate = False
     try:
-        yield handler.texts
+        yield handler
     finally:
         logger.removeHandler(handler)
         logger.propagate = propagated

@@ -40,6 +40,8 @@ CLUSTER_FAULTS: Final[Mapping[str, float]] = {
     "nodes partitioned": 10,
     "link between nodes slow": 12,
 }
+#: Losses of synced data on one node, where the topic promises a second disk.
+BAD_DISK_FAULTS: Final[Mapping[str, float]] = {"files truncated": 30, "files rolled back": 30}
 #: A run with less trouble than this is brief, for many of them; with less than that, a glimpse: see `_brief`.
 BRIEF_S: Final = 30.0
 GLIMPSE_S: Final = 20.0
@@ -182,7 +184,8 @@ def _long(seed: int, nodes: int) -> Swarm:
         dropped=r.choice((0, 0, 0.05, 0.2)),
         expiring=more.choice((0, 0, 0.1, 0.5)),
         hasty=hasty,
-        faults=_faults(r, nodes, may_lose=settings["fsync"] == "periodic"),
+        faults=_faults(r, nodes, may_lose=settings["fsync"] == "periodic")
+        | _bad_disk_faults(seed, topic),
         fault_max_s=inf,
         step_max_ms=inf,
         disk_s=r.choice((0, 0.0002, 0.005, 0.08)),
@@ -254,3 +257,10 @@ def _faults(r: Random, nodes: int, *, may_lose: bool) -> dict[str, float]:
         kind: every * r.choice((0.5, 1, 2)) for kind, every in kinds.items() if r.random() < share
     }
     return {kind: every for kind, every in faults.items() if not (may_lose and kind in LOSING)}
+
+
+def _bad_disk_faults(seed: int, topic: Mapping[str, Any]) -> dict[str, float]:
+    if topic.get("min_insync", 1) < 2:
+        return {}
+    r = Random(f"{seed} bad disk faults")
+    return {kind: every for kind, every in BAD_DISK_FAULTS.items() if r.random() < 0.5}

@@ -60,6 +60,8 @@ class World:
         self.computers = [self._computer(name, self._founders) for name in self._founders]
         #: On so many disks everything is that anybody was told.
         self.copies = swarm.copies
+        #: The node whose disk has lost synced data, if any.
+        self.bad_disk = ""
         self.history = io.BytesIO()
         self.recorder = AttentiveRecorder(
             TOPIC, self.history, lambda: round(clock.current_time() * 1e9), lambda: self.now_ms

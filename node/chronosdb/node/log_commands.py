@@ -15,6 +15,7 @@ from chronosdb.client.cli.output import counted, json_line
 from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time
 from chronosdb.node.integrity.quarantine import (
     ASIDE,
+    TAIL,
     Manifest,
     is_republished,
     mark_republished,
@@ -181,6 +182,12 @@ def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:
         return []
     inner = (find_logs(disk, layout.join(directory, name), depth - 1) for name in names)
     return [path for paths in inner for path in paths]
+
+
+def find_live_logs(disk: Disk, directory: str) -> list[str]:
+    """Return the logs of `find_logs` that are neither set aside nor saved tails."""
+    names = {path: path.rpartition("/")[2] for path in find_logs(disk, directory)}
+    return [path for path, name in names.items() if ASIDE not in name and TAIL not in name]
 
 
 def _logs_or_fail(disk: Disk, directory: str) -> list[str]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 
-from chronosdb.node.log_commands import find_logs
+from chronosdb.node.log_commands import find_live_logs
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import Cursor
@@ -133,7 +133,7 @@ def gather(histories: Sequence[History], group: str) -> Evidence:
 
 def read_histories(disk: Disk, directory: str) -> list[History]:
     """The history of every log at or below `directory`. No node may be running there."""
-    return [_read(disk, path) for path in find_logs(disk, directory)]
+    return [_read(disk, path) for path in find_live_logs(disk, directory)]
 
 
 def _read(disk: Disk, directory: str) -> History:
