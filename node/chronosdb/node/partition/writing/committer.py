@@ -36,7 +36,7 @@ from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
 from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Staging
 from chronosdb.node.reply import Reply
-from chronosdb.wal import DamagedRecord, DiskFull, Draft, Log, OutOfRange, Record
+from chronosdb.wal import DamagedRecord, DiskFull, Draft, Log, OutOfFiles, OutOfRange, Record
 from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
 
 #: Expired timers may take a sixteenth of a group, 16 bytes each: publishes go between two parts of many.
@@ -386,7 +386,7 @@ class Committer:
             except ChronosError as error:
                 proposal.refused(error)
                 continue
-            except (DamagedRecord, OutOfRange) as error:
+            except (DamagedRecord, OutOfFiles, OutOfRange) as error:
                 proposal.refused(faults.of_log(error))
                 continue
             accepted.append(proposal)
