@@ -87,9 +87,13 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.TransferLeader(1, "orders", 0, "n2", False),
     m.Rebalance(1, False),
     m.SetReplication(1, "orders", 3),
+    m.UpdateTopic(1, "orders", {"max_attempts": 3}, ["retention_ms"]),
+    m.DescribeUpgrade(1),
+    m.FinalizeUpgrade(1),
 )
 FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.Welcome(2, "c" * 32, "node", 5, 2**24),
+    m.UpgradeReply(1, m.UpgradeStatus(0, 1, [m.NodeLevel("n1", 0, True)], ["n1 is older"], 0)),
     m.Ping(1),
     m.Pong(1, 5),
     m.Closing("bye"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, TypeGuard
 
 from chronosdb.wire.errors import InvalidArgument
@@ -73,6 +73,16 @@ def check_settings(settings: Mapping[str, object], retention: object = None) -> 
             raise TypeError("give retention (seconds) or retention_ms, not both")
         settings = {**settings, "retention_ms": span_ms("retention", retention, MAX_TIME_MS)}
     return {name: check_count(name, value, -(2**63), 2**63 - 1) for name, value in settings.items()}
+
+
+def check_reset(names: Iterable[str]) -> list[str]:
+    """Return the stored names of the topic settings to reset. A string is one name.
+
+    Raises:
+        InvalidArgument: one of them is not a name.
+    """
+    checked = [check_name("setting", n) for n in ([names] if isinstance(names, str) else names)]
+    return ["retention_ms" if name == "retention" else name for name in checked]
 
 
 def check_acks(acks: object) -> int | None:

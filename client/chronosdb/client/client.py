@@ -19,6 +19,7 @@ from chronosdb.client.arguments import (
     check_mode,
     check_name,
     check_partitions,
+    check_reset,
     check_safety,
     check_settings,
     check_start,
@@ -101,7 +102,7 @@ class Client(Administration):
         older than `retention` seconds, and done with, is deleted; the other settings: docs/clients.md.
 
         Raises:
-            Conflict: it exists with others.
+            Conflict: it exists with others. Values that it had before `update_topic` are accepted.
             InvalidArgument: a name or value that is not allowed.
         """
         check_name("topic", name)
@@ -110,6 +111,33 @@ class Client(Administration):
         checked = {**check_settings(settings, retention), **safety}
         reply = await self._cluster.call(
             lambda request: m.CreateTopic(request, name, partitions, checked), m.TopicReply
+        )
+        self._cluster.learn(reply)
+        return reply.topic
+
+    async def update_topic(
+        self,
+        name: str,
+        *,
+        acks: str | None = None,
+        retention: float | None = None,
+        reset: Iterable[str] = (),
+        **settings: int,
+    ) -> TopicInfo:
+        """Change settings of a live topic, keeping its events, its groups and its other settings.
+
+        The settings are those of `create_topic`. Those named in `reset` return to the node's default.
+
+        Raises:
+            NotFound: no such topic.
+            InvalidArgument: a setting is unknown, out of bounds, or contradicts another.
+            Conflict: an upgrade of the cluster has not been finalized.
+        """
+        check_name("topic", name)
+        changes = {**check_settings(settings, retention), **check_safety(None, None, acks)}
+        names = check_reset(reset)
+        reply = await self._cluster.call_upgraded(
+            1, lambda request: m.UpdateTopic(request, name, changes, names), m.TopicReply
         )
         self._cluster.learn(reply)
         return reply.topic

@@ -6,11 +6,16 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import trio
 
 from chronosdb.node import faults
+from chronosdb.node.controller.topic_updates import (
+    DURABILITY,
+    align_dead_letter_topic,
+    update_topic,
+)
 from chronosdb.node.dead_letters import DeadLetterOffice
 from chronosdb.node.fanout.fanout import Fanout
 from chronosdb.node.fanout.routes import Routes
@@ -20,7 +25,7 @@ from chronosdb.node.locks import Locks
 from chronosdb.node.metadata import Metadata
 from chronosdb.node.partition.partition import Partition, options_for, policy_for
 from chronosdb.node.reply import Reply
-from chronosdb.node.topic_rules import check_alone, check_topic, stands, with_copies
+from chronosdb.node.topic_rules import check_alone, check_settings, check_topic, stands, with_copies
 from chronosdb.raft import CreateTopic, DeleteGroup, DeleteTopic, GroupInfo, PutGroup, TopicInfo
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
@@ -30,9 +35,6 @@ from chronosdb.wire.letters import SUFFIX
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-#: The settings that say how safe a topic's events are.
-_SAFETY: Final = ("replication", "min_insync", "acks")
 
 
 class Broker:
@@ -194,11 +196,38 @@ class Broker:
         except NotFound:
             source = self._metadata.view.topics.get(name.removesuffix(SUFFIX))
             of_source = {} if source is None or self._fanout is None else source.settings
-            settings = {key: of_source[key] for key in _SAFETY if key in of_source}
+            settings = {key: of_source[key] for key in DURABILITY if key in of_source}
             # Not as a setting: with a node down it would be refused, and the letters with it.
             copies = settings.pop("replication", 0)
             command = CreateTopic(name, 1, settings)
-            return (await self.to_the_end(partial(self._create_topic, command, copies)))[0]
+            info, _ = await self.to_the_end(partial(self._create_topic, command, copies))
+            if source is not None:  # It may have been updated meanwhile.
+                await self.to_the_end(partial(align_dead_letter_topic, self._metadata, source))
+            return info
+
+    async def update_topic(
+        self,
+        name: str,
+        changes: Mapping[str, int],
+        reset: Sequence[str],
+        check_max_delay: Callable[[str, int], None],
+    ) -> TopicInfo:
+        """Change a topic's settings; return once the reachable nodes know them.
+
+        `check_max_delay(topic, ms)` may refuse a new limit. Raises as `topic_updates.update_topic`.
+        """
+
+        def validate(settings: Mapping[str, int]) -> None:
+            check_settings(name, settings, self._defaults)
+            if self._fanout is None:
+                check_alone(settings)
+            if "max_delay_ms" in {*changes, *reset}:
+                check_max_delay(name, options_for(self._defaults.commit, settings).max_delay_ms)
+
+        await self.to_the_end(partial(update_topic, self._metadata, name, changes, reset, validate))
+        logger.info("topic %s was updated: set %s, reset %s", name, dict(changes), list(reset))
+        await self._metadata.propagate()
+        return self.topic(name)
 
     async def delete_topic(self, info: TopicInfo) -> None:
         """Delete this topic, and no later one of its name, with its groups and all its events.

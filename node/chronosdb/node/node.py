@@ -27,6 +27,7 @@ from chronosdb.node.environment import (
 )
 from chronosdb.node.health.report import problem_figure
 from chronosdb.node.holding.holding import Hooks
+from chronosdb.node.holding.live_settings import LiveSettings
 from chronosdb.node.holding.opener import Opener, PartitionDefaults
 from chronosdb.node.identity import Identity
 from chronosdb.node.observe import http
@@ -151,9 +152,11 @@ class Node:
         server = self._server(identity, member, broker, duties, address, admin=admin)
         scrubber = self._scrubber(member, admin.overview)
         retention = Retention(self._env, broker)
-        _connect(broker.hooks, duties, retention, server)
+        settings = LiveSettings(member.metadata, opener.defaults, retention.wake)
+        _connect(broker.hooks, duties, settings, server)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retention.run)
+            nursery.start_soon(settings.run)
             if config.http is not None:
                 nursery.start_soon(self._measure, member, broker, server, admin.overview, scrubber)
             drained = trio.Event()
@@ -249,6 +252,7 @@ class Node:
                 MAX_FRAME_BYTES,
                 # A client of a cluster has a choice of nodes.
                 address if member.fanout is not None else "",
+                self._env.supported_level,
             )
 
         def connect(stream: Stream) -> Connection:
@@ -271,18 +275,20 @@ class Node:
         return server
 
 
-def _connect(hooks: Hooks, duties: Duties, retention: Retention, server: Server) -> None:
+def _connect(hooks: Hooks, duties: Duties, settings: LiveSettings, server: Server) -> None:
     """Who is told of what happens to partitions."""
 
     def led(partition: Partition) -> None:
+        settings.add(partition)
         duties.consumers.led(partition)
-        # Else each of ten thousand that are opened at a start would make it look at all of them.
-        if partition.retirement.limits:
-            retention.wake()
+
+    def deposed(partition: Partition) -> None:
+        settings.remove(partition)
+        duties.consumers.deposed(partition)
 
     hooks.on_opened = duties.schedules.scheduler.recall
     hooks.on_led = led
-    hooks.on_deposed = duties.consumers.deposed
+    hooks.on_deposed = deposed
     hooks.on_leaders_changed = server.leaders_changed
 
 

@@ -26,8 +26,13 @@ def check_topic(asked: CreateTopic, defaults: PartitionDefaults) -> None:
         InvalidArgument: a name or a setting is not allowed.
     """
     _check_name(asked.name)
-    _check_retention(asked.settings, defaults)
-    policy_for(defaults.retry, asked.name, asked.settings)
+    check_settings(asked.name, asked.settings, defaults)
+
+
+def check_settings(name: str, settings: Mapping[str, int], defaults: PartitionDefaults) -> None:
+    """Raise InvalidArgument if a topic's settings contradict each other or the node's defaults."""
+    _check_retention(settings, defaults)
+    policy_for(defaults.retry, name, settings)
 
 
 def check_alone(settings: Mapping[str, int]) -> None:
@@ -73,16 +78,15 @@ def with_copies(asked: CreateTopic, cluster: ClusterView, replication: int) -> C
 
 
 def stands(asked: CreateTopic, cluster: ClusterView) -> bool:
-    """Whether a topic is there as it is asked for, from when its node was alone.
+    """Return whether the topic exists as requested, and was updated or created on a standalone node.
 
-    How many copies it is to have was not noted then, and who does not say wants what there is.
+    A request that names no replication accepts the present one.
     """
     known = cluster.topics.get(asked.name)
-    return (
-        known is not None
-        and "replication" not in known.settings
-        and (known.partitions, known.settings) == (asked.partitions, asked.settings)
-    )
+    if known is None or ("replication" in known.settings and not known.former_settings):
+        return False
+    present = {key: value for key, value in known.settings.items() if key == "replication"}
+    return known.matches(asked.partitions, {**present, **asked.settings})
 
 
 def _default_copies(cluster: ClusterView) -> int:

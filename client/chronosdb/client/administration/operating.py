@@ -10,7 +10,7 @@ from chronosdb.wire.limits import (
     MAX_PARTITIONS_PER_TOPIC,
     MAX_REPLICATION,
 )
-from chronosdb.wire.messages import ClusterState, PartitionState
+from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
 
 
 class Operating:
@@ -93,7 +93,7 @@ class Operating:
         return (await self._cluster.call(lambda r: m.Rebalance(r, bool(cancel)), m.Moves)).left
 
     async def set_replication(self, topic: str, replication: int) -> int:
-        """Let a topic have so many copies from now on.
+        """Let a topic and its dead-letter topic have so many copies from now on.
 
         Raises:
             NotFound: no such topic.
@@ -103,6 +103,22 @@ class Operating:
         check_count("replication", replication, 1, MAX_REPLICATION)
         reply = await self._cluster.call(lambda r: m.SetReplication(r, topic, replication), m.Moves)
         return reply.left
+
+    async def upgrade_status(self) -> UpgradeStatus:
+        """Return the cluster's feature level and the level that each node supports.
+
+        Raises:
+            Conflict: no reachable node is new enough to report it.
+        """
+        return (await self._cluster.call_upgraded(1, m.DescribeUpgrade, m.UpgradeReply)).status
+
+    async def finalize_upgrade(self) -> UpgradeStatus:
+        """Enable the new version's formats. Afterwards no node can be rolled back.
+
+        Raises:
+            Conflict: a node runs an older version, or is unreachable.
+        """
+        return (await self._cluster.call_upgraded(1, m.FinalizeUpgrade, m.UpgradeReply)).status
 
     async def _describe(self, topic: str | None) -> m.ClusterReply:
         return await self._cluster.call(lambda r: m.DescribeCluster(r, topic), m.ClusterReply)

@@ -31,6 +31,7 @@ from chronosdb.client.cli.confirm import confirm
 from chronosdb.client.cli.context import App, pass_app
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.cli.plugins import ExtensibleGroup
+from chronosdb.client.cli.upgrade import upgrade
 from chronosdb.client.cli.values import (
     format_age,
     format_bytes,
@@ -57,6 +58,9 @@ def _wait_option() -> Callable[[Any], Any]:
 @click.group(cls=ExtensibleGroup)
 def cluster() -> None:
     """Begin a cluster, look at it, change it. Any node may be asked."""
+
+
+cluster.add_command(upgrade)
 
 
 @cluster.command()
@@ -270,7 +274,7 @@ def rebalance(app: App, cancel: bool, wait: bool) -> None:
 @_wait_option()
 @pass_app
 def set_replication(app: App, topic: str, copies: int, wait: bool) -> None:
-    """Let TOPIC have COPIES copies of each partition."""
+    """Let TOPIC and its dead-letter topic have COPIES copies of each partition."""
 
     async def work(db: Client) -> int:
         await db.cluster.set_replication(topic, copies)

@@ -1,8 +1,8 @@
-"""`chronos topic`: create, list, show, delete."""
+"""`chronos topic`: create, update, list, show, delete."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import click
 
@@ -14,11 +14,22 @@ from chronosdb.client.cli.values import format_time, parse_setting, parsed_by
 from chronosdb.wire.limits import MAX_REPLICATION
 
 _COPIES: Final = click.IntRange(1, MAX_REPLICATION)
+_Settings: TypeAlias = tuple[tuple[str, int | str], ...]
+
+
+def _parse_setting(text: str) -> tuple[str, int | str]:
+    """Parse NAME=VALUE into a keyword argument of `create_topic` or `update_topic`."""
+    name, _, value = text.partition("=")
+    if name == "partitions":
+        raise ValueError("the number of partitions is set once, by `topic create --partitions`")
+    if name in {"self", "name", "reset"}:
+        raise ValueError(f'"{name}" is not a setting')
+    return (name, value) if name == "acks" else parse_setting(text)
 
 
 @click.group(cls=Group)
 def topic() -> None:
-    """Create topics, look at them, delete them."""
+    """Create, update, inspect and delete topics."""
 
 
 @topic.command()
@@ -41,19 +52,44 @@ def topic() -> None:
     "settings",
     metavar="NAME=VALUE",
     multiple=True,
-    callback=parsed_by(parse_setting),
+    callback=parsed_by(_parse_setting),
     help="A setting of this topic instead of the node's: max_attempts=3, ack_timeout_ms=5m,"
     " backoff_ms, backoff_max_ms, dedup_window_ms=3d, retention=7d, retention_bytes=10GB, max_delay_ms=30d,"
     " max_pending=1000000. May be given again.",
 )
 @pass_app
-def create(
-    app: App, /, name: str, partitions: int, settings: tuple[tuple[str, int], ...], **safety: Any
-) -> None:
+def create(app: App, /, name: str, partitions: int, settings: _Settings, **safety: Any) -> None:
     """Create the topic NAME, or confirm that it exists with these partitions and settings."""
     given: dict[str, Any] = dict(settings)
     given.update({word: value for word, value in safety.items() if value is not None})
     _show(app, app.run(lambda db: db.create_topic(name, partitions, **given)))
+
+
+@topic.command()
+@click.argument("name")
+@click.option(
+    "--set",
+    "settings",
+    metavar="NAME=VALUE",
+    multiple=True,
+    callback=parsed_by(_parse_setting),
+    help="A new value: retention=30d, retention_bytes=10GB, max_attempts=3, ack_timeout_ms=5m,"
+    " backoff_ms, backoff_max_ms, dedup_window_ms, max_delay_ms, max_pending, replication,"
+    " min_insync, acks=all. May be given again.",
+)
+@click.option(
+    "--reset", metavar="NAME", multiple=True, help="Return a setting to the node's default."
+)
+@pass_app
+def update(app: App, name: str, settings: _Settings, reset: tuple[str, ...]) -> None:
+    """Change settings of the topic NAME while it is in use.
+
+    Programs that create the topic with its original settings keep working.
+    """
+    if not settings and not reset:
+        raise click.UsageError("Nothing to change: give --set NAME=VALUE or --reset NAME.")
+    changes: dict[str, Any] = dict(settings)
+    _show(app, app.run(lambda db: db.update_topic(name, reset=reset, **changes)))
 
 
 @topic.command("list")

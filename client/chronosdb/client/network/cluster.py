@@ -24,7 +24,14 @@ from chronosdb.client.network.nodes import REACH_S, Nodes
 from chronosdb.client.network.reply import Reply
 from chronosdb.client.network.retry import Retry
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, ConnectionLost, NotFound, NotLeader, Overloaded
+from chronosdb.wire.errors import (
+    ChronosError,
+    Conflict,
+    ConnectionLost,
+    NotFound,
+    NotLeader,
+    Overloaded,
+)
 
 R = TypeVar("R")
 
@@ -71,6 +78,33 @@ class Cluster:
         if partition is not None:
             return await self.finish(partition, ask, None, expected)
         return await self._by_any(lambda connection: connection.ask(ask).wait(expected))
+
+    async def call_upgraded(self, level: int, ask: Ask, expected: type[R]) -> R:
+        """As `call`, to a node that supports feature level `level`. An older one would disconnect.
+
+        Raises:
+            Conflict: every reachable node is older.
+        """
+
+        async def once(connection: Connection) -> R:
+            if connection.welcome.feature_level < level:
+                connection = await self._find_upgraded(level, connection)
+            return await connection.ask(ask).wait(expected)
+
+        return await self._by_any(once)
+
+    async def _find_upgraded(self, level: int, older: Connection) -> Connection:
+        if self.clustered:
+            reply = await older.ask(lambda r: m.DescribeCluster(r, None)).wait(m.ClusterReply)
+            for node in reply.cluster.nodes:
+                with suppress(ChronosError), anyio.move_on_after(REACH_S):
+                    connection = await self.node(node.address)
+                    if connection.welcome.feature_level >= level:
+                        return connection
+        raise Conflict(
+            f"this request needs feature level {level}, and no reachable node supports it:"
+            " upgrade ChronosDB on the nodes"
+        )
 
     async def delete(self, ask: Ask) -> None:
         """Have something deleted, by any node.

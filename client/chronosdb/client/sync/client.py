@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
@@ -73,6 +73,8 @@ class SyncOperating(Twin[Operating]):
     transfer = blocking(Operating.transfer)
     rebalance = blocking(Operating.rebalance)
     set_replication = blocking(Operating.set_replication)
+    upgrade_status = blocking(Operating.upgrade_status)
+    finalize_upgrade = blocking(Operating.finalize_upgrade)
 
 
 class SyncSent(Twin[Sent]):
@@ -184,6 +186,21 @@ class SyncClient(Twin[Client]):
             **settings,
         )
         return self._bridge.call(create)
+
+    def update_topic(
+        self,
+        name: str,
+        *,
+        acks: str | None = None,
+        retention: float | None = None,
+        reset: Iterable[str] = (),
+        **settings: int,
+    ) -> TopicInfo:
+        """See `Client.update_topic`."""
+        update = partial(
+            self._twin.update_topic, name, acks=acks, retention=retention, reset=reset, **settings
+        )
+        return self._bridge.call(update)
 
     @contextmanager
     def publisher(

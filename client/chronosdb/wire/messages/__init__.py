@@ -125,6 +125,14 @@ from chronosdb.wire.messages.topics import (
     TopicInfo,
     TopicReply,
     TopicsReply,
+    UpdateTopic,
+)
+from chronosdb.wire.messages.upgrade import (
+    DescribeUpgrade,
+    FinalizeUpgrade,
+    NodeLevel,
+    UpgradeReply,
+    UpgradeStatus,
 )
 
 ClientMessage: TypeAlias = (
@@ -172,6 +180,9 @@ ClientMessage: TypeAlias = (
     | TransferLeader
     | Rebalance
     | SetReplication
+    | UpdateTopic
+    | DescribeUpgrade
+    | FinalizeUpgrade
     | ReadMetadata
     | DescribeLog
     | ReadLog
@@ -207,6 +218,7 @@ ServerMessage: TypeAlias = (
     | StatsReply
     | ClusterReply
     | Moves
+    | UpgradeReply
     | MetadataPage
     | LogRange
     | LogPage
@@ -252,10 +264,12 @@ __all__ = [
     "DescribeGroup",
     "DescribeLog",
     "DescribeTopic",
+    "DescribeUpgrade",
     "Done",
     "DrainNode",
     "Extend",
     "Failed",
+    "FinalizeUpgrade",
     "Get",
     "GetReply",
     "GetSchedule",
@@ -285,6 +299,7 @@ __all__ = [
     "Moves",
     "Nack",
     "Name",
+    "NodeLevel",
     "NodeState",
     "NodeStats",
     "PartitionId",
@@ -332,6 +347,9 @@ __all__ = [
     "TopicsReply",
     "TransferLeader",
     "Unsubscribe",
+    "UpdateTopic",
+    "UpgradeReply",
+    "UpgradeStatus",
     "Welcome",
     "decode_from_client",
     "decode_from_server",

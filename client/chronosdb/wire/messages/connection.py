@@ -30,6 +30,8 @@ class Welcome(Message, frozen=True, array_like=True, tag=2):
     server_ms: Millis
     max_frame_bytes: int
     address: str = ""
+    #: The highest feature level that the node supports. It closes the connection on a newer request.
+    feature_level: int = 0
 
 
 class Ping(Message, frozen=True, array_like=True, tag=3):

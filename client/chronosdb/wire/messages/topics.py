@@ -32,6 +32,15 @@ class CreateTopic(Message, frozen=True, array_like=True, tag=10):
     settings: dict[str, int]
 
 
+class UpdateTopic(Message, frozen=True, array_like=True, tag=16):
+    """Change some settings of a topic. Those in `reset` return to the node's default."""
+
+    request: RequestId
+    name: Name
+    settings: dict[str, int]
+    reset: list[str]
+
+
 class DescribeTopic(Message, frozen=True, array_like=True, tag=11):
     """Ask for one topic."""
 

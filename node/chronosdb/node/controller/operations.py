@@ -8,6 +8,7 @@ from __future__ import annotations
 from chronosdb.node.configuration.setting_kinds import read_dialled
 from chronosdb.node.controller import plans
 from chronosdb.node.controller.changes import in_batches
+from chronosdb.node.controller.topic_updates import update_topic
 from chronosdb.node.controller.voting import all_voters_up, replacement_voter
 from chronosdb.node.metadata import Metadata
 from chronosdb.node.workers.places import number_of
@@ -22,7 +23,6 @@ from chronosdb.raft import (
     PlanMoves,
     RemoveNode,
     SetNodeState,
-    SetReplication,
     TopicInfo,
 )
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
@@ -189,13 +189,13 @@ class Operations:
             await self._metadata.submit(command)
 
     async def set_replication(self, topic: str, replication: int) -> None:
-        """Have so many copies of each partition of a topic, in a while.
+        """Have so many copies of each partition of a topic and its dead-letter topic, in a while.
 
         Raises:
             NotFound: there is no such topic.
             InvalidArgument: there are not so many nodes, or it contradicts the topic's settings.
         """
-        await self._metadata.submit(SetReplication(topic, replication))
+        await update_topic(self._metadata, topic, {"replication": replication})
 
     async def elect_unclean(self, topic: str, partition: int, to: str) -> None:
         """Let a replica lead that was not in sync. What only the others had is lost for good.

@@ -217,6 +217,13 @@ class Partition:
         """Whether it was stopped or deposed: the log may be closed by now."""
         return self._stopping
 
+    def reconfigure(self, options: CommitOptions, retention: RetentionLimits) -> None:
+        """Apply changed topic settings while serving."""
+        self._acks = Acks(options.acks)
+        limits = Limits(self.id.topic, options.max_delay_ms, options.max_pending)
+        self.committer.reconfigure(options, limits)
+        self.retirement.reconfigure(retention, options.dedup_window_ms)
+
     def stop(self) -> None:
         """Answer what is queued, save the views, close the log; `run` returns then."""
         self._stopping = True

@@ -17,6 +17,7 @@ class ClusterRequests:
     def __init__(self, administration: Administration, answer: Callable[[m.Message], None]) -> None:
         self._overview = administration.overview
         self._operations = administration.operations
+        self._finalizer = administration.finalizer
         self._answer = answer
 
     def handlers(self) -> dict[type, Callable[[Any], Awaitable[None]]]:
@@ -29,6 +30,8 @@ class ClusterRequests:
             m.TransferLeader: self._transfer,
             m.Rebalance: self._rebalance,
             m.SetReplication: self._set_replication,
+            m.DescribeUpgrade: self._describe_upgrade,
+            m.FinalizeUpgrade: self._finalize_upgrade,
         }
 
     async def _describe(self, message: m.DescribeCluster) -> None:
@@ -72,6 +75,13 @@ class ClusterRequests:
     async def _set_replication(self, message: m.SetReplication) -> None:
         await self._operate.set_replication(message.topic, message.replication)
         self._answer(m.Moves(message.request, await self._operate.moves_left()))
+
+    async def _describe_upgrade(self, message: m.DescribeUpgrade) -> None:
+        self._answer(m.UpgradeReply(message.request, self._finalizer.status()))
+
+    async def _finalize_upgrade(self, message: m.FinalizeUpgrade) -> None:
+        await self._finalizer.finalize()
+        self._answer(m.UpgradeReply(message.request, self._finalizer.status()))
 
     @property
     def _operate(self) -> Operations:

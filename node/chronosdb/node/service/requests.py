@@ -86,7 +86,7 @@ class Requests:
         self._client = ""
         #: Invariant: every member here has joined or is about to; `leave` takes all of them out.
         self._subscriptions: dict[int, Subscription] = {}
-        self._topics = TopicRequests(services.broker, send, self._answer)
+        self._topics = TopicRequests(services.broker, services.schedules, send, self._answer)
         self._replays = Replays(services.broker, send, has_room, spawn)
         #: Bytes of publishes that are queued and not answered.
         self.inflight_bytes = 0

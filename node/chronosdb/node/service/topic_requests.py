@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from chronosdb.node.broker import Broker
+from chronosdb.node.recurring.schedules import Schedules
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import messages as m
 
@@ -19,10 +20,12 @@ class TopicRequests:
     def __init__(
         self,
         broker: Broker,
+        schedules: Schedules,
         send: Callable[[m.Message], None],
         answer: Callable[[m.Message], None],
     ) -> None:
         self._broker = broker
+        self._schedules = schedules
         self._send = send
         self._answer = answer
         #: The topics that this client deals with.
@@ -34,7 +37,7 @@ class TopicRequests:
 
     def handlers(self) -> dict[type, Callable[[Any], Awaitable[None]]]:
         """What to do with each message that has to wait for others."""
-        return {m.CreateTopic: self._create}
+        return {m.CreateTopic: self._create, m.UpdateTopic: self._update}
 
     def follow(self, topic: str) -> None:
         """The client deals with this topic: it is told when other nodes lead it."""
@@ -58,6 +61,12 @@ class TopicRequests:
             message.name, message.partitions, message.settings
         )
         self._reply(message.request, info, created=created)
+
+    async def _update(self, message: m.UpdateTopic) -> None:
+        info = await self._broker.update_topic(
+            message.name, message.settings, message.reset, self._schedules.check_max_delay
+        )
+        self._reply(message.request, info, created=False)
 
     def _reply(self, request: int, info: TopicInfo, *, created: bool) -> None:
         self.follow(info.name)

@@ -1,0 +1,47 @@
+"""Rolling upgrades: reading and raising the feature level."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from chronosdb.wire.messages.base import Answer, Count, Message, RequestId
+
+
+class NodeLevel(Struct, frozen=True, array_like=True):
+    """One member of the cluster, as seen from the responding node."""
+
+    name: str
+    #: The highest feature level it supported when it last connected; None if it has not yet.
+    level: Count | None
+    connected: bool
+
+
+class UpgradeStatus(Struct, frozen=True, array_like=True):
+    """The progress of an upgrade. It is finalized when `feature_level` equals `supported_level`."""
+
+    feature_level: Count
+    #: The highest level that the responding node supports.
+    supported_level: Count
+    nodes: list[NodeLevel]
+    #: Reasons why the upgrade cannot be finalized now.
+    blockers: list[str]
+    #: The responding node's `finalize_upgrade_after`; 0: only an operator finalizes.
+    finalize_after_ms: Count
+
+
+class DescribeUpgrade(Message, frozen=True, array_like=True, tag=110):
+    """Ask for the upgrade status."""
+
+    request: RequestId
+
+
+class FinalizeUpgrade(Message, frozen=True, array_like=True, tag=111):
+    """Raise the feature level. Refused with `conflict` while a node is older or unreachable."""
+
+    request: RequestId
+
+
+class UpgradeReply(Answer, frozen=True, array_like=True, tag=112):
+    """The response to both requests."""
+
+    status: UpgradeStatus

@@ -1,0 +1,100 @@
+"""Changes a topic's settings in the metadata, and keeps its dead-letter topic as durable as the topic."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from chronosdb.node.metadata import Metadata
+from chronosdb.node.partition.writing.acks import Acks
+from chronosdb.node.replication.quorum import default_min_insync
+from chronosdb.node.upgrade.gate import require_level
+from chronosdb.raft import (
+    TOPIC_SETTINGS,
+    FeatureLevel,
+    SetReplication,
+    Settings,
+    TopicInfo,
+    UpdateTopic,
+    settings_problem,
+)
+from chronosdb.wire.errors import InvalidArgument, NotFound
+from chronosdb.wire.letters import SUFFIX
+
+#: The settings that a dead-letter topic inherits. A higher value is always more durable.
+DURABILITY: Final = ("replication", "min_insync", "acks")
+
+
+async def update_topic(
+    metadata: Metadata,
+    name: str,
+    changes: Settings,
+    reset: Collection[str] = (),
+    validate: Callable[[Settings], None] | None = None,
+) -> None:
+    """Apply `changes` and drop the settings in `reset`, if `validate` accepts the result. Idempotent.
+
+    Raises:
+        NotFound: there is no such topic.
+        InvalidArgument: a setting is unknown, out of bounds, or contradicts another.
+        Conflict: the feature level is too low.
+        Overloaded: a concurrent update came first; retry.
+    """
+    _check_request(changes, reset)
+    topic = (await metadata.read()).topics.get(name)
+    if topic is None:
+        raise NotFound(f"there is no topic {name!r}")
+    settings = {k: v for k, v in {**topic.settings, **changes}.items() if k not in reset}
+    if validate is not None:
+        validate(settings)
+    await _replace_settings(metadata, topic, settings)
+    if {*changes, *reset} & {*DURABILITY}:
+        await align_dead_letter_topic(metadata, topic)
+
+
+async def align_dead_letter_topic(metadata: Metadata, before: TopicInfo) -> None:
+    """Give a dead-letter topic the present durability of its topic, which used to be as in `before`.
+
+    A setting in which the dead-letter topic was more durable than its topic is never lowered.
+    """
+    topics = metadata.view.topics
+    source, letters = topics.get(before.name), topics.get(before.name + SUFFIX)
+    if source is None or letters is None:
+        return
+    settings = dict(letters.settings)
+    for key in DURABILITY if metadata.view.feature_level >= FeatureLevel.V1 else ("replication",):
+        inherited = settings.get(key) == before.settings.get(key)
+        if inherited or _effective(settings, key) < _effective(source.settings, key):
+            settings.pop(key, None)
+            if key in source.settings:
+                settings[key] = source.settings[key]
+    if settings.get("min_insync", 1) > settings.get("replication", 1):
+        settings["replication"] = settings["min_insync"]
+    await _replace_settings(metadata, letters, settings)
+
+
+def _effective(settings: Settings, key: str) -> int:
+    replication = settings.get("replication", 1)
+    defaults = {"min_insync": default_min_insync(replication), "acks": Acks.QUORUM}
+    return {"replication": replication, **defaults, **settings}[key]
+
+
+def _check_request(changes: Settings, reset: Collection[str]) -> None:
+    if "partitions" in changes or "partitions" in reset:
+        raise InvalidArgument("the number of partitions cannot be changed: create a new topic")
+    if "replication" in reset:
+        raise InvalidArgument("replication cannot be reset: set it to a number of replicas")
+    # Only the names of `reset` are checked here: 1 is within the bounds of every setting.
+    if problem := settings_problem({**dict.fromkeys(reset, 1), **changes}, TOPIC_SETTINGS):
+        raise InvalidArgument(problem)
+    if both := sorted(changes.keys() & reset):
+        raise InvalidArgument(f"{', '.join(both)} cannot be both set and reset")
+
+
+async def _replace_settings(metadata: Metadata, topic: TopicInfo, settings: Settings) -> None:
+    changed = {key for key, _ in settings.items() ^ topic.settings.items()}
+    if changed == {"replication"} and metadata.view.feature_level < FeatureLevel.V1:
+        await metadata.change(SetReplication(topic.name, settings["replication"]))
+    elif changed:
+        require_level(metadata.view, FeatureLevel.V1, "updating a topic")
+        await metadata.change(UpdateTopic(topic.name, topic.id, topic.settings, settings))
