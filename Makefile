@@ -6,7 +6,7 @@ READY := $(VENV)/.ready
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 PEER_SERVERS := redis-server postgresql beanstalkd
 
-.PHONY: help demo cluster test test-fast check format bench bench-peers prove campaign torture mixed cluster-load mutants lock clean
+.PHONY: help demo cluster test test-fast check format bench bench-peers prove campaign torture mixed cluster-load upgrade-test mutants lock clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -68,6 +68,9 @@ mixed: $(READY) ## everything at once under kills and restarts, judged by the ch
 
 cluster-load: $(READY) ## three nodes under load, killed, paused, cut off, replaced: make cluster-load MINUTES=30
 	$(BIN)/python -m tests.process.cluster_load --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
+
+upgrade-test: $(READY) ## roll three nodes from the released version to this one and back, under load
+	$(BIN)/python -m tests.process.rolling_upgrade
 
 lock: $(READY) ## renew requirements.lock from pyproject.toml
 	$(BIN)/pip install --quiet uv

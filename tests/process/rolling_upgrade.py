@@ -1,0 +1,213 @@
+"""Upgrades three real nodes from the released version under load, rolls back, upgrades and finalizes.
+
+    python -m tests.process.rolling_upgrade
+
+The released version is extracted from git history and runs on this environment's libraries. The load and the
+checker are those of `cluster_load`. The released client runs against the mixed and the finalized cluster, and
+against an upgraded standalone node.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import click
+import pytest
+import trio
+from rich.console import Console
+
+from chronosdb.client import ChronosError, Conflict, connect
+from chronosdb.raft import LATEST_LEVEL, Options
+from tests.process.cluster_load import ClusterLoad, Plan, cluster_load, summary
+from tests.process.harness import NodeDied, NodeProcess
+from tests.process.load_display import workplace
+from tests.process.mixed_faults import HEALED_MS
+from tests.process.mixed_world import PARTITIONS, TOPIC
+from tests.proof.history import Recorder
+from tests.proof.screen import print_verdict
+from tests.tidy.repository import ROOT
+
+RELEASED: Final = "8d2c59e"
+_SOURCE_ROOTS: Final = ("node", "raft", "wal", "sched", "client")
+_STEP_TIMEOUT_S: Final = 300.0
+
+#: The command prefix that selects a version; empty for the current one.
+Version = tuple[str, ...]
+CURRENT: Final[Version] = ()
+
+
+def extract(revision: str, directory: Path) -> Version:
+    """Extract the sources of a commit into `directory`."""
+    directory.mkdir()
+    command = ["git", "archive", revision, *_SOURCE_ROOTS]
+    archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=False)
+    if archive.returncode:
+        raise click.ClickException(f"{revision} is not in this clone: run `git fetch --unshallow`")
+    subprocess.run(["tar", "-xf", "-"], cwd=directory, input=archive.stdout, check=True)
+    paths = os.pathsep.join(str(directory / root) for root in _SOURCE_ROOTS)
+    version = ("env", f"PYTHONPATH={paths}")
+    probe = "import chronosdb.client as c; print(c.__file__)"
+    imported = subprocess.check_output([*version, sys.executable, "-c", probe], text=True)
+    assert imported.startswith(str(directory)), imported
+    return version
+
+
+async def run_released_client(released: Version, servers: str) -> None:
+    program = Path(__file__).with_name("released_client.py")
+    with trio.fail_after(_STEP_TIMEOUT_S):
+        await trio.run_process([*released, sys.executable, "-P", program, servers])
+    click.echo("the released client works")
+
+
+async def expect_refusal(node: NodeProcess, released: Version) -> None:
+    """Check that the released version does not open a finalized data directory."""
+    node.wrapper = released
+    with pytest.raises(NodeDied, match="identity has format"):
+        await node.start(_STEP_TIMEOUT_S)
+    node.wrapper = CURRENT
+
+
+class RollingUpgrade(ClusterLoad):
+    """The cluster load, with changes of version in place of faults."""
+
+    def __init__(self, released: Version, directory: Path, plan: Plan, recorder: Recorder) -> None:
+        super().__init__(directory, plan, recorder)
+        self.cluster.wrapper = self._released = released
+
+    async def disturb(self) -> None:
+        await self._expect_not_finalized()
+        await self._upgrade(kill=False)
+        await self._roll_back()
+        await self._upgrade(kill=True)
+        await self._finalize()
+
+    async def _upgrade(self, *, kill: bool) -> None:
+        for name in self.cluster.nodes:
+            async with self._restart(name, CURRENT, "upgrade", kill=kill):
+                pass
+            if name != "n3":
+                await self._expect_not_finalized()
+                # Each version is the controller during one restart of the other.
+                await self.cluster.command("transfer", "n1" if kill else "n3")
+                await run_released_client(self._released, self.cluster.servers)
+
+    async def _roll_back(self) -> None:
+        """n1 receives a metadata snapshot of the current version; the others find one on disk."""
+        async with self._restart("n1", self._released, "rollback", kill=False):
+            await self._fill_metadata_log()
+        for name in ("n2", "n3"):
+            async with self._restart(name, self._released, "rollback", kill=name == "n2"):
+                pass
+        for node in self.cluster.nodes.values():
+            assert (node.process.data_dir / "raft/snapshot").exists(), node.name
+
+    async def _finalize(self) -> None:
+        click.echo(await self.cluster.command("upgrade", "status"))
+        await self.cluster.command("upgrade", "finalize", "--yes")
+        status = json.loads(await self.cluster.command("upgrade", "status", "--json"))
+        assert status["feature_level"] == LATEST_LEVEL, status
+        async with connect(self.cluster.servers, timeout=60) as db:
+            await db.update_topic(TOPIC, max_pending=10**9)
+        async with self._restart("n1", CURRENT, "refused rollback", kill=True):
+            await expect_refusal(self.cluster["n1"].process, self._released)
+        await run_released_client(self._released, self.cluster.servers)
+
+    async def _expect_not_finalized(self) -> None:
+        async with connect(self.cluster.servers, timeout=60) as db:
+            with pytest.raises(Conflict, match=r"older version|no reachable node"):
+                await db.cluster.finalize_upgrade()
+            with pytest.raises(Conflict, match="needs feature level"):
+                await db.update_topic(TOPIC, max_pending=10**9)
+
+    async def _fill_metadata_log(self) -> None:
+        async with connect(self.cluster.servers, timeout=60) as db:
+            # Each request is two log entries: a read barrier and the command.
+            for _ in range(Options().compact_entries // 2):
+                await db.create_topic(TOPIC, PARTITIONS, replication=3)
+
+    @asynccontextmanager
+    async def _restart(
+        self, name: str, version: Version, step: str, *, kill: bool
+    ) -> AsyncIterator[None]:
+        """Stop a node, run the block, start `version`, and wait until all replicas are in sync."""
+        process, saw = self.cluster[name].process, self.world.recorder.saw
+        step += " after kill -9" if kill else ""
+        click.echo(f"{name}: {step}")
+        saw("fault", {"what": step, "on": True})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.pulse.measure, step, trio.current_time())
+            if kill:
+                await process.kill()
+                saw("crash", {"how": "kill -9"}, name)
+            else:
+                assert await process.stop(timeout_s=60) == 0
+                saw("stop", {"code": 0}, name)
+            yield
+            process.wrapper = version
+            saw("start", {}, name)
+            await self.cluster.start(name)
+            saw("serving", {}, name)
+        saw("fault", {"what": step, "on": False})
+        saw("healed", {"bound_ms": HEALED_MS})
+        await self.pulse.beaten(trio.current_time())
+        await self._until_in_sync()
+        await trio.sleep(self._plan.every_s)
+
+    async def _until_in_sync(self) -> None:
+        with trio.fail_after(_STEP_TIMEOUT_S):
+            async with connect(self.cluster.servers, timeout=60) as db:
+                while True:
+                    with suppress(ChronosError):
+                        partitions = await db.cluster.topic(TOPIC)
+                        if all(p.leader and all(c.in_sync for c in p.copies) for p in partitions):
+                            return
+                    await trio.sleep(0.5)
+
+
+async def upgrade_standalone(released: Version, directory: Path) -> None:
+    """Try the current version with finalizing turned off, roll back, then upgrade with defaults."""
+    trial = ("--finalize-upgrade-after", "0s")
+    lives = ((released, ()), (CURRENT, trial), (released, ()), (CURRENT, ()))
+    async with NodeProcess(directory / "standalone", directory / "standalone.log") as node:
+        for number, (version, options) in enumerate(lives):
+            await node.kill()
+            node.wrapper, node.options = version, ("--http", "off", *options)
+            await node.start(_STEP_TIMEOUT_S)
+            async with connect(node.address, timeout=60) as db:
+                await db.create_topic("kept")
+                assert await db.count_pending("kept") == number
+                await db.publish("kept", b"", after=86_400)
+        await run_released_client(released, node.address)
+        await node.kill()
+        await expect_refusal(node, released)
+
+
+@click.command()
+@click.option("--released", "revision", default=RELEASED, show_default=True, help="A git commit.")
+@click.option("--seed", type=int, default=1, show_default=True)
+@click.option("--rate", type=click.FloatRange(min=10), default=1000.0, show_default=True)
+def main(revision: str, seed: int, rate: float) -> None:
+    """Roll a cluster from the released version to this one and back under load; check the history."""
+    with workplace("chronos-upgrade-") as place:
+        released = extract(revision, place.path / "released")
+        trio.run(upgrade_standalone, released, place.path)
+        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=3)
+        result, verdict = cluster_load(
+            place.path, plan, lambda *_: None, partial(RollingUpgrade, released)
+        )
+        print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)
+        place.keep = not result.kept
+    click.echo(summary(result))
+    sys.exit(not result.kept)
+
+
+if __name__ == "__main__":
+    main()
