@@ -227,10 +227,8 @@ async def test_groups_with_a_backlog_have_their_turns_one_by_one(clock: MockCloc
         for batch in range(2):
             await client.publish(*(event(f"{batch}-{i}", START_MS + 1000 + i) for i in range(200)))
         await node.wait(2000)
-        for group in range(5):
-            await client.post(
-                m.Subscribe(100 + group, group, "t", f"g{group}", "shared", "earliest", 999)
-            )
+        with node.threads.held("read"):
+            groups = {await client.subscribe(f"g{group}", credit=999) for group in range(5)}
         got = await client.drain(1)
         assert len(got) == 5 * 400
-        assert {delivery.subscription for delivery in got[:1000]} == set(range(5))
+        assert {delivery.subscription for delivery in got[:1000]} == groups

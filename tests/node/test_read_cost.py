@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Conflict
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 from tests.support.reads import Reads
@@ -171,6 +172,13 @@ async def test_get_duplicate_and_reschedule(clock, monkeypatch):
             assert changed.outcome == "rescheduled"
         assert_cheap(reads, 3 * len(some))
         assert reads.on_loop == 0
+
+
+async def test_a_conflict_with_an_event_on_disk(clock):
+    rows = scattered(500)
+    async with cold(clock, rows) as (_, client):
+        with pytest.raises(Conflict, match=rows[7].message_id.decode()):
+            await client.publish(rows[400], rows[7]._replace(payload=b"other"))
 
 
 async def test_events_that_retention_has_rewritten(clock, monkeypatch):

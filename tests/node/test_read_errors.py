@@ -58,6 +58,7 @@ async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(
         await client.publish(event("small"))
         await client.subscribe()
         failed = await client.events(2)
+        await client.publish(event("evicts the others", START_MS + HOUR_MS))
         await client.subscribe(topic="t.dlq")
         with no_reads(nbytes=200_000):
             for delivery in failed:

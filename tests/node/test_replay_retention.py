@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from chronosdb.client import Client
 from chronosdb.client.replay import source
-from chronosdb.node.replay import schedule
+from chronosdb.node.replay import gather, schedule
 from chronosdb.wal.log_reader import LogReader
 from chronosdb.wal.record import Point
 from chronosdb.wire.errors import NotFound
@@ -49,6 +49,7 @@ def scissors(monkeypatch: pytest.MonkeyPatch) -> Scissors:
     """Also lets little be sent ahead, so that a cut comes in the middle."""
     monkeypatch.setattr(source, "_AHEAD_BYTES", 1)
     monkeypatch.setattr(source, "_AHEAD_BYTES_MIN", 60)
+    monkeypatch.setattr(gather, "READ_BYTES", 60)
     monkeypatch.setattr(schedule, "_WINDOW", 4)
     blades = Scissors()
     monkeypatch.setattr(LogReader, "start", property(blades.start))
@@ -66,7 +67,7 @@ async def test_what_is_deleted_while_it_is_replayed_is_an_error(
     clock: MockClock, scissors: Scissors, by: str
 ) -> None:
     """Never silence: the error names the oldest that is left."""
-    async with broker(clock) as node, node.library(timeout_s=60) as db:
+    async with broker(clock, record_cache_bytes=0) as node, node.library(timeout_s=60) as db:
         await fill(db)
         replay = db.replay("t", by=by)
         first = await anext(replay)

@@ -291,3 +291,15 @@ def test_an_empty_wheel_holds_no_timer_memory() -> None:
     insert(wheel, [(due, due) for due in range(1, 100_000, 97)])
     expire(wheel, 100_000)
     assert (len(wheel), wheel.nbytes, wheel.next_wakeup_ms()) == (0, 0, None)
+
+
+@pytest.mark.parametrize("limit", [1, 50, 10_000])
+def test_peek_returns_the_earliest_timers_of_a_range_and_keeps_them(limit):
+    due_ms = np.random.default_rng(1).integers(1001, 200_000, 5000)
+    wheel = Wheel(1000, tail_max=16)
+    wheel.insert(due_ms, np.arange(5000))
+    found_ms, keys = wheel.peek(1100, 70_000, limit)
+    inside = sorted(ms for ms in due_ms.tolist() if 1100 <= ms < 70_000)
+    assert sorted(found_ms.tolist())[:limit] == inside[:limit]
+    assert (due_ms[keys] == found_ms).all()
+    assert len(wheel) == 5000

@@ -191,7 +191,7 @@ class Config:
     record_cache_bytes: int = setting(
         "64MiB",
         SIZE,
-        "Memory for log records that were read or written lately.",
+        "Memory for recent log records and for events that are read ahead of their delivery.",
         key="record_cache",
         high="1TiB",
     )
