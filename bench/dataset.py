@@ -9,6 +9,7 @@ the dataset's clock stands still; it never goes back.
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -35,6 +36,8 @@ LARGE: Final = 10_000_000 + SPARE_WINDOWS * WINDOW_EVENTS
 
 #: Time for the clients to connect between the node's start and the first due time.
 _CONNECT_MS: Final = 2000
+#: Longer than an indexer waits after the last publish.
+_INDEX_POLL_S: Final = 0.7
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,9 +164,18 @@ def _fill(lab: Lab, home: Path, shape: Shape) -> Manifest:
     load = replace(load, windows=shape.windows, batch=shape.batch, callers=shape.callers)
     with NodeProcess(home) as node:
         fill(lab, node.address, load)
+        _wait_for_index(home)
         peak_rss_bytes = node.peak_rss_bytes()
         node.stop()
     page_cache.evict(home)
     with NodeProcess(home) as node:
         node.stop()
     return Manifest(load, now_ms(), peak_rss_bytes, node.ready_s)
+
+
+def _wait_for_index(home: Path) -> None:
+    """Let the node index what it stored, as it would in the hours that the dataset's clock skips."""
+    seen = None
+    while (files := set(home.rglob("*.events*"))) != seen or any(home.rglob("*.events.tmp")):
+        seen = files
+        time.sleep(_INDEX_POLL_S)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
+from chronosdb.node.partition import dispatcher
 from chronosdb.node.partition.dispatcher import Dispatcher
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound
@@ -221,8 +222,12 @@ async def test_expired_events_of_a_scattered_backlog_are_skipped(
         assert (topic.delivered, topic.settled) == (300, 300)
 
 
-async def test_groups_with_a_backlog_have_their_turns_one_by_one(clock: MockClock) -> None:
+async def test_groups_with_a_backlog_have_their_turns_one_by_one(
+    clock: MockClock, monkeypatch
+) -> None:
     """However many they are, as after a restart; none of them waits for the end of another."""
+    monkeypatch.setattr(dispatcher, "_TURN", 100)
+    monkeypatch.setattr(dispatcher, "_STEP", 100)
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):
         for batch in range(2):
             await client.publish(*(event(f"{batch}-{i}", START_MS + 1000 + i) for i in range(200)))
