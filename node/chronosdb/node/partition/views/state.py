@@ -24,6 +24,7 @@ from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
 from chronosdb.node.partition.stored.records import GroupStands, Kind
+from chronosdb.node.partition.views import checkpoint_chain
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.epochs import EpochHistory, Reign
 from chronosdb.node.partition.views.forgetting import Forgetting, Place
@@ -366,6 +367,7 @@ class PartitionState:
         if not self._log.start_lsn <= meta.applied_lsn <= self._log.end_lsn:
             # The log lost what these views have seen (fsync mode `periodic` and a power cut).
             return False
+        checkpoint_chain.verify(self._store)
         self.applied_lsn = self.saved_lsn = meta.applied_lsn
         self.epoch = meta.epoch
         self.restated_lsn = meta.restated_lsn
@@ -382,6 +384,9 @@ class PartitionState:
 
     def _forget(self) -> None:
         """Begin again with nothing, in memory and in the store."""
+        if self._store.get(_META_KEY) is not None:
+            # First, so that a crash cannot leave half of the rows looking like a checkpoint.
+            self._store.write((), [_META_KEY])
         self._store.delete_range(b"", b"\xff")
         self.timers.begin_anew()
         self.carried.clear()
@@ -419,7 +424,7 @@ class Checkpoint:
 
     def write(self) -> None:
         """One atomic batch, then the clean-up that may be lost. Blocks: call it in a thread."""
-        self.store.write(self.puts, self.deletes)
+        checkpoint_chain.write(self.store, self.puts, self.deletes)
         while some := list(islice(self.forgotten, _DELETES_PER_BATCH)):
             self.store.write((), some)
         self.store.write([(_FORGOTTEN_KEY, msgspec.msgpack.encode(self.reached))])
