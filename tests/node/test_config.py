@@ -50,6 +50,7 @@ OTHER = {
     "max_attempts": "7",
     "backoff": "250ms",
     "backoff_max": "2h",
+    "max_waiting_deliveries": "500",
     "checkpoint_bytes": "128KiB",
     "checkpoint_interval": "5m",
     "record_cache": "0",

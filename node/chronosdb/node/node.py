@@ -327,6 +327,7 @@ def _partition_defaults(config: Config) -> PartitionDefaults:
             ack_timeout_ms=config.ack_timeout_ms,
             backoff_ms=config.backoff_ms,
             backoff_max_ms=config.backoff_max_ms,
+            max_waiting=config.max_waiting_deliveries,
         ),
         retention=RetentionLimits(config.retention_ms, config.retention_bytes),
         cache_bytes=config.record_cache_bytes,

@@ -177,6 +177,12 @@ class Config:
     backoff_max_ms: int = setting(
         "60s", DURATION, "The longest wait between two attempts.", high="366d"
     )
+    max_waiting_deliveries: int = setting(
+        "2000000",
+        INTEGER,
+        "Failed deliveries that may wait per group and partition; then first deliveries pause.",
+        low="1",
+    )
 
     checkpoint_bytes: int = setting(
         "16MiB",

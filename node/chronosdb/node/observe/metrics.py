@@ -79,6 +79,11 @@ _COUNTERS: Final[Sequence[tuple[str, str, Callable[[Reading], int]]]] = (
         "Bytes of log segments deleted.",
         lambda r: r.counters.dropped_bytes,
     ),
+    (
+        "publishes_throttled",
+        "Batches refused because checkpoints lagged.",
+        lambda r: r.counters.throttled,
+    ),
 )
 _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
     ("partitions", "Partitions that this node serves.", lambda r: r.partitions),
@@ -98,6 +103,26 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
         "deliveries_waiting",
         "Failed deliveries that wait for their next attempt.",
         lambda r: r.waiting,
+    ),
+    (
+        "dead_letters_waiting",
+        "Deliveries that are out of attempts and not in the dead-letter topic yet.",
+        lambda r: r.dead_letters,
+    ),
+    (
+        "groups_paused",
+        "Groups paused by a limit of waiting retries or dead letters, once per partition.",
+        lambda r: r.paused,
+    ),
+    (
+        "checkpoint_lag_bytes",
+        "Log written since the last checkpoint, of the partition that is furthest behind.",
+        lambda r: r.checkpoint_lag_bytes,
+    ),
+    (
+        "log_time_ahead_seconds",
+        "How far the newest record's timestamp is ahead of the clock.",
+        lambda r: r.log_ahead_ms / 1000,
     ),
     (
         "wheel_timers",

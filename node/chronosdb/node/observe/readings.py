@@ -33,6 +33,13 @@ class Reading:
     leased: int = 0
     #: Failed deliveries that wait for their next attempt.
     waiting: int = 0
+    #: Out of attempts, and not in the dead-letter topic yet.
+    dead_letters: int = 0
+    #: Groups at a limit of waiting retries or dead letters, once per partition.
+    paused: int = 0
+    #: The largest of any partition: log applied since its checkpoint; log time minus the clock.
+    checkpoint_lag_bytes: int = 0
+    log_ahead_ms: int = 0
     #: Entries of the timing wheel; a cancelled timer stays in it until it comes up.
     wheel_timers: int = 0
     wheel_bytes: int = 0
@@ -60,6 +67,11 @@ class Reading:
             self.lag[group] = self.lag.get(group, 0) + progress.lag
             self.leased += progress.leased
             self.waiting += progress.retrying
+            self.dead_letters += progress.dead_letters
+            self.paused += progress.is_paused
+        unsaved = partition.state.applied_lsn - partition.state.saved_lsn
+        self.checkpoint_lag_bytes = max(self.checkpoint_lag_bytes, unsaved)
+        self.log_ahead_ms = max(self.log_ahead_ms, partition.state.applied_ms - now_ms)
         self.wheel_timers += len(timers.wheel)
         self.wheel_bytes += timers.wheel.nbytes
         self.log_bytes += partition.log_bytes
@@ -114,6 +126,10 @@ def combined(readings: Sequence[Reading], topic: str) -> Reading:
         total.lag.update({f"{one.topic}/{group}": lag for group, lag in one.lag.items()})
         total.leased += one.leased
         total.waiting += one.waiting
+        total.dead_letters += one.dead_letters
+        total.paused += one.paused
+        total.checkpoint_lag_bytes = max(total.checkpoint_lag_bytes, one.checkpoint_lag_bytes)
+        total.log_ahead_ms = max(total.log_ahead_ms, one.log_ahead_ms)
         total.wheel_timers += one.wheel_timers
         total.wheel_bytes += one.wheel_bytes
         total.log_bytes += one.log_bytes
