@@ -142,6 +142,19 @@ async def test_a_followers_disk_is_reported_by_every_node(clock):
             assert (await problems(node))["disk_filling"].node == follower.name
 
 
+async def test_a_corrupt_replica_that_cannot_be_repaired(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        node = nodes[(await nodes.topic(partitions=1, replication=1)).leaders[0]]
+        await db.publish("t", b"x")
+        await node.stop()
+        [segment] = [path for path in node.disk.files() if path.endswith("0.log")]
+        node.disk.damage(segment, 0, b"not a header")
+        await node.start()
+        await trio.sleep(3)
+        found = await problems(nodes.any)
+        assert (found["corrupt_log"].node, found["no_leader"].topic) == (node.name, "t")
+
+
 async def test_a_node_with_other_time_zone_rules(clock, monkeypatch):
     async with cluster(clock) as nodes:
         await nodes["n3"].stop()
