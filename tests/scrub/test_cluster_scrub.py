@@ -55,12 +55,15 @@ async def test_leader_and_follower_are_repaired_without_an_election(autojump_clo
 
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["leader", "follower"])
-async def test_a_bad_sector_at_the_end_of_the_log_is_repaired_while_running(autojump_clock, victim):
+async def test_a_bad_sector_at_the_end_of_the_log_is_repaired_while_running(
+    autojump_clock, caplog, victim
+):
     async with filled(autojump_clock) as (db, nodes):
         node = nodes[victim]
         node.disk.break_sector(segments(node)[-1], last_byte(node))
         await repaired(node, nodes[2])
         assert node.member.copies.mended.set_aside == 0
+        assert "no replica could repair" not in caplog.text
         assert (await db.publish("t", b"")).offset == EVENTS
 
 

@@ -143,6 +143,11 @@ class Log(ReadableLog):
         """Everything below is durable."""
         return self._synced_lsn
 
+    @property
+    def has_deferred_repair(self) -> bool:
+        """Whether a repair waits for ``close``."""
+        return self._tail_repair is not None
+
     def last_epoch(self) -> int:
         """Epoch of the last record; 0 in an empty log. Raises DamagedRecord if that is damaged."""
         if self._last_epoch is None:

@@ -137,14 +137,13 @@ class ReadableLog:
 
         Raises:
             OutOfRange: the log does not reach there.
-            OSError: the segment cannot be read now.
         """
         view = self._reader.view
         try:
             items = self._reader.surroundings(lsn, end_is_lost=False).items
-        except UnreadableRecord:  # the file cannot be opened
+            return next(item.next_lsn for item in items if item.next_lsn > lsn)
+        except (UnreadableRecord, OSError):  # nothing more can be read of this file
             return view.end(view.at(lsn)).lsn
-        return next(item.next_lsn for item in items if item.next_lsn > lsn)
 
     def sound_behind(self, lsn: int) -> Iterator[Record]:
         """The valid records behind damage at ``lsn``, up to the end of its segment.

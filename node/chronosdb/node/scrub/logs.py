@@ -112,8 +112,8 @@ def describe(target: ScrubTarget, found: CorruptRange) -> str:
 
 
 def _require_open(target: ScrubTarget, opened: OpenCopy) -> None:
-    if target.opened is not opened:
-        raise LogClosed(f"the log of {_name(target)} was closed")
+    if target.opened is not opened or opened.log.has_deferred_repair:
+        raise LogClosed(f"the log of {_name(target)} is being reopened")
 
 
 def _name(target: ScrubTarget) -> str:
