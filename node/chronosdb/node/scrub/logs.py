@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 from chronosdb.node.environment import Threads
 from chronosdb.node.partition.opening import OpenCopy
@@ -14,6 +15,11 @@ from chronosdb.node.scrub.throttle import Throttle
 from chronosdb.wal import DamagedRecord, LogClosed, OutOfRange
 
 logger = logging.getLogger(__name__)
+
+_REMEDY: Final = (
+    "no replica could repair it: start a node that has an intact replica or restore a backup,"
+    " and check the disk"
+)
 
 
 class LogScrubber:
@@ -69,18 +75,18 @@ class LogScrubber:
         try:
             return await self._verify(target, opened, lsn)
         except DamagedRecord as error:
-            reason = error.why
+            damage = error
         if await self._rewrite(target, opened, lsn) or await target.mend_record(opened, lsn):
             with suppress(DamagedRecord):
                 next_lsn = await self._verify(target, opened, lsn)
                 self.repairs += 1
-                logger.warning("%s: the scrub repaired lsn %d: %s", _name(target), lsn, reason)
+                logger.warning("%s: the scrub repaired lsn %d: %s", _name(target), lsn, damage.why)
                 return next_lsn
         next_lsn = await self._threads.run(opened.log.skip_corrupt, lsn)
         _require_open(target, opened)
-        found = CorruptRange(lsn, next_lsn, reason)
+        found = CorruptRange(lsn, next_lsn, damage.why)
         if self._progress.mark_corrupt(target.identity.directory, found):
-            logger.error("%s", describe(target, found))
+            logger.error("%s: %s; %s", _name(target), damage, _REMEDY)
         return next_lsn
 
     async def _verify(self, target: ScrubTarget, opened: OpenCopy, lsn: int) -> int:
@@ -106,8 +112,7 @@ def describe(target: ScrubTarget, found: CorruptRange) -> str:
     """State a corrupt range and its remedy."""
     return (
         f"the log of {_name(target)} (partitions/{target.identity.directory}) is corrupt from lsn"
-        f" {found.start_lsn} to {found.stop_lsn} ({found.reason}), and no replica could repair it;"
-        " start a node that has an intact replica or restore a backup, and check the disk"
+        f" {found.start_lsn} to {found.stop_lsn} ({found.reason}); {_REMEDY}"
     )
 
 
