@@ -21,7 +21,7 @@ from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.removal import is_held
 from chronosdb.node.replication.fences import Fences
-from chronosdb.raft import ClusterView, Replica
+from chronosdb.raft import ClusterView, FeatureLevel, Replica
 from chronosdb.wal.layout import DataDir
 
 logger = logging.getLogger(__name__)
@@ -74,9 +74,12 @@ class RollbackGuard:
 
     def check_incarnation(self, incarnation: int) -> None:
         """Compare the incarnation about to be registered with the last one, and record it."""
-        last = self._incarnation.value
-        if not last and self._fences.topics:
-            self._suspect(f"{self._watermarks.path} was lost")
+        assert self._replica is not None
+        last, view = self._incarnation.value, self._replica.view
+        # Every node has run a version that keeps watermarks before a cluster reaches this level.
+        is_upgraded = view.feature_level >= FeatureLevel.V1 and len(view.voters) > 1
+        if not last and (self._fences.topics or (is_upgraded and incarnation > 1)):
+            self._suspect(f"{self._watermarks.path} is missing")
         elif 0 < last < incarnation - 1:
             self._suspect(f"it remembers start {last}, but the cluster saw start {incarnation - 1}")
         elif self._watermarks.log_ids and not self._fences.exists:

@@ -12,6 +12,7 @@ import struct
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from enum import IntEnum
+from functools import partial
 from typing import Final
 
 from chronosdb.wal import Disk, DiskFull, Log, layout
@@ -34,6 +35,7 @@ class Mark(IntEnum):
     INCARNATION = 4
     RAFT_TERM = 5
     RAFT_INDEX = 6
+    SYNCED_EPOCH = 7
 
 
 class Cell:
@@ -120,14 +122,21 @@ class LogWatermarks:
         self._high_watermark = high_watermark
         self.synced = file.cell(log_id, Mark.SYNCED_LSN)
         self.committed = file.cell(log_id, Mark.COMMITTED_LSN)
+        self._epoch = file.cell(log_id, Mark.SYNCED_EPOCH)
 
-    def track(self, log: Log) -> None:
+    def is_ahead_of(self, last_epoch: int, end_lsn: int) -> bool:
+        """Tell whether a log has lost synced records. An old copy can be longer, by a tail cut since."""
+        return end_lsn < self.synced.value or 0 < last_epoch < self._epoch.value
+
+    def track(self, log: Log, last_epoch: int) -> None:
         """Record every sync of a log that was just opened, before it can be acknowledged."""
-        self.lower(log.end_lsn)
+        # Nothing recorded applies to a log that was replaced by an older one.
+        self.lower(0 if self.is_ahead_of(last_epoch, log.end_lsn) else log.end_lsn)
         self.synced.set(log.end_lsn)
-        log.on_synced = self._record_sync
+        log.on_synced = partial(self._record_sync, log)
 
-    def _record_sync(self, lsn: int) -> None:
+    def _record_sync(self, log: Log, lsn: int) -> None:
+        self._epoch.set(log.last_epoch())
         self.synced.set(lsn)
         self.record_committed()
 
@@ -146,6 +155,7 @@ class LogWatermarks:
         for cell in beyond:
             cell.set(lsn)
         if beyond:
+            self._epoch.set(0)
             self._file.sync()
 
 

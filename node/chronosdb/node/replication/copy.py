@@ -473,7 +473,7 @@ class Copy:
         self._open = self._follower = None
         try:
             opened = await self._owner.threads.run(self._plan.open_copy, known_lsn)
-            await self._check_length(opened.log)
+            await self._check_length(opened.log, opened.epochs.last)
         except (LogDamaged, DamagedRecord, DiskFull) as error:
             logger.warning("%s: it cannot be opened now: %s", self._name, error)
             self._trouble = error
@@ -481,27 +481,27 @@ class Copy:
             self._trouble = None
             self._follow_from(opened, known_lsn)
 
-    async def _check_length(self, log: Log) -> None:
+    async def _check_length(self, log: Log, last_epoch: int) -> None:
         """Mark the replica incomplete if its log is shorter than it was, then track its syncs.
 
         Raises:
             DiskFull: the mark could not be written; the log is closed.
         """
-        synced_lsn = self.watermarks.synced.value
-        if log.end_lsn < synced_lsn and self._owner.fences.trust(self._key) is Trust.WITNESS:
+        has_lost = self.watermarks.is_ahead_of(last_epoch, log.end_lsn)
+        if has_lost and self._owner.fences.trust(self._key) is Trust.WITNESS:
             logger.warning(
                 "%s: the log ends at lsn %d, but was synced up to %d; this replica does not count in"
                 " elections until it has caught up",
                 self._name,
                 log.end_lsn,
-                synced_lsn,
+                self.watermarks.synced.value,
             )
             try:
                 await self._owner.note_part(self._key)
             except DiskFull:
                 await self._owner.threads.run(log.close)
                 raise
-        await self._owner.threads.run(self.watermarks.track, log)
+        await self._owner.threads.run(self.watermarks.track, log, last_epoch)
 
     def _follow_from(self, opened: OpenCopy, known_lsn: int) -> None:
         self._open = opened
