@@ -25,7 +25,7 @@ def test_the_table_behaves_like_a_dictionary_while_pages_split_and_join(monkeypa
     table, model = RetryTable(), {}
     for step in range(300):
         copy, before = RetryTable(table), table.rows().tolist()
-        start, count, gone = draw(300), draw(1, 30), []
+        start, count, gone = draw(300), draw(1, 30 if step % 2 else 3), []
         match draw(5):
             case 0:
                 retry = Retry(step, draw(100), 1)

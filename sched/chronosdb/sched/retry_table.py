@@ -85,15 +85,15 @@ class RetryTable(Mapping[int, Retry]):
     def put(self, start: int, stop: int, retry: Retry) -> None:
         """Set the retry of every position in `[start, stop)`."""
         fields = retry.attempt, retry.due_ms, retry.failures
-        self._replace_range(
-            start, stop, b"".join(_ROW.pack(p, *fields) for p in range(start, stop))
-        )
+        if stop - start > 1 or not self._insert_in_page(start, *fields):
+            packed = b"".join(_ROW.pack(position, *fields) for position in range(start, stop))
+            self._replace_range(start, stop, packed)
 
     def update(self, rows: RetryRows) -> None:
         """Set many retries, in any order. The last row of a position wins."""
         if len(rows) == 1:  # a single nack
-            position = int(rows["position"][0])
-            self._replace_range(position, position + 1, rows.tobytes())
+            position, *fields = _ROW.unpack(rows.tobytes())
+            self.put(position, position + 1, Retry(*fields))
             return
         rows = _sorted_unique(rows)
         positions = rows["position"].copy()
@@ -143,9 +143,25 @@ class RetryTable(Mapping[int, Retry]):
         """Return the page and the byte offset at which the row of `position` is, or belongs."""
         index = self._page_of(position)
         page = self._pages[index]
+        if position > _ROW.unpack_from(page, -_ROW.size)[0]:  # Failures mostly come in order.
+            return index, len(page)
         offsets = range(0, len(page), _ROW.size)
         row = bisect_left(offsets, position, key=lambda at: _ROW.unpack_from(page, at)[0])
         return index, row * _ROW.size
+
+    def _insert_in_page(self, position: int, attempt: int, due_ms: int, failures: int) -> bool:
+        """Add a new position without rescanning its page; return False if it takes more than that."""
+        if not self.has_below(position):
+            return False
+        index, at = self._locate(position)
+        page = self._pages[index]
+        exists = at < len(page) and _ROW.unpack_from(page, at)[0] == position
+        if exists or len(page) >= _PAGE_ROWS * _ROW.size:
+            return False
+        self._pages[index] = page[:at] + _ROW.pack(position, attempt, due_ms, failures) + page[at:]
+        self._earliest[index] = min(self._earliest[index], due_ms)
+        self._nbytes += _ROW.size
+        return True
 
     def _replace_range(self, start: int, stop: int, packed: bytes) -> None:
         if not self._pages:
