@@ -45,6 +45,8 @@ class Repository:
         names = set(self._disk.listdir(self.path)) - {"lost+found"}
         if names and _LOCK not in names and not self.numbers():
             raise BackupError(f"{self.path} is not empty and holds no backup: use a new directory")
+        # The lock file also marks the directory as ours before the first backup is complete.
+        self._disk.open(join(self.path, _LOCK), create=True).close()
         lock = self._disk.lock(join(self.path, _LOCK))
         try:
             self._disk.fsync_dir(self.path)
