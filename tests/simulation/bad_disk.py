@@ -10,6 +10,7 @@ import trio
 
 from chronosdb.testing.machine import DATA_DIR
 from tests.simulation.keeper import Keeper
+from tests.simulation.media import corrupt_log
 from tests.simulation.world import World
 from tests.support.data_loss import FileCopy, truncate_journal, truncate_logs
 
@@ -45,6 +46,11 @@ class BadDisk:
         backup = FileCopy(self._victim.computer, DATA_DIR + part)
         await trio.sleep(self._chance.choice(_AWAY_S))
         await self._strike(backup.restore)
+
+    async def corrupt(self) -> None:
+        """Give a log of the running node a bad sector or a flipped bit."""
+        if not any(keeper.leaves for keeper in self._keepers):
+            corrupt_log(self._world, self._victim, self._chance)
 
     async def _strike(self, damage: Callable[[], None]) -> None:
         """Do the damage, mostly when it hurts: a node has missed commits, and the intact ones are late."""

@@ -11,6 +11,7 @@ import trio
 from chronosdb.client import Event
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
+from tests.simulation.media import unrepaired
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.traces import copies_of
 from tests.simulation.world import TOPIC, World
@@ -116,7 +117,7 @@ class Ending:
 
     async def _wait_until_level(self) -> None:
         with trio.move_on_after(_LEVEL_S):
-            while behind := list(self._behind()):  # noqa: ASYNC110 - as above
+            while behind := [*self._behind(), *unrepaired(self._world)]:  # noqa: ASYNC110 - as above
                 await trio.sleep(_LOOK_EVERY_S)
             self._world.recorder.saw("level", {"topic": TOPIC})
             return

@@ -14,7 +14,7 @@ from typing import Final, final
 import trio
 
 from chronosdb.testing.machine import DATA_DIR
-from chronosdb.wal import LogDamaged, UnreadableRecord
+from chronosdb.wal import DamagedRecord, LogDamaged, UnreadableRecord
 from tests.proof.checker import check
 from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
@@ -197,11 +197,11 @@ class _Complaints(logging.Handler):
         self._logged: list[tuple[BaseException | None, str]] = []
 
     def unexcused(self, world: World) -> list[str]:
-        """Return the errors, except for reports of logs that the simulation did truncate."""
+        """Return the errors, except for reports of logs that the simulation did damage."""
         return [
             text
             for error, text in self._logged
-            if not (world.bad_disk and isinstance(error, LogDamaged))
+            if not (world.bad_disk and isinstance(error, LogDamaged | DamagedRecord))
         ]
 
     def emit(self, record: logging.LogRecord) -> None:

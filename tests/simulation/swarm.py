@@ -42,6 +42,8 @@ CLUSTER_FAULTS: Final[Mapping[str, float]] = {
 }
 #: Losses of synced data on one node, where the topic promises a second disk.
 BAD_DISK_FAULTS: Final[Mapping[str, float]] = {"files truncated": 30, "files rolled back": 30}
+#: Instead of those in some runs: files with a bad sector cannot be copied.
+MEDIA_FAULTS: Final[Mapping[str, float]] = {"log corrupted": 4}
 #: A run with less trouble than this is brief, for many of them; with less than that, a glimpse: see `_brief`.
 BRIEF_S: Final = 30.0
 GLIMPSE_S: Final = 20.0
@@ -211,6 +213,8 @@ def _settings(r: Random) -> dict[str, Any]:
         "record_cache_bytes": r.choice((0, 16 * 1024, 64 * 1024 * 1024)),
         "idle_timeout_ms": r.choice((12_000, 20_000)),
         "shutdown_timeout_ms": r.choice((500, 8_000)),
+        "scrub_rate_bytes": 4 * 1024 * 1024,
+        "scrub_interval_ms": 3_000,
     }
 
 
@@ -262,5 +266,7 @@ def _faults(r: Random, nodes: int, *, may_lose: bool) -> dict[str, float]:
 def _bad_disk_faults(seed: int, topic: Mapping[str, Any]) -> dict[str, float]:
     if topic.get("min_insync", 1) < 2:
         return {}
+    if Random(f"{seed} media faults").random() < 0.3:
+        return dict(MEDIA_FAULTS)
     r = Random(f"{seed} bad disk faults")
     return {kind: every for kind, every in BAD_DISK_FAULTS.items() if r.random() < 0.5}

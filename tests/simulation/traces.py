@@ -45,7 +45,7 @@ class Tracer:
                         self._known[computer.name, identity] = seen
                         self._world.recorder.saw("trace", seen, computer.name)
 
-    def _number(self, computer: Computer, identity: PartitionId) -> int:
+    def _number(self, computer: Computer, identity: PartitionId) -> str:
         """Of this copy: one that was given up has lost its files, and the next knows nothing of it."""
         assert computer.node is not None
         assert isinstance(computer.node.member, InCluster)
@@ -54,7 +54,8 @@ class Tracer:
         if copy is not last:
             number += 1
             self._seen[computer.name, identity] = copy, number
-        return number
+        # So does one that replaces a quarantined log.
+        return f"{number}.{computer.node.member.copies.mended.set_aside}"
 
 
 def copies_of(computer: Computer) -> Iterator[tuple[PartitionId, CopyStatus, bool]]:

@@ -1,0 +1,52 @@
+"""Bad sectors and flipped bits in one node's logs, for the scrub and the replicas to repair."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from chronosdb.node.cluster.in_cluster import InCluster
+from chronosdb.testing.chance import Random
+from chronosdb.testing.machine import DATA_DIR
+from chronosdb.wal import DataDir, layout
+from chronosdb.wal.segment import file_position
+from tests.simulation.computer import Computer
+from tests.simulation.keeper import Keeper
+from tests.simulation.world import World
+
+
+def corrupt_log(world: World, keeper: Keeper, random: Random) -> None:
+    """Corrupt a place in the logs of `keeper`'s node, if two other nodes have all of its segment."""
+    others = [list(_segments(one)) for one in world.computers if one is not keeper.computer]
+    places = [
+        place for place in _segments(keeper.computer) if sum(place in held for held in others) >= 2
+    ]
+    if not places:
+        return
+    path, size = random.choice(places)
+    disk, position = keeper.computer.disk, random.randrange(size)
+    damage = random.choice((disk.break_sector, disk.flip_bit))
+    if damage == disk.break_sector:
+        keeper.excused = True  # an append to that block fails, which stops the node
+    world.trace.say(keeper.computer.name, damage.__name__, path, position, "of", size)
+    world.bad_disk = keeper.computer.name
+    damage(path, position)
+
+
+def unrepaired(world: World) -> Iterator[str]:
+    """Name the segments in use that are still corrupt."""
+    for computer in world.computers:
+        for path, _ in _segments(computer):
+            if computer.disk.has_media_errors(path):
+                yield f"{computer.name} has not repaired {path}"
+
+
+def _segments(computer: Computer) -> Iterator[tuple[str, int]]:
+    """Yield the path and used size of each segment that has records, all of them committed."""
+    member = computer.node.member if computer.node and computer.serves else None
+    for replica in member.copies.replicas() if isinstance(member, InCluster) else ():
+        directory = DataDir(DATA_DIR).partition(replica.identity.directory)
+        for segment in replica.log.segments() if replica.log else ():
+            start, end = segment.start.lsn, segment.end.lsn
+            path = layout.segment_path(directory, start)
+            if start < end <= replica.high_watermark and computer.disk.exists(path):
+                yield path, file_position(start, end)
