@@ -132,16 +132,16 @@ async def succeed(*words):
     return json.loads(done.out.splitlines()[-1])
 
 
-async def kill_midway(words, directory, pattern):
-    """Run a command, and kill -9 it when it has written a large file."""
+async def kill_midway(words, directory, pattern, size=100_000):
+    """Run a command, and kill -9 it when it has written a matching file of this size."""
     script, started_s = Path(sys.executable).with_name("chronos"), now_ms() / 1000
     process = await trio.lowlevel.open_process([script, *words], stdout=subprocess.DEVNULL)
     while process.poll() is None:
         with suppress(FileNotFoundError):
             stats = (path.stat() for path in directory.rglob(pattern))
-            if any(stat.st_size > 100_000 and stat.st_mtime > started_s for stat in stats):
+            if any(stat.st_size >= size and stat.st_mtime > started_s for stat in stats):
                 process.kill()
-        await trio.sleep(0.002)
+        await trio.sleep(0.0005)
     assert process.returncode == -9, "the command ended before it could be killed"
 
 
@@ -210,13 +210,14 @@ async def recover(home):
         words = ("cluster", "recover", "--data-dir", str(survivor.data_dir))
         unconfirmed = await chronos(*words)
         assert (unconfirmed.code, "MAY BE MISSING" in unconfirmed.out) == (2, True)
-        report = await succeed(*words, "--yes")
+        await kill_midway((*words, "--yes"), survivor.data_dir, "recover.incomplete", 0)
+        await succeed(*words, "--yes")
         await survivor.start(TIMEOUT_S)
         for node in others:
             assert "removed from this cluster" in await refusal(node)
         async with connect(old.servers, timeout=TIMEOUT_S) as db:
             checked = await load.check(db, stored, acked)
-    return {"removed": report["removed"], "events_checked": checked}
+    return {"events_checked": checked}
 
 
 def main():

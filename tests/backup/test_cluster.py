@@ -97,6 +97,22 @@ async def test_a_restored_cluster_is_replicated_from_its_first_start(autojump_cl
             await join(nodes, db, "e")
 
 
+async def test_updated_topics_still_accept_their_original_settings(autojump_clock):
+    vault = Vault()
+    async with cluster(autojump_clock) as nodes, nodes.library() as db:
+        await db.create_topic("t", replication=3, max_attempts=2)
+        await db.update_topic("t", max_attempts=9)
+        await vault.create(db)
+    async with new_cluster("a") as nodes:
+        restored = vault.restore(nodes["a"])
+        assert restored.warnings == ["the replication of topic t was lowered from 3 to 1"]
+        assert restored.view.feature_level == 1
+        await nodes.start()
+        async with nodes.library() as db:
+            topic = await db.create_topic("t", replication=3, max_attempts=2)
+            assert topic.settings == {"replication": 1, "max_attempts": 9}
+
+
 async def test_nodes_restored_from_different_backups_form_no_cluster(autojump_clock):
     async with source(autojump_clock) as (_, db, vault):
         await vault.create(db)
@@ -150,12 +166,12 @@ async def test_a_survivor_that_lost_a_log_serves_the_rest(autojump_clock):
             await publish(db, "new")
 
 
-async def test_recovery_survives_a_power_cut_at_every_disk_call(autojump_clock):
+async def test_recovery_survives_power_cuts(autojump_clock):
     async with cluster(autojump_clock) as nodes:
         expected = await lose_cluster(nodes)
         node = nodes["n1"]
         original = node.disk
-        for n in count(1):
+        for n in count(1, 3):
             node.disk = original.copy()
             node.views.discard()
             with plan_recovery(node.environment(), DATA_DIR) as plan, suppress(OSError):

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
+
+import anyio
 
 from chronosdb.client.administration.groups import Administration
+from chronosdb.client.network.connection import Ask
 from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.nodes import REACH_S
 from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import Conflict, Overloaded, ProtocolError
+from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, ProtocolError
+
+R = TypeVar("R")
 
 _METADATA_ATTEMPTS: Final = 5
+#: Nodes that do not support this feature level disconnect on backup requests.
+_LEVEL: Final = 1
 
 
 class BackupSource:
@@ -37,10 +45,11 @@ class BackupSource:
 
         Raises:
             NotFound: the topic was deleted.
+            Conflict: the leader's version has no backups.
         """
         await self._topics.partitions(log.topic)
-        leader = Partition(log.topic, log.partition)
-        return await self._cluster.call(lambda n: m.DescribeLog(n, log), m.LogRange, leader)
+        await self._check_version(Partition(log.topic, log.partition))
+        return await self._call(log, lambda n: m.DescribeLog(n, log), m.LogRange)
 
     async def read(self, log: m.LogName, start: m.LogPoint, max_bytes: int) -> bytes:
         """Return one or more whole records from `start`.
@@ -55,13 +64,31 @@ class BackupSource:
             return m.ReadLog(request, log, start, max_bytes, len(data))
 
         while True:
-            page = await self._cluster.call(ask, m.LogPage, Partition(log.topic, log.partition))
+            page = await self._call(log, ask, m.LogPage)
             data += _nonempty(page.data)
             if len(data) >= page.total:
                 return data
 
+    async def _call(self, log: m.LogName, ask: Ask, expected: type[R]) -> R:
+        try:
+            return await self._cluster.call(ask, expected, Partition(log.topic, log.partition))
+        except ChronosError as error:
+            error.message = f"cannot back up {log.topic}/{log.partition}: {error.message}"
+            raise
+
+    async def _check_version(self, partition: Partition) -> None:
+        leader = None
+        with suppress(ChronosError), anyio.move_on_after(REACH_S):
+            leader = (await self._cluster.connection(partition)).welcome
+        if leader is not None and leader.feature_level < _LEVEL:
+            raise Conflict(
+                f"node {leader.node_id} does not support backups: upgrade all nodes first"
+            )
+
     async def _metadata_page(self, version: int | None, skip: int) -> m.MetadataPage:
-        return await self._cluster.call(lambda n: m.ReadMetadata(n, version, skip), m.MetadataPage)
+        return await self._cluster.call_upgraded(
+            _LEVEL, lambda n: m.ReadMetadata(n, version, skip), m.MetadataPage
+        )
 
 
 def _nonempty(data: memoryview) -> memoryview:

@@ -69,7 +69,9 @@ async def take_cut(source: BackupSource) -> Cut | None:
         return None
     # A group that only a log knew of would be invisible, and still hold back retention.
     groups = {key: group for key, group in after.groups.items() if group.topic in view.topics}
-    return Cut(replace(view, groups={**groups, **view.groups}), {log: ranges[log] for log in logs})
+    # The logs may already use a feature level that was raised during the cut.
+    view = replace(view, groups={**groups, **view.groups}, settings=after.settings)
+    return Cut(view, {log: ranges[log] for log in logs})
 
 
 def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView:

@@ -28,7 +28,7 @@ from chronosdb.node.topic_rules import DEFAULT_REPLICATION
 from chronosdb.node.workers import stamp
 from chronosdb.node.workers.places import FIRST, name_of
 from chronosdb.node.workers.plan import config_of
-from chronosdb.raft import ClusterView, NodeInfo, NodeState, TopicInfo
+from chronosdb.raft import ClusterView, FeatureLevel, NodeInfo, NodeState, TopicInfo
 from chronosdb.raft.machine.placement import place
 from chronosdb.raft.offline import install_view
 from chronosdb.wal import DataDir, Disk, DiskFull, LogOptions
@@ -122,7 +122,9 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     racks = {node.node: "" for node in nodes}
     topics = view.topics
     if config.in_cluster or view.voters:
-        topics = {name: _fitted(topic, config) for name, topic in topics.items()}
+        topics = {
+            name: _fitted(topic, config, view.feature_level) for name, topic in topics.items()
+        }
     return reassign(
         replace(view, topics=topics),
         nodes,
@@ -131,7 +133,7 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     )
 
 
-def _fitted(topic: TopicInfo, config: Config) -> TopicInfo:
+def _fitted(topic: TopicInfo, config: Config, level: int) -> TopicInfo:
     """Limit a topic's replication settings to the number of nodes; a standalone node has none."""
     settings = {"replication": config.replication or DEFAULT_REPLICATION, **topic.settings}
     for key in settings.keys() & _REPLICA_SETTINGS:
@@ -139,7 +141,10 @@ def _fitted(topic: TopicInfo, config: Config) -> TopicInfo:
             settings[key] = min(settings[key], len(config.initial_cluster))
         else:
             del settings[key]
-    return replace(topic, settings=settings)
+    former = topic.former_settings
+    if settings != topic.settings and level >= FeatureLevel.V1:
+        former = (*former, topic.settings)  # `create_topic` keeps accepting them.
+    return replace(topic, settings=settings, former_settings=former)
 
 
 def _replication(topic: TopicInfo) -> int:
