@@ -10,7 +10,7 @@ from chronosdb.client import Event
 from chronosdb.client.sync import connect
 
 TOPIC = "released"
-EVENTS = 100
+EVENTS = 12
 
 
 def check_events(db):

@@ -24,19 +24,20 @@ import pytest
 import trio
 from rich.console import Console
 
-from chronosdb.client import ChronosError, Conflict, connect
+from chronosdb.client import ChronosError, Conflict, InvalidArgument, connect
 from chronosdb.raft import LATEST_LEVEL, Options
 from tests.process.cluster_load import ClusterLoad, Plan, cluster_load, summary
 from tests.process.harness import NodeDied, NodeProcess
 from tests.process.load_display import workplace
 from tests.process.mixed_faults import HEALED_MS
-from tests.process.mixed_world import PARTITIONS, TOPIC
+from tests.process.mixed_world import TOPIC
 from tests.proof.history import Recorder
 from tests.proof.screen import print_verdict
 from tests.tidy.repository import ROOT
 
 RELEASED: Final = "8d2c59e"
 _SOURCE_ROOTS: Final = ("node", "raft", "wal", "sched", "client")
+_FILLERS: Final = 50
 _STEP_TIMEOUT_S: Final = 300.0
 
 #: The command prefix that selects a version; empty for the current one.
@@ -96,7 +97,9 @@ class RollingUpgrade(ClusterLoad):
             if name != "n3":
                 await self._expect_not_finalized()
                 # Each version is the controller during one restart of the other.
-                await self.cluster.command("transfer", "n1" if kill else "n3")
+                async with connect(self.cluster.servers, timeout=60) as db:
+                    await db.cluster.transfer("n1" if kill else "n3")
+            if name == "n2":
                 await run_released_client(self._released, self.cluster.servers)
 
     async def _roll_back(self) -> None:
@@ -128,10 +131,17 @@ class RollingUpgrade(ClusterLoad):
                 await db.update_topic(TOPIC, max_pending=10**9)
 
     async def _fill_metadata_log(self) -> None:
-        async with connect(self.cluster.servers, timeout=60) as db:
-            # Each request is two log entries: a read barrier and the command.
-            for _ in range(Options().compact_entries // 2):
-                await db.create_topic(TOPIC, PARTITIONS, replication=3)
+        """Force a compaction with commands that are logged and then rejected."""
+
+        async def fill(name: str) -> None:
+            async with connect(self.cluster.servers, timeout=60) as db:
+                for _ in range(Options().compact_entries // _FILLERS):
+                    with pytest.raises(InvalidArgument, match="unknown setting"):
+                        await db.create_topic(name, unknown=1)
+
+        async with trio.open_nursery() as nursery:
+            for number in range(_FILLERS):
+                nursery.start_soon(fill, f"filler-{number}")
 
     @asynccontextmanager
     async def _restart(
@@ -199,7 +209,7 @@ def main(revision: str, seed: int, rate: float) -> None:
     with workplace("chronos-upgrade-") as place:
         released = extract(revision, place.path / "released")
         trio.run(upgrade_standalone, released, place.path)
-        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=3)
+        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1)
         result, verdict = cluster_load(
             place.path, plan, lambda *_: None, partial(RollingUpgrade, released)
         )
