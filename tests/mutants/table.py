@@ -16,8 +16,8 @@ from typing import Any, Self
 ROOT = Path(__file__).parents[2]
 TABLES = Path(__file__).parent
 PRODUCT = ("client/", "node/", "raft/", "sched/", "wal/")
-#: Of the design: I1 … I17 its promises, §n a chapter that promises more.
-PROMISE = re.compile("I([1-9]|1[0-7])|§[1-9]|§1[01]")
+#: Of the design: I1 … I18 its promises, §n a chapter that promises more.
+PROMISE = re.compile("I([1-9]|1[0-8])|§[1-9]|§1[01]")
 BUDGET_MAX_S = 60
 
 

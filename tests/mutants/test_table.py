@@ -40,7 +40,7 @@ ROW = {
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ({"promise": "I18"}, "is no promise"),
+        ({"promise": "I99"}, "is no promise"),
         ({"file": "tests/conftest.py"}, "no file of the product"),
         ({"file": "wal/chronosdb/wal/logs.py"}, "there is no"),
         ({"budget_s": 3600}, "budget must be"),
