@@ -22,7 +22,7 @@ def test_each_bug_applies_to_the_product_as_it_is(mutant: Mutant) -> None:
 
 
 def test_every_promise_is_broken_by_some_bug() -> None:
-    promised = {f"I{n}" for n in range(1, 18)}
+    promised = {f"I{n}" for n in range(1, 19)}
     assert promised - {mutant.promise for mutant in MUTANTS} == set()
 
 

@@ -10,14 +10,13 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
 from chronosdb.node import faults
 from chronosdb.node.clock import Signal
 from chronosdb.node.environment import Environment, Listeners
-from chronosdb.node.integrity.rollback import RollbackGuard
 from chronosdb.node.peers import forwarding
 from chronosdb.node.peers.barriers import Barriers
 from chronosdb.node.peers.calls import CallFailed, Calls
@@ -28,7 +27,6 @@ from chronosdb.node.peers.raft_channel import RaftChannel
 from chronosdb.node.peers.roster import Member, members_of, read_roster, write_roster
 from chronosdb.node.reply import Reply
 from chronosdb.node.upgrade.gate import require_level
-from chronosdb.node.workers.stamp import is_worker
 from chronosdb.raft import (
     ChangeVoters,
     ClusterView,
@@ -51,7 +49,6 @@ from chronosdb.raft import (
     encode,
     required_level,
 )
-from chronosdb.wal.layout import parent
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 
 logger = logging.getLogger(__name__)
@@ -89,6 +86,18 @@ class Cluster:
     options: Options | None = None
     #: Others, and where they are: all that the charter knows may have been replaced while this one was away.
     named: Mapping[str, str] = field(default_factory=dict)
+    #: Whether the nodes are the workers of one supervisor, which cannot be replaced singly.
+    of_workers: bool = False
+
+
+class RaftGuard(Protocol):
+    """Detects a rollback of the replica's files."""
+
+    def check_raft(self, replica: Replica) -> None:
+        """Examine a replica that was just opened."""
+
+    def track_raft(self, replica: Replica) -> None:
+        """Record its progress after a tick."""
 
 
 class Metadata:
@@ -100,7 +109,7 @@ class Metadata:
         directory: str,
         node_id: str,
         cluster: Cluster | None = None,
-        guard: RollbackGuard | None = None,
+        guard: RaftGuard | None = None,
     ) -> None:
         self._env = env
         self._directory = directory
@@ -136,7 +145,7 @@ class Metadata:
 
     def _remedy(self) -> str:
         """Say what to do about corrupt metadata files."""
-        if not self._members or is_worker(self._env.disk, parent(self._directory)):
+        if self._cluster is None or self._cluster.of_workers or not self._members:
             return "restore the whole data directory from a backup"
         return (
             "replace this node: start one with a new name and an empty data directory (`chronos"

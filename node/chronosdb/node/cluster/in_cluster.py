@@ -145,7 +145,8 @@ class InCluster:
         me = Self(charter.cluster_id, charter.node_id, charter.birth, secret, env.supported_level)
         named = others(config.join, charter.node_id)
         peers = Peers(me, env.network, env.random, named)
-        cluster = Cluster(charter, peers, Calls(peers, env.random), listeners, named=named)
+        calls, of_workers = Calls(peers, env.random), is_worker(env.disk, config.data_dir)
+        cluster = Cluster(charter, peers, calls, listeners, named=named, of_workers=of_workers)
         return cls(env, config, cluster, opener, directory)
 
     def duties(self, broker: Broker) -> Duties:
@@ -170,7 +171,7 @@ class InCluster:
 
     def administration(self) -> Administration:
         """See `Member.administration`."""
-        of_workers = is_worker(self._env.disk, self._config.data_dir)
+        of_workers = self._cluster.of_workers
         overview = Overview(
             self.cluster_id,
             self._me,
@@ -269,7 +270,7 @@ class InCluster:
 
     async def _registered(self, address: str) -> int:
         """This node's incarnation, once the cluster knows it."""
-        of_workers = is_worker(self._env.disk, self._config.data_dir)
+        of_workers = self._cluster.of_workers
         while True:
             try:
                 await self._finalizer.finalize_at_start(single_program=of_workers)
