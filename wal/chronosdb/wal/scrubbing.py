@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from chronosdb.wal.segment import SegmentHeader
 
 STEP_BYTES = 128 * 1024
-# Decoding this many records holds the interpreter for less than a millisecond.
-_STEP_RECORDS = 256
+# Decoding this many records takes one or two milliseconds.
+_STEP_RECORDS = 128
 # Errors that mean lost data. Others, such as too many open files, say nothing about it.
 _DATA_ERRORS = frozenset({errno.EIO, errno.ENOENT, errno.EBADMSG, errno.ENODATA, errno.EILSEQ})
 
