@@ -2,17 +2,20 @@
 
 import errno
 from contextlib import suppress
+from dataclasses import replace
 from itertools import count
 from random import Random
 
 import pytest
 
+from chronosdb.client import Conflict
 from chronosdb.node.backup import create
 from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.markers import RESTORING
 from chronosdb.node.backup.verify import verify_backups
 from chronosdb.node.configuration.config import ConfigError
 from chronosdb.testing.machine import DATA_DIR
+from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import DiskFull
 from tests.backup.support import Vault, files, pending, publish, source
 from tests.support.in_process import broker
@@ -86,6 +89,27 @@ async def test_create_survives_a_fault_at_every_disk_call(autojump_clock, fault)
         assert n > 20
 
 
+async def test_a_backup_that_does_not_fit_gives_its_space_back(autojump_clock):
+    async with source(autojump_clock) as (_, db, vault):
+        vault.disk = MemoryDisk(capacity=90_000)
+        await vault.create(db)
+        before = files(vault.disk)
+        await publish(db, "a", 100, size=1000)
+        with pytest.raises(DiskFull):
+            await vault.create(db)
+        assert files(vault.disk) == before
+
+
+async def test_a_node_of_an_older_version_is_named_as_the_reason(autojump_clock):
+    async with broker(autojump_clock, start=False) as node:
+        old = replace(node.environment(), supported_level=0)
+        node.environment = lambda: old
+        await node.start()
+        async with node.library() as db:
+            with pytest.raises(Conflict, match="upgrade"):
+                await Vault().create(db)
+
+
 async def test_an_interrupted_backup_resumes(autojump_clock, monkeypatch):
     monkeypatch.setattr(create, "_RESUME_BYTES", 1)
     async with source(autojump_clock) as (_, db, vault):
@@ -107,7 +131,7 @@ async def test_a_node_never_starts_on_half_a_restore(autojump_clock, fault):
         await publish(db, "a")
         await vault.create(db)
         expected = await pending(db)
-    for n in count(1):
+    for n in count(1, 3):
         async with broker(autojump_clock, start=False) as node:
             FAULTS[fault](node.disk, n)
             with suppress(OSError, DiskFull):

@@ -32,8 +32,8 @@ class BackupSource:
     async def metadata(self) -> tuple[str, bytes]:
         """Return the cluster id and an image of all metadata committed before this call."""
         for _ in range(_METADATA_ATTEMPTS):
+            page = await self._metadata_page(None, 0)
             with suppress(Conflict):  # The node replaced the image between two pages.
-                page = await self._metadata_page(None, 0)
                 image = bytearray(page.data)
                 while len(image) < page.total:
                     image += _nonempty((await self._metadata_page(page.version, len(image))).data)

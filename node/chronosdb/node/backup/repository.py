@@ -16,7 +16,7 @@ from chronosdb.node.backup.errors import BackupError, CorruptBackup
 from chronosdb.node.backup.manifest import Blob, Manifest, decode_manifest, encode_manifest
 from chronosdb.raft import ClusterView
 from chronosdb.raft.offline import decode_view
-from chronosdb.wal import Disk
+from chronosdb.wal import Disk, DiskFull
 from chronosdb.wal.layout import join
 
 _MANIFEST: Final = re.compile(r"backup-([0-9]{8})\.json")
@@ -52,6 +52,12 @@ class Repository:
             self._disk.fsync_dir(self.path)
             self._disk.mkdir(self._blobs)
             yield
+        except DiskFull:
+            # Give the space back: a node may share this disk.
+            with suppress(FileNotFoundError):
+                self._disk.unlink(self._partial)
+            self.delete_unused_blobs()
+            raise
         finally:
             lock.release()
 
