@@ -66,6 +66,7 @@ async def test_a_disk_that_fails_while_a_topic_is_made_and_opened_ends_the_node(
     """At whichever call; and the next start makes the topic whole, or knows nothing of it."""
     for n in count(1):
         async with topic_broker(clock) as (node, client):
+            node.disk.calls.clear()
             node.disk.fail_at(n)
             with suppress(trio.EndOfChannel):
                 await client.create_topic("u")
@@ -73,7 +74,8 @@ async def test_a_disk_that_fails_while_a_topic_is_made_and_opened_ends_the_node(
             if node.disk.armed:
                 await node.crash()
                 break
-            assert await node.failure()
+            if node.disk.calls[n - 1] not in {"pread", "read_file"}:  # a failed read is retried
+                assert await node.failure()
             await node.crash()
             await node.start()
             await client.reconnect()
