@@ -26,9 +26,9 @@ def costs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     found: list[int] = []
     decide = Committer._decide
 
-    def counted(self: Committer, proposals: Sequence[Any], now_ms: int) -> Any:
+    def counted(self: Committer, proposals: Sequence[Any]) -> Any:
         with Instructions() as instructions:
-            group = decide(self, proposals, now_ms)
+            group = decide(self, proposals)
         found.append(sum(instructions.everything().values()))
         return group
 

@@ -181,6 +181,26 @@ async def test_a_conflict_with_an_event_on_disk(clock):
             await client.publish(rows[400], rows[7]._replace(payload=b"other"))
 
 
+async def test_a_write_that_waited_for_a_read_has_the_time_after_it(clock):
+    rows = scattered(500)
+    async with cold(clock, rows) as (node, client):
+        with node.threads.held("read"):
+            request = await client.publish_later(rows[0], event("new"))
+            await node.wait(500)
+            released_ms = node.now_ms
+        await client.reply(request)
+        assert (await client.get("new")).published_ms >= released_ms
+
+
+async def test_more_cold_duplicates_than_one_write_group_reads_for(clock):
+    rows = scattered(500)
+    async with cold(clock, rows) as (node, client):
+        with node.threads.held("read"):
+            requests = [await client.publish_later(row) for row in rows[:50]]
+            await node.wait(1)
+        assert [(await client.reply(r)).first_offset for r in requests] == list(range(50))
+
+
 async def test_events_that_retention_has_rewritten(clock, monkeypatch):
     rows = [row._replace(due_ms=row.due_ms + 3_600_000) for row in scattered()]
     async with cold(clock, rows, retention_ms=50_000, dedup_window_ms=1000) as (node, client):

@@ -71,7 +71,11 @@ class Fetcher:
         A caller that brings its own `reader` leaves the cache unchanged.
         """
         used = reader or self.reader()
-        pages = await self.in_thread(lambda: self._lookup.read(used, offsets, nbytes))
+
+        def read() -> list[Page]:
+            return self._lookup.read(used, offsets, nbytes)
+
+        pages = await self.in_thread(read)
         if reader is None:
             self._keep(used)
         return pages

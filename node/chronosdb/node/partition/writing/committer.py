@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import trio
@@ -83,6 +83,17 @@ class _Group:
     expired: Due
     #: `expired` and what is published in this group and due already.
     fired: Due
+
+
+@dataclass(slots=True)
+class _Decisions:
+    """One pass over the proposals of a write group. It counts only if none of them needs a read."""
+
+    staging: Staging
+    accepted: list[Proposal] = field(default_factory=list)
+    drafts: list[Draft] = field(default_factory=list)
+    refused: list[tuple[Proposal, ChronosError]] = field(default_factory=list)
+    reads: list[tuple[Proposal, ReadNeeded]] = field(default_factory=list)
 
 
 class Committer:
@@ -305,8 +316,10 @@ class Committer:
         return sync if timer is None else min(timer, sync)
 
     async def _commit(self, proposals: Sequence[Proposal]) -> None:
-        now_ms = self._env.clock.now_ms()
-        group = await self._decide(proposals, now_ms)
+        while (decisions := self._decide(proposals)).reads:
+            proposals = await self._read_for(proposals, decisions.reads)
+        now_ms = decisions.staging.now_ms
+        group = self._group_of(decisions)
         self._loader.changed()
         # One that is alone has no other beside it: see `ProposalQueue.take`.
         alone = bool(proposals) and proposals[0].alone
@@ -365,38 +378,63 @@ class Committer:
             raise
         return rest
 
-    async def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> _Group:
-        """Turn proposals and due timers into drafts.
+    def _decide(self, proposals: Sequence[Proposal]) -> _Decisions:
+        """Turn proposals into drafts, all at one instant.
 
-        Changes nothing but the wheel, and, for retention, where groups may begin at the earliest.
+        This changes nothing except, for retention, the earliest position at which groups may begin.
         """
-        state = self._state
+        state, now_ms = self._state, self._env.clock.now_ms()
         next_offset = self._log.next_offset
         staging = Staging(now_ms, state, state.epoch, self._events, next_offset, self._limits)
-        accepted: list[Proposal] = []
-        drafts: list[Draft] = []
-        reads = 0
-        for i, proposal in enumerate(proposals):
-            if reads == _READS_MAX:
-                self._queue.put_back(proposals[i:])
-                break
+        decisions = _Decisions(staging)
+        for proposal in proposals:
             try:
-                draft, has_read = await _draft_of(proposal, staging)
-                reads += has_read
+                draft = proposal.decide(staging)
+            except ReadNeeded as needed:
+                decisions.reads.append((proposal, needed))
+                if len(decisions.reads) == _READS_MAX:
+                    break
             except ChronosError as error:
-                proposal.refused(error)
-                continue
+                decisions.refused.append((proposal, error))
+            except (DamagedRecord, OutOfFiles, OutOfRange) as error:
+                decisions.refused.append((proposal, faults.of_log(error)))
+            else:
+                decisions.accepted.append(proposal)
+                if draft is not None:
+                    decisions.drafts.append(draft)
+        return decisions
+
+    async def _read_for(
+        self, proposals: Sequence[Proposal], reads: Sequence[tuple[Proposal, ReadNeeded]]
+    ) -> list[Proposal]:
+        """Do the reads that proposals need; return the proposals to decide again."""
+        waiting = list(proposals)
+        if len(reads) == _READS_MAX:
+            stop = waiting.index(reads[-1][0]) + 1
+            self._queue.put_back(waiting[stop:])
+            del waiting[stop:]
+        for proposal, needed in reads:
+            try:
+                await needed.read()
             except (DamagedRecord, OutOfFiles, OutOfRange) as error:
                 proposal.refused(faults.of_log(error))
-                continue
-            accepted.append(proposal)
-            if draft is not None:
-                drafts.append(draft)
+                waiting.remove(proposal)
+        if self._refusal is not None:
+            self._queue.put_back(waiting)
+            raise Deposed(self._refusal)
+        return waiting
+
+    def _group_of(self, decisions: _Decisions) -> _Group:
+        """Send the refusals, and add the timers that are due, taking them out of the wheel."""
+        for proposal, error in decisions.refused:
+            proposal.refused(error)
+        state, staging, drafts = self._state, decisions.staging, decisions.drafts
+        now_ms = staging.now_ms
         expired = state.timers.expire(now_ms, self._options.group_bytes // _FIRE_SHARE)
         fired = joined([staging.remaining(expired), *staging.due]).ordered()
         if fired.size:
             drafts.append(records.fire(fired, now_ms, staging.epoch))
-        return _Group(accepted, *join_small(drafts, staging.published), expired, fired)
+        return _Group(decisions.accepted, *join_small(drafts, staging.published), expired, fired)
 
     def _must_sync(self, now_ms: int, *, writes: bool) -> bool:
         if self._options.fsync != "periodic":
@@ -486,17 +524,6 @@ class Committer:
             self.observe_time()
             log_ms = max(now_ms, self._log.last_ts_ms)
             self._state.slide_window(log_ms, self._options.dedup_window_ms)
-
-
-async def _draft_of(proposal: Proposal, staging: Staging) -> tuple[Draft | None, bool]:
-    """Decide a proposal; also tell whether that took a disk read. Without one, nothing else runs."""
-    has_read = False
-    while True:
-        try:
-            return proposal.decide(staging), has_read
-        except ReadNeeded as needed:
-            await needed.read()
-            has_read = True
 
 
 def _again(error: ChronosError) -> ChronosError:

@@ -61,6 +61,8 @@ class PublishProposal:
         self._placement: Placement | None = None
         #: Whether event i equals the stored event at an offset, by (i, offset).
         self._same: dict[tuple[int, int], bool] = {}
+        #: The comparisons that were made with events read from disk.
+        self._read: set[tuple[int, int]] = set()
         self.nbytes = len(batch.blob) + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
@@ -141,15 +143,17 @@ class PublishProposal:
         for i, offset in enumerate(known):
             if offset is None:
                 continue
+            # An offset of this write group may hold another event the next time: compare again.
             if (stored := staging.in_memory(offset)) is not None:
                 row = offset - stored.start
                 self._same[i, offset] = self._batch.same_content(i, stored.batch, row)
-            elif (i, offset) not in self._same:
+            elif (i, offset) not in self._read:
                 cold.append((i, offset))
 
         def compare(first: int, page: Page) -> None:
             for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
                 self._same[i, offset] = self._batch.same_content(i, page.batch, row)
+                self._read.add((i, offset))
 
         if cold:
             offsets = np.array([offset for _, offset in cold], np.int64)
