@@ -26,6 +26,7 @@ class BadDisk:
     def __init__(self, world: World, keepers: Sequence[Keeper]) -> None:
         self._world = world
         self._keepers = keepers
+        self._founders = tuple(keepers)
         self._chance = world.chance("bad disk")
         self._victim = self._chance.choice(keepers)
 
@@ -49,8 +50,12 @@ class BadDisk:
 
     async def corrupt(self) -> None:
         """Give a log of the running node a bad sector or a flipped bit."""
-        if not any(keeper.leaves for keeper in self._keepers):
+        if not self._is_any_replaced():
             corrupt_log(self._world, self._victim, self._chance)
+
+    def _is_any_replaced(self) -> bool:
+        """Tell whether a node is leaving or gone: its disk and this one could be a majority."""
+        return any(keeper.leaves for keeper in self._founders)
 
     async def _strike(self, damage: Callable[[], None]) -> None:
         """Do the damage, mostly when it hurts: a node has missed commits, and the intact ones are late."""
@@ -58,7 +63,7 @@ class BadDisk:
         async with AsyncExitStack() as held:
             for keeper in keepers:
                 await held.enter_async_context(keeper.process)
-            if self._world.calm.is_set() or any(keeper.leaves for keeper in keepers):
+            if self._world.calm.is_set() or self._is_any_replaced():
                 return
             others = [one for one in keepers if one is not victim]
             self._chance.shuffle(others)
