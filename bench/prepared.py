@@ -12,7 +12,7 @@ from bench.publishing import make_topic
 from bench.stopwatch import Spent, Stopwatch
 from chronosdb.client import Client, connect
 from chronosdb.client.network.connection import Ask
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import columns_of
 from chronosdb.client.publishing.ids import IdMaker
 from chronosdb.client.publishing.publisher import publish_request

@@ -27,7 +27,7 @@ MACHINE: Final = "runTest"
 
 def machines() -> list[str]:
     """The test files that hold a state machine."""
-    files = sorted(Path(__file__).parent.glob("*/test_*.py"))
+    files = sorted(Path(__file__).parent.rglob("test_*.py"))
     found = [path for path in files if "(RuleBasedStateMachine)" in path.read_text()]
     return [str(path.relative_to(ROOT)) for path in found]
 

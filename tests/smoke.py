@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 from chronosdb.client import Event, connect, sync
-from chronosdb.node.demo.child import NodeProcess
+from chronosdb.node.commands.demo.node_process import NodeProcess
 from chronosdb.wal import crc
 
 EVENTS_PER_RUN = 1000

@@ -11,8 +11,8 @@ from chronosdb.client import Client, Delivery, Event, LeaseLost, NotFound, NotLe
 from chronosdb.client.consuming.attachment import Terms
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import FIRST_ASK_S, TURN_S
-from chronosdb.client.consuming.seat import Seat
-from chronosdb.client.network import leaders
+from chronosdb.client.consuming.node_subscription import Seat
+from chronosdb.client.network import leader_cache
 from chronosdb.wire import messages as m
 from tests.client.fake_cluster import (
     NAMES,
@@ -411,7 +411,7 @@ async def test_who_deals_with_very_many_topics_can_still_ack(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The client knows the leaders of so many only; it forgets none that are in use."""
-    monkeypatch.setattr(leaders, "MAX_KNOWN", 5)
+    monkeypatch.setattr(leader_cache, "MAX_KNOWN", 5)
     async with cluster_and_client() as (cluster, db), db.consume("orders", group="g") as events:
         await publish(db, 20)
         for number, event in enumerate(await take(events, 20)):

@@ -16,7 +16,7 @@ from chronosdb.client import (
     Timeout,
 )
 from chronosdb.client.network.connection import CLUSTER_DEAD_S
-from chronosdb.client.network.lane import IDLE_S
+from chronosdb.client.network.node_connection import IDLE_S
 from chronosdb.client.publishing import columns, publisher
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION

@@ -35,7 +35,7 @@ from tests.client.fake_node import (
     running_node,
     stays_silent,
 )
-from tests.client.slow_line import slow_line
+from tests.client.slow_network import slow_line
 from tests.client.virtual_time import both_backends
 
 

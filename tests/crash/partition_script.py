@@ -15,18 +15,18 @@ from typing import Final, final
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.clock import Clock
-from chronosdb.node.environment import Environment
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.records import Kind, RetryRow, SettleReason, read_batch
-from chronosdb.node.partition.trimming.retirement import RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Placement, SettleProposal
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk, PowerCut
 from chronosdb.testing.threads import InlineThreads

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chronosdb.node.clock import Clock
+from chronosdb.node.runtime.clock import Clock
 
 
 @pytest.fixture

@@ -25,9 +25,8 @@ import trio
 from rich.console import Console
 
 from chronosdb.client import ChronosError
-from chronosdb.node.garbage import collect_rarely
+from chronosdb.node.runtime.gc_tuning import collect_rarely
 from chronosdb.wal import OsDisk
-from tests.process.cable_process import CableProcess
 from tests.process.cluster_faults import EVERY_S, Nemesis, NodeGauges, Pulse
 from tests.process.cluster_nodes import Cluster
 from tests.process.cluster_traces import file_traces
@@ -38,6 +37,7 @@ from tests.process.mixed_load import OPTIONS, SETTINGS, lag, steps
 from tests.process.mixed_members import ordered, shared
 from tests.process.mixed_work import Changer, Publisher, Repeater
 from tests.process.mixed_world import ORDERED, PARTITIONS, SHARED, TOPIC, World
+from tests.process.proxy_process import CableProcess
 from tests.proof.checker import Verdict, check
 from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import Recorder, read_history, recording

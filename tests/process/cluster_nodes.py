@@ -11,8 +11,8 @@ from typing import Final
 import trio
 
 from chronosdb.client import connect
-from tests.process.cable_process import CableProcess
 from tests.process.harness import NodeProcess, chronos, free_port
+from tests.process.proxy_process import CableProcess
 
 FOUNDERS: Final = ("n1", "n2", "n3")
 #: One name for all, because each node is told other addresses of its peers than the others are.

@@ -15,9 +15,9 @@ from pathlib import Path
 import trio
 
 from chronosdb.client import Client, Event, connect
-from chronosdb.node.demo.audit import Evidence, gather, read_histories
-from chronosdb.node.demo.child import NodeDied, NodeProcess, NodeStuck
-from chronosdb.node.demo.tally import Tally
+from chronosdb.node.commands.demo.audit import Evidence, gather, read_histories
+from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.node_process import NodeDied, NodeProcess, NodeStuck
 from chronosdb.wal import DataDir, OsDisk
 
 __all__ = [

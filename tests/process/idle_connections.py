@@ -26,7 +26,7 @@ import trio
 
 from chronosdb.client import Client
 from chronosdb.client.network.addresses import parse_addresses
-from chronosdb.node.demo.tally import percentile
+from chronosdb.node.commands.demo.ledger import percentile
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION

@@ -9,7 +9,7 @@ import trio
 
 from chronosdb.node.peers.frames import framed
 from chronosdb.node.peers.handshake import Dialling, Self
-from chronosdb.node.peers.roster import Roster
+from chronosdb.node.peers.membership import Roster
 from tests.process.cluster_failover import failover
 from tests.process.cluster_group import Run
 from tests.process.cluster_load import Plan, cluster_load

@@ -14,7 +14,7 @@ import trio.testing
 
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
-from chronosdb.node.demo.cluster_story import ClusterStory, Findings
+from chronosdb.node.commands.demo.cluster_scenario import ClusterStory, Findings
 from chronosdb.wire.messages import ClusterState
 from tests.process.harness import free_port
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, connect
-from chronosdb.node.demo.tally import Tally
+from chronosdb.node.commands.demo.ledger import Tally
 from tests.process.cluster_nodes import Cluster
 from tests.process.harness import (
     TOPIC,

@@ -14,8 +14,8 @@ import trio
 
 from chronosdb.client import Delivery, connect
 from tests.process.conftest import StartNode
+from tests.tidy.doc_runner import ADDRESS, steps
 from tests.tidy.repository import ROOT, read
-from tests.tidy.traveller import ADDRESS, steps
 
 pytestmark = pytest.mark.slow
 

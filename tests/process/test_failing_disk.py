@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Client, Overloaded
-from chronosdb.node.demo.tally import Tally
+from chronosdb.node.commands.demo.ledger import Tally
 from tests.process.conftest import StartNode
 from tests.process.harness import client, consume, events, evidence, now_ms, publish, settled
 

@@ -12,16 +12,16 @@ import pytest
 import trio
 
 from chronosdb.client import ConnectionLost, connect
-from chronosdb.node.demo import child
-from chronosdb.node.workers import supervised
-from tests.node.test_problems import alerting
+from chronosdb.node.commands.demo import node_process
+from chronosdb.node.workers import process
+from tests.node.health.test_problems import alerting
 from tests.process.harness import TOPIC, chronos, client, free_port, http_get
 from tests.tidy.repository import read
 
 BOTH_IP_VERSIONS = """
 import trio
-from chronosdb.node.environment import TcpNetwork
-from chronosdb.node.observe import http
+from chronosdb.node.runtime.environment import TcpNetwork
+from chronosdb.node.frontends.http import server as http
 
 async def main():
     listeners = await TcpNetwork().listen("::", 9000)
@@ -75,7 +75,7 @@ async def test_a_node_advertises_its_name_not_the_address_behind_it(start_node):
     assert (node.peer_address, node.address) == (peer, listen)
 
 
-@pytest.mark.parametrize("command", [supervised._COMMAND, child._NODE], ids=["worker", "demo"])
+@pytest.mark.parametrize("command", [process._COMMAND, node_process._NODE], ids=["worker", "demo"])
 def test_child_processes_import_nothing_from_the_working_directory(command, tmp_path):
     (tmp_path / "queue.py").write_text("raise SystemExit('shadowed')")
     done = subprocess.run([*command, "--help"], cwd=tmp_path, capture_output=True, check=False)

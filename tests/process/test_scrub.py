@@ -3,10 +3,10 @@
 import pytest
 
 from chronosdb.client import connect
-from chronosdb.node.demo.tally import Tally
+from chronosdb.node.commands.demo.ledger import Tally
+from tests.node.scrub.support import until
 from tests.process.cluster_nodes import Cluster
 from tests.process.harness import TOPIC, chronos, events, log_files, now_ms, publish
-from tests.scrub.scrubbed import until
 
 
 def overwrite(node, old, new):

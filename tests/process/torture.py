@@ -27,9 +27,9 @@ from rich.console import Console
 from rich.progress import MofNCompleteColumn, Progress, TimeElapsedColumn
 
 from chronosdb.client import Client, ConnectionLost, Event, connect
-from chronosdb.node.demo.report import Report, make_report
-from chronosdb.node.demo.screen import print_report
-from chronosdb.node.demo.tally import Tally
+from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.report import Report, make_report
+from chronosdb.node.commands.demo.screen import print_report
 from tests.process.harness import (
     TOPIC,
     NodeDied,

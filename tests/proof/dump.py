@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from chronosdb.client.meta import decode_meta
-from chronosdb.node.log_commands import find_live_logs
+from chronosdb.node.commands.log import find_live_logs
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind

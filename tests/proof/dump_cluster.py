@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final
 
-from chronosdb.node.log_commands import find_logs
+from chronosdb.node.commands.log import find_logs
 from chronosdb.raft import ClusterView, TopicInfo
 from chronosdb.wal import DamagedRecord, DataDir, Disk, Log, LogOptions, Record
 from tests.proof.dump import dump_log

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from chronosdb.raft.disk.ballot import MAGIC as BALLOT_MAGIC
-from chronosdb.raft.disk.ballot import Ballot
+from chronosdb.raft.disk.hard_state import MAGIC as BALLOT_MAGIC
+from chronosdb.raft.disk.hard_state import Ballot
 from chronosdb.raft.disk.record import Entry, journal_image
 from chronosdb.raft.disk.sealed import seal, unseal
 from chronosdb.raft.disk.snapshot import Snapshot, decode_snapshot, encode_snapshot

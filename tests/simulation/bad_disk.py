@@ -9,8 +9,8 @@ from typing import Final, final
 import trio
 
 from chronosdb.testing.machine import DATA_DIR
-from tests.simulation.keeper import Keeper
 from tests.simulation.media import corrupt_log
+from tests.simulation.supervisor import Keeper
 from tests.simulation.world import World
 from tests.support.data_loss import FileCopy, truncate_journal, truncate_logs
 

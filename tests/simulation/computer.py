@@ -9,15 +9,15 @@ from typing import Any, Final, final
 
 import trio
 
-from chronosdb.node.clock import Clock
-from chronosdb.node.environment import Environment
-from chronosdb.testing.chance import Random
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.machine import Machine
+from chronosdb.testing.random_source import Random
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.network import Network
 from tests.simulation.threads import SteppedThreads
 from tests.simulation.trace import Trace
-from tests.simulation.wall import DriftingWall
+from tests.simulation.wall_clock import DriftingWall
 from tests.support.stopped_tasks import Process
 
 #: Disk calls whose time matters, because somebody waits for what they promise.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import permutations
 
-from chronosdb.testing.chance import Random
+from chronosdb.testing.random_source import Random
 
 #: From one machine to another.
 Way = tuple[str, str]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from chronosdb.node.cluster.in_cluster import InCluster
-from chronosdb.testing.chance import Random
+from chronosdb.node.app.clustered import InCluster
 from chronosdb.testing.machine import DATA_DIR
+from chronosdb.testing.random_source import Random
 from chronosdb.wal import DataDir, layout
 from chronosdb.wal.segment import file_position
 from tests.simulation.computer import Computer
-from tests.simulation.keeper import Keeper
+from tests.simulation.supervisor import Keeper
 from tests.simulation.world import World
 
 

@@ -10,11 +10,11 @@ from typing import Final, final
 import trio
 
 from tests.simulation.bad_disk import BadDisk
+from tests.simulation.clients import Person
 from tests.simulation.computer import Computer
 from tests.simulation.cuts import cut_between
-from tests.simulation.keeper import ROOM, Keeper
 from tests.simulation.network import Link
-from tests.simulation.people import Person
+from tests.simulation.supervisor import ROOM, Keeper
 from tests.simulation.world import World
 
 #: A way from one machine to another.

@@ -16,14 +16,14 @@ from typing import final
 
 import trio
 
-from chronosdb.node.environment import Listeners
-from chronosdb.testing.chance import Random
+from chronosdb.node.runtime.environment import Listeners
 from chronosdb.testing.network import (
     BUFFER_BYTES,
     MemoryListener,
     MemoryStream,
     Pipe,
 )
+from chronosdb.testing.random_source import Random
 from tests.simulation.leaping_clock import call_at
 from tests.simulation.trace import Trace
 
@@ -340,11 +340,11 @@ class Interface:
         self._machine = machine
 
     async def listen(self, host: str, port: int) -> Listeners:
-        """See `chronosdb.node.environment.Network.listen`."""
+        """See `chronosdb.node.runtime.environment.Network.listen`."""
         assert (host, port) != ("", 0)
         await trio.lowlevel.checkpoint()
         return [self._network.listen(self._machine, port)]
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        """See `chronosdb.node.environment.Network.open_stream`."""
+        """See `chronosdb.node.runtime.environment.Network.open_stream`."""
         return await self._network.dial(self._machine, host, port)

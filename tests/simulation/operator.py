@@ -9,12 +9,12 @@ from typing import Final, final
 
 import trio
 
-from chronosdb.client.administration.operating import Operating
+from chronosdb.client.administration.cluster import Operating
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
-from tests.simulation.keeper import Keeper
+from tests.simulation.clients import Person
 from tests.simulation.nemesis import Nemesis
-from tests.simulation.people import Person
+from tests.simulation.supervisor import Keeper
 from tests.simulation.traces import copies_of
 from tests.simulation.world import TOPIC, World
 

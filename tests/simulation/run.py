@@ -19,12 +19,12 @@ from tests.proof.checker import check
 from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import read_history
+from tests.simulation.clients import Clerk, Member, Person, Publisher, Shelf
 from tests.simulation.ending import Ending
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
-from tests.simulation.people import Clerk, Member, Person, Publisher, Shelf
-from tests.simulation.planner import Planner
+from tests.simulation.schedule_client import Planner
 from tests.simulation.swarm import Swarm, swarm
 from tests.simulation.trace import EndlessRun, Trace
 from tests.simulation.traces import Tracer

@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, Final
 
-from chronosdb.node.recurring.schedule import LEAD_MS
-from chronosdb.testing.chance import Random
+from chronosdb.node.schedules.schedule import LEAD_MS
+from chronosdb.testing.random_source import Random
 
 #: Kinds of faults, and how often each strikes in a run that has it: seconds between two, on average.
 FAULTS: Final[Mapping[str, float]] = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chronosdb.testing.chance import Random
+from chronosdb.testing.random_source import Random
 from tests.simulation.cuts import cut_between
 
 NODES = ["a", "b", "c"]

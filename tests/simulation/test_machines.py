@@ -7,7 +7,7 @@ import pytest
 from chronosdb.testing.memory_disk import MemoryDisk, PowerCut
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.trace import Trace
-from tests.simulation.wall import DriftingWall
+from tests.simulation.wall_clock import DriftingWall
 
 
 def test_a_killed_process_leaves_what_it_wrote_and_loses_its_handles() -> None:

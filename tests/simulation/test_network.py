@@ -6,8 +6,8 @@ import anyio
 import pytest
 import trio
 
-from chronosdb.testing.chance import Random
 from chronosdb.testing.network import AnyioStream
+from chronosdb.testing.random_source import Random
 from tests.simulation.network import Network
 from tests.simulation.trace import Trace
 from tests.simulation.virtual_time import in_virtual_time

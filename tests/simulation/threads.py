@@ -28,7 +28,7 @@ _END: Final = None
 
 @final
 class SteppedThreads:
-    """The threads of one process, see `chronosdb.node.environment.Threads`.
+    """The threads of one process, see `chronosdb.node.runtime.environment.Threads`.
 
     `delay_s` is asked at each disk call how long it takes; 0: no stop. None: none ever takes any time, and
     no threads are needed.

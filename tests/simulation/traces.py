@@ -7,10 +7,10 @@ from typing import Any, Final, final
 
 import trio
 
-from chronosdb.node.cluster.in_cluster import InCluster
+from chronosdb.node.app.clustered import InCluster
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.replication.copies import CopyStatus
-from chronosdb.node.replication.copy import Copy
+from chronosdb.node.replication.replica import Copy
+from chronosdb.node.replication.replica_manager import CopyStatus
 from tests.simulation.computer import Computer
 from tests.simulation.world import World
 

@@ -14,17 +14,17 @@ import trio
 from chronosdb.client import Client, connect
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.configuration.config import Address
-from chronosdb.node.metadata import Metadata
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import ClusterView
-from chronosdb.testing.chance import Random
 from chronosdb.testing.memory_disk import Inode
 from chronosdb.testing.network import AnyioStream
+from chronosdb.testing.random_source import Random
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
 from tests.simulation.computer import Computer, Surroundings
+from tests.simulation.durability import AttentiveRecorder, lost
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.network import Network
-from tests.simulation.survival import AttentiveRecorder, lost
 from tests.simulation.swarm import Swarm
 from tests.simulation.trace import Trace
 

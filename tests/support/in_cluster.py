@@ -13,14 +13,14 @@ from trio.testing import MockClock
 
 from chronosdb.client import Client, connect
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.node.cluster.in_cluster import InCluster
+from chronosdb.node.app.clustered import InCluster
 from chronosdb.node.configuration.config import Address
-from chronosdb.node.environment import Environment, Listeners
+from chronosdb.node.runtime.environment import Environment, Listeners
 from chronosdb.raft import ClusterView, TopicInfo
 from chronosdb.testing.machine import Machine
 from chronosdb.testing.network import AnyioStream, MemoryListener, MemoryStream, stream_pair
-from tests.peers.memory_network import Line, MemoryHosts
 from tests.support.in_process import START_MS
+from tests.support.memory_network import Line, MemoryHosts
 from tests.support.raw_client import RawClient
 from tests.support.seeded_trio import schedule_by
 

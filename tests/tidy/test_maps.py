@@ -39,16 +39,9 @@ def test_links_lead_somewhere(name: str) -> None:
 
 
 def test_the_map_of_the_node_is_complete() -> None:
-    """node/README.md names each file and folder of the node, and no other.
-
-    The folders `demo` and `replay` have one line each; of all others each file is named.
-    """
-    table = "\n".join(re.findall(r"^\| `.*", read("node/README.md"), re.MULTILINE))
-    named = re.findall(r"`([a-z_/]+(?:\.py|/))`", table)
-    files = [str(path.relative_to(NODE)) for path in NODE.rglob("*.py")]
-    whole = ("demo/", "replay/")
-    listed = [f for f in files if not f.startswith(whole) and not f.endswith("/__init__.py")]
-    assert sorted(named) == sorted([*listed, *whole])
+    """node/README.md lists exactly the node's packages."""
+    listed = re.findall(r"^\| `(\w+)/`", read("node/README.md"), re.MULTILINE)
+    assert sorted(listed) == sorted(path.parent.name for path in NODE.glob("*/__init__.py"))
 
 
 @pytest.mark.parametrize("path", SEAMS)

@@ -13,11 +13,11 @@ from tests.tidy.repository import EVERYTHING, SOURCES, pyproject, read
 #: The files that may touch the outside world, and why.
 SEAMS = {
     "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
-    "node/chronosdb/node/clock.py": "the node's clock",
-    "node/chronosdb/node/environment.py": "the node's network and randomness",
-    "node/chronosdb/node/streams.py": "the node's sockets",
-    "node/chronosdb/node/threads.py": "the node's threads",
-    "node/chronosdb/testing/chance.py": "the seeded chance of a test's world",
+    "node/chronosdb/node/runtime/clock.py": "the node's clock",
+    "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
+    "node/chronosdb/node/runtime/streams.py": "the node's sockets",
+    "node/chronosdb/node/runtime/threads.py": "the node's threads",
+    "node/chronosdb/testing/random_source.py": "the seeded chance of a test's world",
     "wal/chronosdb/wal/os_disk.py": "the disk",
 }
 

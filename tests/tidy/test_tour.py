@@ -8,8 +8,8 @@ from typing import Final
 
 import pytest
 
+from tests.tidy.doc_runner import Traveller, steps
 from tests.tidy.repository import read
-from tests.tidy.traveller import Traveller, steps
 
 #: The tours, and how often each starts a node.
 TOURS: Final = {

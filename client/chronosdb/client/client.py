@@ -31,7 +31,7 @@ from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.lookup import find_event
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import (
     ChangeResult,
     Wanted,
@@ -40,13 +40,13 @@ from chronosdb.client.pending import (
     count_pending,
     list_pending,
 )
+from chronosdb.client.publishing.auto_batching import Destination, Gathering
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
-from chronosdb.client.publishing.gathering import Destination, Gathering
 from chronosdb.client.publishing.ids import IdMaker
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.publisher import partition_finder, partition_of, publish_events
+from chronosdb.client.replay.options import check_follow, check_speed, replay_terms
 from chronosdb.client.replay.replay import Replay
-from chronosdb.client.replay.terms import check_follow, check_speed, replay_terms
 from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics

@@ -13,9 +13,9 @@ from chronosdb.client.client import Client
 from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.contacts import Contacts
 from chronosdb.client.network.dialer import Dialer
-from chronosdb.client.network.nodes import Nodes
+from chronosdb.client.network.known_addresses import Contacts
+from chronosdb.client.network.pool import Nodes
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff

@@ -7,7 +7,7 @@ from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Ask
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for

@@ -12,7 +12,7 @@ from chronosdb.client.lookup import IN_FLIGHT
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Ask
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, text_id
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m

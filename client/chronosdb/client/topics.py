@@ -9,7 +9,7 @@ from typing import TypeVar
 import anyio
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import NotFound
 

@@ -19,14 +19,14 @@ import click
 import trio
 
 from chronosdb.client.runtime.standard_streams import open_closed_streams
-from chronosdb.node import garbage, open_files
+from chronosdb.node.app.node import Node, Started
 from chronosdb.node.configuration.config import Config, ConfigError, node_command
-from chronosdb.node.node import Node, Started
+from chronosdb.node.datadir.worker_identity import has_stamp
 from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import Expelled
-from chronosdb.node.threads import take_turns_quickly
-from chronosdb.node.workers.stamp import has_stamp
-from chronosdb.node.workers.supervised import WorkerFailed
+from chronosdb.node.runtime import gc_tuning, open_files
+from chronosdb.node.runtime.threads import take_turns_quickly
+from chronosdb.node.workers.process import WorkerFailed
 from chronosdb.node.workers.supervisor import Ready, Supervisor
 from chronosdb.raft import RaftError
 from chronosdb.wal import OsDisk, WalError
@@ -89,7 +89,7 @@ def live(
     _set_up_logging(config, speaker)
     faulthandler.enable()  # a crash in C would end the process without a word
     open_files.raise_limit()
-    garbage.collect_rarely()
+    gc_tuning.collect_rarely()
     take_turns_quickly()
     try:
         with _signals_noted() as early:
@@ -154,7 +154,7 @@ class _Announcement:
     def started(self, value: Started | Ready | None = None) -> None:
         """See `trio.TaskStatus.started`."""
         assert value is not None
-        garbage.keep_what_there_is()
+        gc_tuning.keep_what_there_is()
         click.echo(f"chronos-node {value.name} ready on {value.address}")
 
 

@@ -6,7 +6,7 @@ from typing import final
 
 import trio
 
-from chronosdb.node.clock import Clock, Signal
+from chronosdb.node.runtime.clock import Clock, Signal
 
 
 @final

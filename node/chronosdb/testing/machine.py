@@ -12,14 +12,14 @@ from typing import Any, Final, final
 
 import trio
 
-from chronosdb.node.clock import Clock
+from chronosdb.node.app.node import Node
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.environment import Environment
-from chronosdb.node.node import Node
-from chronosdb.testing.chance import Random
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.network import MemoryNetwork
+from chronosdb.testing.random_source import Random
 from chronosdb.testing.threads import InlineThreads
 from chronosdb.wal import KeyValue, MemoryKV
 

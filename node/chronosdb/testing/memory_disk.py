@@ -19,7 +19,7 @@ from chronosdb.wal.errors import Locked
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from chronosdb.testing.chance import Random
+    from chronosdb.testing.random_source import Random
 
 T = TypeVar("T")
 

@@ -12,8 +12,8 @@ import anyio
 import anyio.abc
 import trio
 
-from chronosdb.node.environment import Listeners
-from chronosdb.node.streams import Stream
+from chronosdb.node.runtime.environment import Listeners
+from chronosdb.node.runtime.streams import Stream
 from chronosdb.testing.deliveries import Witness
 
 #: What lies between a sender and a receiver at most, one way.

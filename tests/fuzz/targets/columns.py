@@ -14,7 +14,7 @@ from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.client.pending import _events as pending_events
 from chronosdb.client.replay.event import ReplayChunk
-from chronosdb.node.runs import decode_runs
+from chronosdb.node.partition.runs import decode_runs
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, ProtocolError

@@ -14,8 +14,8 @@ import msgpack
 
 from chronosdb.raft.consensus import messages
 from chronosdb.raft.consensus.codec import dumps, loads
-from chronosdb.raft.disk.ballot import MAGIC as BALLOT
-from chronosdb.raft.disk.ballot import Ballot
+from chronosdb.raft.disk.hard_state import MAGIC as BALLOT
+from chronosdb.raft.disk.hard_state import Ballot
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry, journal_image
 from chronosdb.raft.disk.sealed import seal

@@ -11,12 +11,12 @@ import msgpack
 import msgspec
 
 from chronosdb.node.controller import messages as h
-from chronosdb.node.fanout import messages as f
-from chronosdb.node.peers import forwarding
-from chronosdb.node.peers.calls import Calls
+from chronosdb.node.metadata import forwarding
+from chronosdb.node.metadata.raft_channel import RaftChannel
+from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.frames import BadFrame, Channel
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.raft_channel import RaftChannel
+from chronosdb.node.peers.rpc import Calls
 from chronosdb.node.replication import messages as r
 from chronosdb.raft import Message, Result, Status
 from chronosdb.raft.consensus.messages import check

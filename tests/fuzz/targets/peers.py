@@ -27,7 +27,7 @@ from chronosdb.node.peers.handshake import (
     _mac,
     _transcript,
 )
-from chronosdb.node.peers.roster import Member, Roster
+from chronosdb.node.peers.membership import Member, Roster
 from tests.fuzz.target import Feature, Target, complaint
 from tests.fuzz.targets.peer_calls import DEEP
 from tests.fuzz.targets.wire import mend_message

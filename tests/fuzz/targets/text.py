@@ -24,7 +24,7 @@ from chronosdb.client.publishing.ids import IdMaker
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.configuration.config import load_config, render_config
 from chronosdb.node.configuration.settings import ConfigError
-from chronosdb.node.recurring.schedule import LEAD_MS, catch_up_of, encode_spec, rule_of
+from chronosdb.node.schedules.schedule import LEAD_MS, catch_up_of, encode_spec, rule_of
 from chronosdb.sched import CorruptStateError, Cursor, PendingSet, RecurrenceError, wanted
 from chronosdb.sched.cron import CronPattern
 from chronosdb.sched.recurrence import TIME_MAX_MS

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from tests.proof.checker.columns import NONE, numbers
-from tests.proof.checker.intake_copies import take_copy, take_trace
 from tests.proof.checker.intake_log import take_log
+from tests.proof.checker.intake_replicas import take_copy, take_trace
 from tests.proof.checker.tables import ANSWERS, OK, Operation, Sight, Tables
 from tests.proof.history import Line
 

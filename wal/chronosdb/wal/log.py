@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, final
 from chronosdb.wal import layout
 from chronosdb.wal.codec import encode_group
 from chronosdb.wal.copying import next_piece, records_in
-from chronosdb.wal.cutting import begin_reset, finish_reset, forget_cut, mark_cut, remove_above
 from chronosdb.wal.errors import (
     DiskFull,
     LogClosed,
@@ -23,31 +22,32 @@ from chronosdb.wal.errors import (
 )
 from chronosdb.wal.fail_stop import FailStop
 from chronosdb.wal.index import SparseIndex
+from chronosdb.wal.inspection import survey
 from chronosdb.wal.inventory import mark_start, remove_dropped, take_inventory
 from chronosdb.wal.log_reader import LogReader
 from chronosdb.wal.readable import ReadableLog
 from chronosdb.wal.record import Point
-from chronosdb.wal.repairing import (
+from chronosdb.wal.repair import (
     find_hole,
     padding_for_bad_blocks,
     replacement_records,
     write_in_place,
 )
-from chronosdb.wal.scrubbing import scrub_step
+from chronosdb.wal.scrub import scrub_step
 from chronosdb.wal.segment import LOG_ID_BYTES, SegmentHeader, create_segment
 from chronosdb.wal.segment_writer import SegmentWriter
 from chronosdb.wal.sidecar import write_sidecar
-from chronosdb.wal.survey import survey
+from chronosdb.wal.truncation import begin_reset, finish_reset, forget_cut, mark_cut, remove_above
 from chronosdb.wal.view import Segment, View
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from chronosdb.wal.disk import Disk
+    from chronosdb.wal.inspection import Survey
     from chronosdb.wal.options import LogOptions
     from chronosdb.wal.record import Draft, Record
     from chronosdb.wal.recovery import Recovery
-    from chronosdb.wal.survey import Survey
 
 _ORIGIN = Point(lsn=0, offset=0, position=0, ts_ms=0)
 

@@ -20,7 +20,7 @@ from chronosdb.wal import layout
 from chronosdb.wal.copying import cut_out
 from chronosdb.wal.errors import DamagedRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
-from chronosdb.wal.repairing import Surroundings
+from chronosdb.wal.repair import Surroundings
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap, SegmentReader

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 from chronosdb.wal import layout
 from chronosdb.wal.errors import LogMissing
 from chronosdb.wal.index import SparseIndex
+from chronosdb.wal.inspection import examine, line_up, read_header
 from chronosdb.wal.inventory import take_inventory
 from chronosdb.wal.recovery import Behind, Verdict
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import Gap, SegmentReader
 from chronosdb.wal.sidecar import read_sidecar
-from chronosdb.wal.survey import examine, line_up, read_header
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

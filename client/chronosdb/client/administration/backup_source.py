@@ -9,8 +9,8 @@ import anyio
 
 from chronosdb.client.administration.groups import Administration
 from chronosdb.client.network.connection import Ask
-from chronosdb.client.network.leaders import Partition
-from chronosdb.client.network.nodes import REACH_S
+from chronosdb.client.network.leader_cache import Partition
+from chronosdb.client.network.pool import REACH_S
 from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, ProtocolError

@@ -13,7 +13,7 @@ from chronosdb.client.checked_column import checked_column
 from chronosdb.client.consuming.runs import Run, encode_runs
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import text_id
 from chronosdb.client.topics import Topics
 from chronosdb.wire import EventBatch, Row

@@ -27,7 +27,7 @@ from chronosdb.client.administration.dead_letters import (
 from chronosdb.client.arguments import check_count, check_rate
 from chronosdb.client.consuming.runs import runs_of
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.publisher import IN_FLIGHT_BYTES, publish_request
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Row, encode_batch, partition_for

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import datetime as dt
 
+from chronosdb.client.administration.cluster import Operating
 from chronosdb.client.administration.dlq import DeadLetters
-from chronosdb.client.administration.operating import Operating
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.arguments import check_name, check_start
 from chronosdb.client.network.cluster import Cluster

@@ -15,7 +15,7 @@ import anyio
 import click
 
 from chronosdb.client import Client, DeliveryBatch, NotFound
-from chronosdb.client.cli.bench_figures import Round, Spread, spreads
+from chronosdb.client.cli.bench_stats import Round, Spread, spreads
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import Advance, counted

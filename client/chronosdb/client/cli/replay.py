@@ -21,7 +21,7 @@ from chronosdb.client.cli.values import (
     json_meta,
     parse_time_ms,
 )
-from chronosdb.client.replay.terms import ORDERS
+from chronosdb.client.replay.options import ORDERS
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.limits import MAX_CREDITS
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from chronosdb.client.consuming.credits import Line
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.network.connection import Connection, Sink
-from chronosdb.client.network.reply import Reply
+from chronosdb.client.network.future import Reply
 from chronosdb.wire import messages as m
 
 #: Runs in one Ack (16 bytes each); more of them leave in several.

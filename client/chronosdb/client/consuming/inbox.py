@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import anyio
 
+from chronosdb.client.consuming.activity import Presence
 from chronosdb.client.consuming.chunk import Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, Line
 from chronosdb.client.consuming.leases import Leases
-from chronosdb.client.consuming.presence import Presence
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError

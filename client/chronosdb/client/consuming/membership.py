@@ -19,11 +19,11 @@ from anyio.abc import TaskGroup
 from chronosdb.client.consuming.attachment import MAX_RUNS, Attachment, Terms
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.leases import Renewal
+from chronosdb.client.consuming.node_subscription import Seat
 from chronosdb.client.consuming.runs import merged
-from chronosdb.client.consuming.seat import Seat
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leaders import Partition
-from chronosdb.client.network.reply import Reply
+from chronosdb.client.network.future import Reply
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal

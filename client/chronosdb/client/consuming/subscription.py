@@ -17,7 +17,7 @@ from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.runs import Run
-from chronosdb.client.network.reply import Reply
+from chronosdb.client.network.future import Reply
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import LeaseLost, NotLeader
 from chronosdb.wire.limits import MAX_CREDITS

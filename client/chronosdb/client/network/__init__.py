@@ -1,6 +1,6 @@
 """Reaching the node that can answer, whichever leads by now.
 
 `cluster.py` is what the rest of the library calls: it asks, follows leaders and tries again until the
-deadline. `leaders.py` and `lookout.py` know who leads; `nodes.py` holds the connections, each of which
+deadline. `leader_cache.py` and `metadata_refresher.py` know who leads; `pool.py` holds the connections, each of which
 is one `connection.py`.
 """

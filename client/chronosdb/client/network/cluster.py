@@ -18,10 +18,10 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.network.connection import Ask, Connection
-from chronosdb.client.network.leaders import Leaders, Partition
-from chronosdb.client.network.lookout import Lookout
-from chronosdb.client.network.nodes import REACH_S, Nodes
-from chronosdb.client.network.reply import Reply
+from chronosdb.client.network.future import Reply
+from chronosdb.client.network.leader_cache import Leaders, Partition
+from chronosdb.client.network.metadata_refresher import Lookout
+from chronosdb.client.network.pool import REACH_S, Nodes
 from chronosdb.client.network.retry import Retry
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (

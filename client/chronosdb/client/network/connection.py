@@ -15,8 +15,8 @@ import anyio
 from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import Address
+from chronosdb.client.network.future import Reply
 from chronosdb.client.network.outbox import Outbox
-from chronosdb.client.network.reply import Reply
 from chronosdb.client.runtime.errors import client_closed, stream_errors, to_error, to_failed
 from chronosdb.client.runtime.seams import take_back
 from chronosdb.wire import Session

@@ -11,7 +11,7 @@ from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
 from chronosdb.client.network.connection import READ_BYTES, Connection
-from chronosdb.client.network.contacts import Contacts
+from chronosdb.client.network.known_addresses import Contacts
 from chronosdb.client.runtime.errors import stream_errors, to_error
 from chronosdb.client.runtime.seams import Resolver, Seams, StreamFactory
 from chronosdb.wire import Role, Session

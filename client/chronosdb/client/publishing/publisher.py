@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Ask
-from chronosdb.client.network.leaders import Partition
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import Columns, columns_of, picked
 from chronosdb.client.publishing.ids import IdMaker
 from chronosdb.client.results import PublishResult

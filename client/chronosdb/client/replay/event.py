@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from chronosdb.client.checked_column import checked_column
 from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.read_batch import ReadBatch
-from chronosdb.client.replay.terms import ReplayTerms
+from chronosdb.client.replay.options import ReplayTerms
 from chronosdb.wire import messages as m
 from chronosdb.wire.messages.replay import ReplayBy
 

@@ -14,8 +14,8 @@ from chronosdb.client.arguments import check_count
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.merge import Merge
+from chronosdb.client.replay.options import ReplayTerms
 from chronosdb.client.replay.source import Bell, Source, ahead_bytes, cut_all
-from chronosdb.client.replay.terms import ReplayTerms
 from chronosdb.client.topics import Topics
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.limits import MAX_CREDITS, MAX_REPLAYS

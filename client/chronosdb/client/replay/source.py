@@ -11,10 +11,10 @@ import anyio
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.leaders import Partition
-from chronosdb.client.network.reply import Reply
+from chronosdb.client.network.future import Reply
+from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.replay.event import ReplayChunk
-from chronosdb.client.replay.terms import ReplayTerms
+from chronosdb.client.replay.options import ReplayTerms
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound, ProtocolError, error_from_wire

@@ -9,15 +9,15 @@ from functools import partial
 
 from anyio.from_thread import start_blocking_portal
 
+from chronosdb.client.administration.cluster import Operating
 from chronosdb.client.administration.dlq import DeadLetters
-from chronosdb.client.administration.operating import Operating
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.consuming import SyncSubscription
-from chronosdb.client.sync.twin import Twin, blocking, streaming
+from chronosdb.client.sync.wrapper import Twin, blocking, streaming
 from chronosdb.wire.event import Event, Meta
 from chronosdb.wire.messages import TopicInfo
 

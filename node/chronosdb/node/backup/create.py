@@ -18,7 +18,7 @@ from chronosdb.node.backup.errors import BackupError, CorruptBackup
 from chronosdb.node.backup.manifest import Chunk, LogBackup, Manifest, log_point, wal_point
 from chronosdb.node.backup.progress import Advance, Progress, no_progress
 from chronosdb.node.backup.repository import Repository
-from chronosdb.node.environment import Environment
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView
 from chronosdb.raft.offline import encode_view
 from chronosdb.wal.copying import records_in

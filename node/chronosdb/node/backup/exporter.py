@@ -13,10 +13,10 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.node.backup.manifest import ORIGIN, log_point
-from chronosdb.node.broker import Broker
-from chronosdb.node.environment import Threads
-from chronosdb.node.metadata import Metadata
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.runtime.environment import Threads
 from chronosdb.raft.offline import encode_view
 from chronosdb.wal import DamagedRecord, Log, OutOfRange
 from chronosdb.wire import messages as m

@@ -12,20 +12,20 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from chronosdb.node.backup.errors import BackupError
-from chronosdb.node.backup.markers import RECOVERING, RESTORING
 from chronosdb.node.backup.reassign import reassign
-from chronosdb.node.cluster.set_up import charter_path
-from chronosdb.node.environment import Environment
-from chronosdb.node.identity import read_identity
+from chronosdb.node.datadir.bootstrap import charter_path
+from chronosdb.node.datadir.bootstrap_record import Charter, read_charter
+from chronosdb.node.datadir.identity import read_identity
+from chronosdb.node.datadir.markers import RECOVERING, RESTORING
+from chronosdb.node.datadir.worker_identity import has_stamp, is_worker
 from chronosdb.node.integrity.quarantine import Manifest, quarantine
 from chronosdb.node.integrity.watermarks import Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.peers.charter import Charter, read_charter
-from chronosdb.node.peers.roster import read_roster
-from chronosdb.node.removal import is_going
+from chronosdb.node.partition.removal import is_going
+from chronosdb.node.peers.membership import read_roster
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.messages import Trust
-from chronosdb.node.workers.stamp import has_stamp, is_worker
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, NodeInfo, NodeState, TopicInfo
 from chronosdb.raft.offline import install_view, read_view
 from chronosdb.wal import DataDir, Disk, Log, LogMissing, LogOptions, WalError

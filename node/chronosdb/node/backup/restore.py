@@ -14,20 +14,20 @@ from typing import Final
 
 from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.manifest import LogBackup, Manifest, encode_manifest, wal_point
-from chronosdb.node.backup.markers import RESTORING
 from chronosdb.node.backup.progress import Advance, Progress, no_progress
 from chronosdb.node.backup.reassign import reassign
 from chronosdb.node.backup.repository import Repository
-from chronosdb.node.cluster.set_up import restored_cluster_id, set_up
+from chronosdb.node.broker.topic_rules import DEFAULT_REPLICATION
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import show_nodes
-from chronosdb.node.environment import Environment
-from chronosdb.node.identity import Identity, pin_level
+from chronosdb.node.configuration.worker_addresses import FIRST, name_of
+from chronosdb.node.datadir import worker_identity
+from chronosdb.node.datadir.bootstrap import restored_cluster_id, set_up
+from chronosdb.node.datadir.identity import Identity, pin_level
+from chronosdb.node.datadir.markers import RESTORING
+from chronosdb.node.datadir.worker_config import config_of
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.topic_rules import DEFAULT_REPLICATION
-from chronosdb.node.workers import stamp
-from chronosdb.node.workers.places import FIRST, name_of
-from chronosdb.node.workers.plan import config_of
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, FeatureLevel, NodeInfo, NodeState, TopicInfo
 from chronosdb.raft.machine.placement import place
 from chronosdb.raft.offline import install_view
@@ -104,7 +104,7 @@ def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config
     """Return the configuration of the process that receives the data."""
     if config.workers > 1:
         # The supervisor finds the other workers new, and moves partitions to them.
-        first = stamp.read_or_make(env, replace(config, workers=1))
+        first = worker_identity.read_or_make(env, replace(config, workers=1))
         return config_of(config, FIRST, cluster_id=first.cluster_id)
     if not config.in_cluster:
         return config

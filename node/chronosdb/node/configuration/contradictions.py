@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from chronosdb.node.workers.places import fixed_ports
+from chronosdb.node.configuration.worker_addresses import fixed_ports
 from chronosdb.wire.units import format_duration
 
 if TYPE_CHECKING:

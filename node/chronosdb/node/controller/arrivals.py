@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
+from chronosdb.node.controller.election_rules import Seat
+from chronosdb.node.controller.failure_detector import Liveness
 from chronosdb.node.controller.fitness import Fitness
-from chronosdb.node.controller.liveness import Liveness
-from chronosdb.node.controller.seats import Seat
 from chronosdb.raft import ClusterView
 
 #: A cluster starts as long as all that are there have come within this time.

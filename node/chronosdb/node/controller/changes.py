@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from chronosdb.node.metadata import Metadata
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import (
     AlterPartitions,
     Command,

@@ -14,22 +14,22 @@ from typing import Final, Protocol
 
 import trio
 
-from chronosdb.node.clock import Signal
 from chronosdb.node.controller.arrivals import awaited, can_wait
 from chronosdb.node.controller.changes import submit_all
-from chronosdb.node.controller.electing import Elections
+from chronosdb.node.controller.election_rules import Key, Seat, open_seats
+from chronosdb.node.controller.elections import Elections
+from chronosdb.node.controller.failure_detector import Liveness
 from chronosdb.node.controller.fitness import Fitness, judge
 from chronosdb.node.controller.handovers import Handovers
-from chronosdb.node.controller.liveness import Liveness
 from chronosdb.node.controller.messages import Granted, Heartbeat
-from chronosdb.node.controller.mover import Mover
 from chronosdb.node.controller.options import ControllerOptions
-from chronosdb.node.controller.seats import Key, Seat, open_seats
+from chronosdb.node.controller.reassigner import Mover
 from chronosdb.node.controller.skew import far_off
-from chronosdb.node.environment import Environment
-from chronosdb.node.metadata import Metadata
-from chronosdb.node.peers.calls import Calls
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers.rpc import Calls
 from chronosdb.node.replication.messages import BadMessage, Fence, Fenced, Handover, decode, encode
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import NodeState, SetNodeState
 
 logger = logging.getLogger(__name__)

@@ -1,53 +1,121 @@
-"""Who leads a partition next (pure): somebody who surely has everything that was committed."""
+"""Holds elections: fences the in-sync replicas, compares, and has the outcome committed.
+
+Of those who may be elected the first who could lead at once is: one that has yet to compute what its log
+says, as after its views were lost, would keep everybody waiting, for a large log for minutes.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 
-from chronosdb.node.replication.messages import Trust
-from chronosdb.node.replication.quorum import quorum
+import trio
 
+from chronosdb.node.controller.changes import alter
+from chronosdb.node.controller.election_rules import Key, Seat, deserted, filled
+from chronosdb.node.controller.election_winner import Standing
+from chronosdb.node.controller.fencing import Fencing
+from chronosdb.node.controller.fitness import Fitness
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.replication.messages import Handover
+from chronosdb.node.replication.readiness import could_lead
+from chronosdb.raft import PartitionChange
 
-class Standing(NamedTuple):
-    """How far a replica's log goes, as of when it promised to take nothing more of an old epoch."""
-
-    #: Of the leader whose records end the log.
-    last_epoch: int
-    #: As far as it is synced.
-    end_lsn: int
-    trust: Trust = Trust.WITNESS
-
-
-def winner(isr: Sequence[str], standings: Mapping[str, Standing], fit: Sequence[str]) -> str | None:
-    """Of `fit`, the preferred first, who may lead and has most; None if that cannot be said yet.
-
-    Whatever was committed is with a quorum of the ISR. At least `surely` of those who answered are
-    of that quorum, so the one that comes `surely`-th by its log has all of it, and so has everyone
-    who is no worse.
-
-    That holds for witnesses only (I18). If they are too few although the whole ISR has responded, as
-    after a restore of every node, there is nobody left to wait for: unverified replicas then count,
-    and only the best log may win.
-    """
-    answered = _logs(isr, standings, Trust.WITNESS)
-    surely = quorum(len(isr)) - (len(isr) - len(answered))
-    if surely < 1 and all(node in standings for node in isr):
-        answered = _logs(isr, standings, Trust.UNVERIFIED)
-        surely = min(1, quorum(len(isr)) - (len(isr) - len(answered)))
-    if surely < 1:
-        return None
-    least = sorted(answered.values(), reverse=True)[surely - 1]
-    able = [node for node in fit if node in answered and answered[node] >= least]
-    # `max` takes the first of equals.
-    return max(able, key=answered.__getitem__, default=None)
+logger = logging.getLogger(__name__)
 
 
-def _logs(
-    isr: Sequence[str], standings: Mapping[str, Standing], worst: Trust
-) -> dict[str, tuple[int, int]]:
-    return {
-        node: (one.last_epoch, one.end_lsn)
-        for node, one in standings.items()
-        if node in isr and one.trust <= worst
-    }
+class Elections:
+    """One controller's."""
+
+    def __init__(self, me: str, metadata: Metadata, calls: Calls) -> None:
+        self._me = me
+        self._metadata = metadata
+        self._calls = calls
+        #: How this node itself is asked whether it could lead at once.
+        self.ready_here: Callable[[Handover], Awaitable[bool]] | None = None
+        self.fencing = Fencing(me, calls)
+        #: Partitions that nobody could be elected for.
+        self._vacant: frozenset[Key] = frozenset()
+        #: Those an election is held for just now. What it does looks like a reason for another one:
+        #: the leader that it fences says that it was refused.
+        self._under_way: set[Key] = set()
+
+    def is_under_way(self, seat: Seat) -> bool:
+        """Whether somebody fills this seat already."""
+        return seat.key in self._under_way
+
+    async def hold(self, seats: Sequence[Seat], fitness: Fitness) -> None:
+        """Fill these seats as far as possible, but for those that are being filled already."""
+        free = [seat for seat in seats if not self.is_under_way(seat)]
+        keys = {seat.key for seat in free}
+        self._under_way |= keys
+        try:
+            await self._hold(free, fitness)
+        finally:
+            self._under_way -= keys
+
+    async def _hold(self, seats: Sequence[Seat], fitness: Fitness) -> None:
+        """Those who may lead are asked first.
+
+        Others are waited for only where they are needed: most often they are dead.
+        """
+        standings = await self.fencing.standings(seats, fitness.able)
+        outcomes = {seat: filled(seat, standings[seat.key], fitness) for seat in seats}
+        open_ = [seat for seat, outcome in outcomes.items() if outcome is None]
+        if open_:
+            others = {node for seat in open_ for node in seat.isr} - fitness.able
+            for key, more in (await self.fencing.standings(open_, others)).items():
+                standings[key] |= more
+            outcomes |= {seat: filled(seat, standings[seat.key], fitness) for seat in open_}
+        elected = {seat: outcome for seat, outcome in outcomes.items() if outcome is not None}
+        async with trio.open_nursery() as nursery:
+            for seat in elected:
+                nursery.start_soon(self._prefer_ready, seat, standings[seat.key], fitness, elected)
+        left = [seat for seat in seats if seat not in elected]
+        await alter(self._metadata, [*elected.values(), *deserted(left, fitness)])
+        self._tell(elected, left)
+
+    async def _prefer_ready(
+        self,
+        seat: Seat,
+        standings: Mapping[str, Standing],
+        fitness: Fitness,
+        elected: dict[Seat, PartitionChange],
+    ) -> None:
+        """Elect the next best, if the best could not lead at once, and that one could."""
+        one, able = elected[seat], fitness.able
+        if one.leader == seat.wanted:
+            return  # it has been asked
+        while not await self._is_ready(seat, one.leader):
+            able -= {one.leader}
+            other = filled(seat, standings, replace(fitness, able=able))
+            if other is None:
+                return
+            one = other
+        elected[seat] = one
+
+    async def _is_ready(self, seat: Seat, node: str) -> bool:
+        question = Handover(*seat.key, seat.epoch, node)
+        if node == self._me:
+            return self.ready_here is None or await self.ready_here(question)
+        return await could_lead(self._calls, question)
+
+    def _tell(self, elected: Mapping[Seat, PartitionChange], left: Sequence[Seat]) -> None:
+        if elected:
+            leaders = Counter(one.leader for one in elected.values())
+            shown = ", ".join(f"{node} of {count}" for node, count in sorted(leaders.items()))
+            logger.info("elected to lead partitions: %s", shown)
+        news = [seat for seat in left if seat.key not in self._vacant]
+        self._vacant = (self._vacant | {seat.key for seat in left}) - {seat.key for seat in elected}
+        if news:
+            logger.warning(
+                "%d partitions have no leader, such as %s/%d: too few of the in-sync replicas answer"
+                " with an intact log, %s",
+                len(self._vacant),
+                news[0].topic,
+                news[0].partition,
+                ", ".join(news[0].isr),
+            )

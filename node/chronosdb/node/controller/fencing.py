@@ -9,9 +9,9 @@ from typing import Final, TypeAlias
 
 import trio
 
-from chronosdb.node.controller.elections import Standing
-from chronosdb.node.controller.seats import Key, Seat
-from chronosdb.node.peers.calls import CallFailed, Calls
+from chronosdb.node.controller.election_rules import Key, Seat
+from chronosdb.node.controller.election_winner import Standing
+from chronosdb.node.peers.rpc import CallFailed, Calls
 from chronosdb.node.replication.messages import (
     FENCES_MAX,
     BadMessage,

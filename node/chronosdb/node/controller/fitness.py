@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from chronosdb.node.controller.liveness import Liveness
+from chronosdb.node.controller.failure_detector import Liveness
 from chronosdb.raft import ClusterView, NodeInfo, NodeState
 
 

@@ -9,8 +9,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.controller.seats import Key, Seat
-from chronosdb.node.peers.calls import CallFailed, Calls
+from chronosdb.node.controller.election_rules import Key, Seat
+from chronosdb.node.peers.rpc import CallFailed, Calls
 from chronosdb.node.replication.messages import BadMessage, Handover, decode, encode
 
 logger = logging.getLogger(__name__)

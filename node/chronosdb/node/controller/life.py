@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from chronosdb.node.metadata import Metadata
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import BeginLife
 
 

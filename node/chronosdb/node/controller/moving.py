@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
+from chronosdb.node.controller.election_rules import Seat, seat_of
 from chronosdb.node.controller.fitness import Fitness
-from chronosdb.node.controller.seats import Seat, seat_of
 from chronosdb.raft import NOBODY, ClusterView, PartitionChange, TopicInfo
 
 

@@ -6,12 +6,12 @@ They only note what is wanted. The controller does it, whichever node that is by
 from __future__ import annotations
 
 from chronosdb.node.configuration.setting_kinds import read_dialled
-from chronosdb.node.controller import plans
+from chronosdb.node.configuration.worker_addresses import number_of
+from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import in_batches
 from chronosdb.node.controller.topic_updates import update_topic
-from chronosdb.node.controller.voting import all_voters_up, replacement_voter
-from chronosdb.node.metadata import Metadata
-from chronosdb.node.workers.places import number_of
+from chronosdb.node.controller.voters import all_voters_up, replacement_voter
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import (
     AdmitNode,
     AlterPartitions,
@@ -73,12 +73,12 @@ class Operations:
             NotFound: there is no such node.
         """
         await self._drain(node)
-        return plans.holdings(self._metadata.view, node)
+        return reassignment_plan.holdings(self._metadata.view, node)
 
     async def undrain_node(self, node: str) -> None:
         """Let a node keep what it still has, and get more. Raises NotFound."""
         info = await self._node(node)
-        if info.state in plans.LEAVING:
+        if info.state in reassignment_plan.LEAVING:
             await self._metadata.submit(SetNodeState(node, info.incarnation, NodeState.ALIVE.value))
 
     async def remove_node(self, node: str, *, force: bool = False) -> int:
@@ -103,17 +103,17 @@ class Operations:
             raise _unknown(node)
         if info is not None and info.has_left:
             return 0
-        if plans.holdings(view, node):
+        if reassignment_plan.holdings(view, node):
             await (self._evacuate(view, node) if force else self._drain_to_remove(view, node))
             view = self._metadata.view
-            if plans.holdings(view, node):
-                return plans.holdings(view, node)
+            if reassignment_plan.holdings(view, node):
+                return reassignment_plan.holdings(view, node)
         await self._take_vote(view, node)
         await self._metadata.submit(RemoveNode(node))
         return 0
 
     async def _drain_to_remove(self, view: ClusterView, node: str) -> None:
-        stuck = plans.immovable(view, node)
+        stuck = reassignment_plan.immovable(view, node)
         if stuck is not None:
             raise Conflict(
                 f"topic {stuck.name!r} keeps {len(stuck.replicas[0])} copies, and there are not so"
@@ -126,7 +126,7 @@ class Operations:
         if node in view.nodes:
             await self._drain(node, NodeState.LOST)
             view = self._metadata.view
-        moves, losses = plans.evacuated(view, node)
+        moves, losses = reassignment_plan.evacuated(view, node)
         for command in in_batches(PlanMoves, moves):
             await self._metadata.submit(command)
         for command in in_batches(AlterPartitions, losses):
@@ -177,14 +177,14 @@ class Operations:
 
     async def rebalance(self) -> int:
         """Spread all partitions over the nodes that are alive; returns how many are to move."""
-        moves = plans.rebalanced(await self._metadata.read())
+        moves = reassignment_plan.rebalanced(await self._metadata.read())
         for command in in_batches(PlanMoves, moves):
             await self._metadata.submit(command)
-        return plans.unfinished(self._metadata.view)
+        return reassignment_plan.unfinished(self._metadata.view)
 
     async def cancel_moves(self) -> None:
         """Leave partitions where they are, new copies that are under way too. Drains go on."""
-        moves = plans.cancelled(await self._metadata.read())
+        moves = reassignment_plan.cancelled(await self._metadata.read())
         for command in in_batches(PlanMoves, moves):
             await self._metadata.submit(command)
 
@@ -213,7 +213,7 @@ class Operations:
 
     async def moves_left(self) -> int:
         """How many partitions are on their way to somewhere else."""
-        return plans.unfinished(await self._metadata.read())
+        return reassignment_plan.unfinished(await self._metadata.read())
 
     async def _drain(self, node: str, state: NodeState = NodeState.DRAINING) -> None:
         """Until it is seen: a controller that had not, yet, may say right behind it that the node is fenced.
@@ -224,7 +224,7 @@ class Operations:
         while info.state is not state:
             await self._metadata.submit(SetNodeState(node, info.incarnation, state.value))
             info = await self._node(node)
-            if info.state in plans.LEAVING:
+            if info.state in reassignment_plan.LEAVING:
                 return
 
     async def _node(self, node: str) -> NodeInfo:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
-from chronosdb.node.metadata import Metadata
+from chronosdb.node.metadata.feature_gate import require_level
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.replication.quorum import default_min_insync
-from chronosdb.node.upgrade.gate import require_level
 from chronosdb.raft import (
     TOPIC_SETTINGS,
     FeatureLevel,

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from chronosdb.node.fanout.messages import NodeReading
 from chronosdb.node.health.pacer import Pacer
 from chronosdb.node.health.report import abbreviated
+from chronosdb.node.peers.fanout_messages import NodeReading
 from chronosdb.node.replication.quorum import default_min_insync, quorum
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
 from chronosdb.wire import messages as m

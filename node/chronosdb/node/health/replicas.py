@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from chronosdb.node.broker.partition_manager import Holding
 from chronosdb.node.health.pacer import Pacer
-from chronosdb.node.holding.holding import Holding
-from chronosdb.node.replication.copies import Copies
+from chronosdb.node.replication.replica_manager import Copies
 from chronosdb.raft import ClusterView
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind

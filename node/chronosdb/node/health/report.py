@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
-from chronosdb.node.observe.figure import Figure
+from chronosdb.node.monitoring.metric import Figure
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 

@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from chronosdb.node.cluster.disk_room import full_at
-from chronosdb.node.environment import Environment
+from chronosdb.node.broker.opener import PartitionDefaults
+from chronosdb.node.broker.partition_manager import Holding
+from chronosdb.node.controller.disk_space import full_at
 from chronosdb.node.health.pacer import Pacer
 from chronosdb.node.health.report import abbreviated
-from chronosdb.node.holding.holding import Holding
-from chronosdb.node.holding.opener import PartitionDefaults
-from chronosdb.node.metadata import Metadata
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import retention_for
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
 from chronosdb.wire.problems import ProblemKind

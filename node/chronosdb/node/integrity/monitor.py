@@ -6,8 +6,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.environment import Environment
 from chronosdb.node.integrity.quarantine import awaiting_republish, expire_tails
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 

@@ -14,8 +14,6 @@ from typing import Final, Protocol
 
 import trio
 
-from chronosdb.node.clock import Signal
-from chronosdb.node.environment import Environment
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
@@ -27,6 +25,8 @@ from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import Failure, GroupQueue, RetryPolicy, RetryRows, RunSet
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver

@@ -11,18 +11,18 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from chronosdb.node.environment import Environment
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition, max_batch_bytes, open_log
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
-from chronosdb.node.partition.trimming.retirement import FOR_EVER, RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import FOR_EVER, RetentionLimits
 from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing.acks import Replication
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DamagedRecord, KeyValue, Log, LogOptions, OutOfRange
 
 #: The newest epochs whose fingerprints are read when a replica opens, at one small read each.

@@ -10,7 +10,6 @@ from functools import partial
 
 import trio
 
-from chronosdb.node.environment import Environment
 from chronosdb.node.partition.dispatcher import DeadLetter, Dispatcher
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.index.indexer import Indexer
@@ -18,8 +17,8 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.reader import first_since
-from chronosdb.node.partition.trimming.retirement import FOR_EVER, RetentionLimits, Retirement
-from chronosdb.node.partition.views.standing import Standing, standing
+from chronosdb.node.partition.trimming.trimmer import FOR_EVER, RetentionLimits, Retirement
+from chronosdb.node.partition.views.event_state import Standing, standing
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing import proposals
@@ -38,6 +37,7 @@ from chronosdb.node.partition.writing.proposals import (
     PublishOutcome,
     PublishProposal,
 )
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import PolicyError, RetryPolicy
 from chronosdb.wal import KeyValue, Log, LogOptions
 from chronosdb.wire import EventBatch

@@ -14,12 +14,12 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.environment import Network
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
 from chronosdb.node.peers.handshake import Dialling, Judge, Keys, Refused, Self
-from chronosdb.node.peers.network import split_address
 from chronosdb.node.peers.outbox import Outbox
 from chronosdb.node.peers.streams import nonce, read_frame
+from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.environment import Network
 
 logger = logging.getLogger(__name__)
 

@@ -16,10 +16,10 @@ from typing import Final, TypeAlias
 
 import trio
 
-from chronosdb.node.environment import Listeners
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
 from chronosdb.node.peers.handshake import Answering, Judge, Keys, Refused, Self
 from chronosdb.node.peers.streams import nonce, read_frame
+from chronosdb.node.runtime.environment import Listeners
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from chronosdb.node.clock import Signal
+from chronosdb.node.runtime.clock import Signal
 
 #: More waiting than this, and frames are dropped.
 BYTES_MAX: Final = 32 * 1024 * 1024

@@ -7,12 +7,12 @@ from collections.abc import Callable, Mapping
 
 import trio
 
-from chronosdb.node.environment import Listeners, Network
-from chronosdb.node.peers.chance import Chance
 from chronosdb.node.peers.handshake import Refusal, Refused, Self
 from chronosdb.node.peers.link import Link, LinkOwner
 from chronosdb.node.peers.listener import Handler, Listener, ListenerOwner
-from chronosdb.node.peers.roster import Member, Roster
+from chronosdb.node.peers.membership import Member, Roster
+from chronosdb.node.runtime.environment import Listeners, Network
+from chronosdb.node.runtime.random_source import Chance
 
 logger = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.history import History
-from chronosdb.node.replay.courses import UNBOUNDED, Course, FireCourse, PublishCourse, Span
-from chronosdb.node.replay.schedule import ScheduleCourse
+from chronosdb.node.replay.scans import UNBOUNDED, Course, FireCourse, PublishCourse, Span
+from chronosdb.node.replay.schedule_scan import ScheduleCourse
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound
 from chronosdb.wire.limits import MIN_TIME_MS

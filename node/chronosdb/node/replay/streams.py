@@ -8,14 +8,14 @@ from typing import Final
 
 import trio
 
-from chronosdb.node import faults
-from chronosdb.node.broker import Broker
-from chronosdb.node.clock import Signal
+from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.replay.courses import Course, Rows
-from chronosdb.node.replay.gather import Gatherer, Selection
 from chronosdb.node.replay.opening import course_from, first_place, is_gone
+from chronosdb.node.replay.reader import Gatherer, Selection
+from chronosdb.node.replay.scans import Course, Rows
+from chronosdb.node.runtime import errors
+from chronosdb.node.runtime.clock import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotLeader, Overloaded
@@ -176,7 +176,7 @@ class _Stream:
             # A log that is closed is a node that stops in order.
             level = logging.DEBUG if isinstance(error, LogClosed) else logging.ERROR
             logger.log(level, "a replay of %s met its log: %s", self._name, error)
-            error = faults.of_log(error)
+            error = errors.of_log(error)
         return m.ReplayEnd(self.number, error.code, error.message, error.retryable, error.details)
 
 

@@ -14,7 +14,7 @@ import trio
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.views.state import durable_lsn
 from chronosdb.node.replication.follower import CommittedLost, Follower
-from chronosdb.node.replication.mending import Mender, extent_around, place_of
+from chronosdb.node.replication.repair import Mender, extent_around, place_of
 from chronosdb.wal import (
     DamagedRecord,
     DiskFull,

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
+from chronosdb.node.datadir.json_file import read_setup
 from chronosdb.node.replication.messages import Trust
-from chronosdb.node.setup_file import read_setup
 from chronosdb.wal import Disk
 
 _FORMAT: Final = 1

@@ -13,16 +13,14 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.clock import Signal
 from chronosdb.node.integrity.quarantine import save_tail
 from chronosdb.node.integrity.watermarks import LogWatermarks
 from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.opening import OpenCopy, OpenPartition
-from chronosdb.node.partition.stored.carried import CarriedIndex
+from chronosdb.node.partition.stored.carry_index import CarriedIndex
 from chronosdb.node.partition.trimming.prefix import Forgettable, what_goes
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
-from chronosdb.node.replication.applying import Applier
-from chronosdb.node.replication.mending import place_of
+from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.messages import (
     REIGNS_MAX,
     AppendAnswer,
@@ -31,6 +29,8 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
+from chronosdb.node.replication.repair import place_of
+from chronosdb.node.runtime.clock import Signal
 from chronosdb.wal import BadCopy, DamagedRecord, DiskFull, Log, LogDamaged, Point, Record
 
 logger = logging.getLogger(__name__)

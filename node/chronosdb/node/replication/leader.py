@@ -15,17 +15,17 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.clock import Signal
 from chronosdb.node.partition.opening import OpenCopy, OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.writing.acks import Deposed, unless_damaged
 from chronosdb.node.replication import quorum
-from chronosdb.node.replication.applying import Applier
+from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.assignment import Assignment, LeaseView
-from chronosdb.node.replication.feed import Feed
-from chronosdb.node.replication.insync import InSync
+from chronosdb.node.replication.follower_progress import Feed
+from chronosdb.node.replication.isr import InSync
 from chronosdb.node.replication.sender import Sender
+from chronosdb.node.runtime.clock import Signal
 from chronosdb.wal import DamagedRecord, DiskFull, Log, Record
 from chronosdb.wire.errors import ChronosError, NotLeader
 

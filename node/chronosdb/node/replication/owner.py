@@ -9,15 +9,15 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.environment import Threads
 from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.assignment import Assignment, Propose
 from chronosdb.node.replication.fences import Fences
-from chronosdb.node.replication.insync import InSync
+from chronosdb.node.replication.isr import InSync
 from chronosdb.node.replication.leader import TermOwner, keep_room
-from chronosdb.node.replication.mending import Mender
 from chronosdb.node.replication.messages import Trust
+from chronosdb.node.replication.repair import Mender
+from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import DiskFull, Log
 
 #: Between two looks whether a full disk has room.

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.peers.calls import CallFailed, Calls
+from chronosdb.node.peers.rpc import CallFailed, Calls
 from chronosdb.node.replication.messages import BadMessage, Handover, decode, encode
 
 #: Who says nothing for so long could not.

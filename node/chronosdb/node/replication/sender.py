@@ -16,11 +16,9 @@ from typing import Final, TypeVar
 import trio
 from msgspec import Struct
 
-from chronosdb.node.clock import Signal
-from chronosdb.node.environment import Threads
-from chronosdb.node.peers.calls import CallFailed, Calls
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.replication.feed import Feed
+from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.replication.follower_progress import Feed
 from chronosdb.node.replication.messages import (
     ITEMS_MAX,
     Append,
@@ -33,6 +31,8 @@ from chronosdb.node.replication.messages import (
     encode,
 )
 from chronosdb.node.replication.options import ReplicationOptions
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import DamagedRecord
 
 logger = logging.getLogger(__name__)

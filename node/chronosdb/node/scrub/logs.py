@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from chronosdb.node.environment import Threads
 from chronosdb.node.partition.opening import OpenCopy
+from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.scrub.progress import CorruptRange, Progress
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle

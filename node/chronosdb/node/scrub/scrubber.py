@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 import trio
 
-from chronosdb.node.environment import Environment
-from chronosdb.node.observe.figure import Figure, figure
+from chronosdb.node.monitoring.metric import Figure, figure
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.scrub.logs import LogScrubber, describe
 from chronosdb.node.scrub.progress import Cursor, load_progress
 from chronosdb.node.scrub.targets import ScrubTarget

@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.wal.scrubbing import STEP_BYTES
+from chronosdb.wal.scrub import STEP_BYTES
 
 #: The pause after a step is at least this multiple of the step's duration, up to `_BACKOFF_MAX_S`.
 #: The scrub thus works a tenth of the time at most, and slows down when the node or its disk is busy.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from chronosdb.node.environment import Threads
 from chronosdb.node.partition.stored.due import Due, joined
+from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from chronosdb.client import Client
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.workers.places import name_of, peer_address
+from chronosdb.node.configuration.worker_addresses import name_of, peer_address
 
 
 async def admit(db: Client, config: Config, numbers: Sequence[int]) -> None:

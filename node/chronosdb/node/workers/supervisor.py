@@ -14,19 +14,19 @@ from typing import Final
 import trio
 
 from chronosdb.client import connect
-from chronosdb.node.backup.markers import check_complete
-from chronosdb.node.cluster.set_up import charter_path
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import Address
-from chronosdb.node.environment import Environment, names_address
-from chronosdb.node.observe import http
-from chronosdb.node.peers.network import split_address
-from chronosdb.node.workers import stamp as stamps
+from chronosdb.node.configuration.worker_addresses import FIRST, name_of
+from chronosdb.node.datadir import worker_identity as stamps
+from chronosdb.node.datadir.bootstrap import charter_path
+from chronosdb.node.datadir.markers import check_complete
+from chronosdb.node.datadir.worker_config import arguments, config_of
+from chronosdb.node.frontends.http import server
+from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.environment import Environment, names_address
+from chronosdb.node.workers.endpoints import WorkerPages
 from chronosdb.node.workers.membership import admit, retire
-from chronosdb.node.workers.pages import WorkerPages
-from chronosdb.node.workers.places import FIRST, name_of
-from chronosdb.node.workers.plan import arguments, config_of
-from chronosdb.node.workers.supervised import Supervised
+from chronosdb.node.workers.process import Supervised
 from chronosdb.wal import DataDir
 
 logger = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ class Supervisor:
                 if config.http is not None:
                     pages = WorkerPages(list(workers.values()), self._env.network)
                     with names_address(str(config.http)):
-                        await nursery.start(http.serve, pages, str(config.http))
+                        await nursery.start(server.serve, pages, str(config.http))
                 await self._start(nursery, workers, stamp)
                 address = workers[FIRST].address
                 assert address is not None

@@ -1,6 +1,6 @@
 """One Raft participant: PySyncObj, with everything around it that makes it safe to use.
 
-Elections are held until they can be won (`canvass.py`), messages pass the guards, and who votes is
+Elections are held until they can be won (`pre_vote.py`), messages pass the guards, and who votes is
 what the log says (`membership.py`).
 """
 
@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from chronosdb.raft.consensus import canvass, guards
-from chronosdb.raft.consensus.canvass import Canvass
+from chronosdb.raft.consensus import guards, pre_vote
 from chronosdb.raft.consensus.facades import JournalFacade, SnapshotFacade
 from chronosdb.raft.consensus.library import Library, Random
 from chronosdb.raft.consensus.membership import Membership
+from chronosdb.raft.consensus.pre_vote import Canvass
 from chronosdb.raft.consensus.restricted_vote import RestrictedVote
 from chronosdb.raft.consensus.transport import Message, Transport
 from chronosdb.raft.disk.snapshot import Snapshot
@@ -302,7 +302,7 @@ class Core:
             case "pre_vote":
                 lately = self._clock() - self._heard_at < self._options.election_min_s
                 heard = self.is_leader or lately
-                said = canvass.answer(message, self.term, self._last(), leader_is_heard=heard)
+                said = pre_vote.answer(message, self.term, self._last(), leader_is_heard=heard)
                 granted = said["granted"] and self._may_vote_for(message)
                 self._send(peer, {**said, "granted": granted})
             case "pre_vote_answer" if term <= self.term:

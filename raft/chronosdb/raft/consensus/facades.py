@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, overload
 
 from chronosdb.raft.consensus.membership import Membership
-from chronosdb.raft.disk.ballot import Ballot
+from chronosdb.raft.disk.hard_state import Ballot
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry
 from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile, decode_snapshot

@@ -89,7 +89,7 @@ _SHAPES: Mapping[str, tuple[Mapping[str, _Check], ...]] = {
     "append_entries": (_ENTRIES, _SNAPSHOT),
     "next_node_idx": (_ACK,),
     "timeout_now": (_TERM,),
-    # Ours, never shown to PySyncObj: see `canvass.py`.
+    # Ours, never shown to PySyncObj: see `pre_vote.py`.
     "pre_vote": (_VOTE,),
     "pre_vote_answer": (_PRE_VOTE_ANSWER,),
     "outdated": (_TERM,),

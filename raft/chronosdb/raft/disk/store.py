@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
-from chronosdb.raft.disk.ballot import Ballot
+from chronosdb.raft.disk.hard_state import Ballot
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile
 from chronosdb.raft.disk.storage import Storage

@@ -14,11 +14,11 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.clock import Signal
-from chronosdb.node.environment import Threads
 from chronosdb.node.partition.index.builder import Builder
 from chronosdb.node.partition.index.event_index import EventIndex, Plan
 from chronosdb.node.partition.index.index_file import UnusableIndex
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 
 logger = logging.getLogger(__name__)

@@ -8,7 +8,6 @@ from typing import Final, TypeVar
 import numpy as np
 import trio
 
-from chronosdb.node.environment import Threads
 from chronosdb.node.partition.index.lookup import Lookup
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.due import Due, Int64s
@@ -16,6 +15,7 @@ from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, Slice
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.runtime.environment import Threads
 
 T = TypeVar("T")
 

@@ -11,7 +11,6 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.clock import Clock, Signal
 from chronosdb.node.partition.index.lookup import EVENTS_MAX
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import PageBuffer
@@ -19,6 +18,7 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.page import streaks
 from chronosdb.node.partition.stored.reader import Slice, count_of
 from chronosdb.node.partition.views.timers import Timers
+from chronosdb.node.runtime.clock import Clock, Signal
 from chronosdb.wal import WalError
 
 #: One read covers `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.

@@ -25,7 +25,7 @@ from chronosdb.wal import Draft, OutOfRange, Record
 from chronosdb.wire import BatchBuilder, EventBatch
 
 #: Of one record. Small, because a publisher may have to wait for it.
-#: The first may not be lowered: `carried.py` looks so far for a run.
+#: The first may not be lowered: `carry_index.py` looks so far for a run.
 EVENTS_MAX: Final = 2048
 BYTES_MAX: Final = 256 * 1024
 

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.carry_index import CarriedIndex
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.stored.page import Page, streaks
 from chronosdb.node.partition.stored.records import Kind, Run

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.carried import Gone
 from chronosdb.node.partition.stored.carry import BYTES_MAX, EVENTS_MAX, Bools, Carry, Load, Run
+from chronosdb.node.partition.stored.carry_index import Gone
 from chronosdb.node.partition.stored.due import Due, Int64s, joined
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import PendingSet

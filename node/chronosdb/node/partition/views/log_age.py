@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from chronosdb.node.clock import CREDIBLE_STEP_MS
-from chronosdb.node.partition.views.forgetting import Place
+from chronosdb.node.partition.views.dedup_expiry import Place
+from chronosdb.node.runtime.clock import CREDIBLE_STEP_MS
 
 #: Log time that is ahead by less is left for the clock to catch up with.
 _AHEAD_MS: Final = 600_000

@@ -19,15 +19,15 @@ import numpy as np
 
 from chronosdb.node.partition.index.event_index import EventIndex
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.carried import CarriedIndex
 from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.carry_index import CarriedIndex
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
 from chronosdb.node.partition.stored.records import GroupStands, Kind
 from chronosdb.node.partition.views import checkpoint_chain
 from chronosdb.node.partition.views.dedup import DedupIndex
+from chronosdb.node.partition.views.dedup_expiry import Forgetting, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, Reign
-from chronosdb.node.partition.views.forgetting import Forgetting, Place
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers

@@ -13,7 +13,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.views.standing import Standing
+from chronosdb.node.partition.views.event_state import Standing
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
 from chronosdb.wal import Draft

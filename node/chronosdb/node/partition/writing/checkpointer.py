@@ -15,10 +15,10 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.clock import Signal
-from chronosdb.node.environment import Environment
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DamagedRecord
 
 logger = logging.getLogger(__name__)

@@ -15,9 +15,6 @@ from typing import Final
 
 import trio
 
-from chronosdb.node import faults
-from chronosdb.node.clock import Signal
-from chronosdb.node.environment import Environment
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due, joined
@@ -26,16 +23,19 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks, Deposed, Replication, unless_damaged
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
+from chronosdb.node.partition.writing.coalescing import Published, join_small
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.node.partition.writing.disk_watch import DiskWatch
-from chronosdb.node.partition.writing.joining import Published, join_small
-from chronosdb.node.partition.writing.late_answers import LateAnswers
+from chronosdb.node.partition.writing.deferred_responses import LateAnswers
+from chronosdb.node.partition.writing.disk_monitor import DiskWatch
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
 from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Staging
-from chronosdb.node.reply import Reply
+from chronosdb.node.runtime import errors
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.future import Reply
 from chronosdb.wal import DamagedRecord, DiskFull, Draft, Log, OutOfFiles, OutOfRange, Record
 from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
 
@@ -397,7 +397,7 @@ class Committer:
             except ChronosError as error:
                 decisions.refused.append((proposal, error))
             except (DamagedRecord, OutOfFiles, OutOfRange) as error:
-                decisions.refused.append((proposal, faults.of_log(error)))
+                decisions.refused.append((proposal, errors.of_log(error)))
             else:
                 decisions.accepted.append(proposal)
                 if draft is not None:
@@ -417,7 +417,7 @@ class Committer:
             try:
                 await needed.read()
             except (DamagedRecord, OutOfFiles, OutOfRange) as error:
-                proposal.refused(faults.of_log(error))
+                proposal.refused(errors.of_log(error))
                 waiting.remove(proposal)
         if self._refusal is not None:
             self._queue.put_back(waiting)
@@ -510,7 +510,7 @@ class Committer:
         try:
             await self._env.threads.run(self._log.drop_before, lsn)
         except DiskFull as full:
-            error = faults.of_log(full)
+            error = errors.of_log(full)
         if self._replication is not None:
             self._replication.trimmed()
         self._state.index.on_change()

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import trio
 
-from chronosdb.node.clock import Signal
-from chronosdb.node.environment import Environment
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.environment import Environment
 
 
 class Loader:

@@ -16,7 +16,7 @@ import numpy as np
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Stored
-from chronosdb.node.partition.views.standing import Standing, standing
+from chronosdb.node.partition.views.event_state import Standing, standing
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits

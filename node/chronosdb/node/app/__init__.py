@@ -1,0 +1,1 @@
+"""Wiring, startup and shutdown of a standalone or clustered node."""

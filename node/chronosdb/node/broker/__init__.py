@@ -1,0 +1,1 @@
+"""Topics, the partitions hosted on this node, and routing to partition leaders."""

@@ -1,0 +1,273 @@
+"""The dead-letter office: moves what used up its attempts to the topic `<topic>.dlq`.
+
+First the copy is on disk there, then the original is settled here: a crash in between repeats the
+copy, and its id, made from the group's life and the position, makes the repetition a duplicate. An
+event therefore is never in neither place.
+
+Letters wait in *lanes*, one per source partition, group and target partition, each with its own task:
+an unreachable target delays only its own letters. Their memory is charged to the group, whose dispatcher
+pauses it at a limit.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
+from typing import Final, NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+import trio
+
+from chronosdb.node.broker.router import Routes
+from chronosdb.node.partition.dead_letter_queue import LetterQueue
+from chronosdb.node.partition.dispatcher import DeadLetter
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.runtime import errors as faults
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.future import told
+from chronosdb.raft import TopicInfo
+from chronosdb.wal import WalError
+from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
+from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.errors import ChronosError, Conflict
+from chronosdb.wire.letters import SUFFIX, Facts, with_facts
+
+logger = logging.getLogger(__name__)
+
+_RETRY_S: Final = 1.0
+
+#: So many letters share an fsync: a handler that refuses everything makes more than fsyncs a second.
+_TOGETHER: Final = 256
+#: Fewer if they are large.
+_BATCH_BYTES: Final = 256 * 1024
+
+
+class Topics(Protocol):
+    """What the office needs of the broker."""
+
+    async def dead_letter_topic(self, name: str) -> TopicInfo:
+        """The dead-letter topic of this name, made where there is none yet."""
+        ...
+
+
+class _Route(NamedTuple):
+    source: Partition
+    group: str
+    since_ms: int
+    #: The partition of the dead-letter topic; None until the event's key has been read.
+    target: int | None
+
+
+@dataclass(slots=True)
+class _Lane:
+    route: _Route
+    #: Shared by all lanes to one target, so that an unreachable one ties up a single request.
+    turn: trio.Lock
+    letters: LetterQueue = field(default_factory=LetterQueue)
+    batch_size: int = _TOGETHER
+    charged_bytes: int = 0
+
+    def charge(self) -> None:
+        """Report the change in memory to the group's dispatcher."""
+        source, group, since_ms, _ = self.route
+        source.dispatcher.charge_letters(group, since_ms, self.letters.nbytes - self.charged_bytes)
+        self.charged_bytes = self.letters.nbytes
+
+
+class DeadLetterOffice:
+    """Copies dead letters until each is where it belongs."""
+
+    def __init__(self, topics: Topics, routes: Routes) -> None:
+        self._topics = topics
+        self._routes = routes
+        #: Invariant: each has a task, or is in `_unstarted`.
+        self._lanes: dict[_Route, _Lane] = {}
+        self._unstarted: deque[_Lane] = deque()
+        self._turns: WeakValueDictionary[tuple[str, int | None], trio.Lock] = WeakValueDictionary()
+        self._wake = Signal()
+        self._stopping = False
+
+    def post(self, partition: Partition, letters: Sequence[DeadLetter]) -> None:
+        """Take over letters of one group; they are settled when they have arrived."""
+        self._enqueue(_Route(partition, letters[0].group, letters[0].since_ms, None), letters)
+
+    def stop(self) -> None:
+        """Let `run` return; what is left is found again after a restart."""
+        self._stopping = True
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Deliver until stopped."""
+        async with trio.open_nursery() as nursery:
+            while not self._stopping:
+                while self._unstarted:
+                    nursery.start_soon(self._drain, self._unstarted.popleft())
+                await self._wake.wait()
+            nursery.cancel_scope.cancel()
+
+    def _enqueue(self, route: _Route, letters: Sequence[DeadLetter]) -> None:
+        lane = self._lanes.get(route)
+        if lane is None:
+            turn = self._turns.setdefault((route.source.id.topic, route.target), trio.Lock())
+            lane = self._lanes[route] = _Lane(route, turn)
+            self._unstarted.append(lane)
+            self._wake.set()
+        lane.letters.extend(letters)
+        lane.charge()
+
+    async def _drain(self, lane: _Lane) -> None:
+        """Empty a lane. If its source stops first, the next leader delivers the events again."""
+        source = lane.route.source
+        while lane.letters and not source.stopping:
+            try:
+                async with lane.turn:
+                    arrived = await self._send_batch(lane)
+                if arrived:
+                    await told(partial(source.dispatcher.dead_lettered, arrived))
+                for letter in arrived:
+                    _log(source, letter, source.id.topic + SUFFIX)
+            except ChronosError as error:
+                if not source.stopping:
+                    logger.warning("dead letters of %s wait: %s", source.id.topic, error)
+                    await trio.sleep(_RETRY_S)
+            lane.charge()
+        del self._lanes[lane.route]
+
+    async def _send_batch(self, lane: _Lane) -> list[DeadLetter]:
+        """Publish the next letters of a lane, and return those that have arrived.
+
+        Raises:
+            ChronosError: none has arrived; they stay in the lane.
+        """
+        source, _, _, target = lane.route
+        if source.stopping:  # Its topic may be deleted: do not create a dead-letter topic for it.
+            return []
+        topic = await self._topics.dead_letter_topic(source.id.topic + SUFFIX)
+        batch = {} if source.stopping else await self._take_batch(lane, topic.partitions)
+        if target is None or not batch:
+            return []
+        letters = list(batch)
+        try:
+            await self._routes.publish(
+                topic.name, target, EventBatch(encode_batch([*batch.values()]))
+            )
+        except ChronosError as error:
+            if (
+                error.retryable
+            ):  # Probe with one letter: requests that time out pile up at the target.
+                lane.batch_size = 1
+                lane.letters.put_back(letters)
+                raise
+            if len(letters) > 1:  # Bisect to find the letter that is refused.
+                lane.batch_size = len(letters) // 2
+                lane.letters.put_back(letters)
+                return []
+            # A conflict means that it was stored before a crash, with another reason.
+            if not isinstance(error, Conflict):
+                lane.letters.extend(letters)
+                raise
+        lane.batch_size = min(2 * lane.batch_size, _TOGETHER)
+        return letters
+
+    async def _take_batch(self, lane: _Lane, partitions: int) -> dict[DeadLetter, Row]:
+        """Take the next letters: return those for this lane's target, and move the others to theirs.
+
+        Raises:
+            ChronosError: the first event cannot be read; its letter is now the last of the lane.
+        """
+        route, letters = lane.route, lane.letters.take(lane.batch_size)
+        if route.target is None and partitions == 1:  # No need to read the keys.
+            self._enqueue(route._replace(target=0), letters)
+            return {}
+        try:
+            rows = await _copies(route.source, letters)
+        except ChronosError:
+            lane.letters.put_back(letters[1:])
+            lane.letters.extend(letters[:1])
+            raise
+        lane.letters.put_back(letters[len(rows) :])
+        by_target: defaultdict[int | None, dict[DeadLetter, Row]] = defaultdict(dict)
+        for letter, row in zip(letters, rows, strict=False):
+            if row is not None:
+                by_target[partition_for(row.key or None, row.message_id, partitions)][letter] = row
+        batch = by_target.pop(route.target, {})
+        for target, others in by_target.items():
+            self._enqueue(route._replace(target=target), list(others))
+        return batch
+
+
+def _log(source: Partition, letter: DeadLetter, name: str) -> None:
+    logger.info(
+        "%s/%d position %d of group %s went to %s after %d attempts: %s",
+        source.id.topic,
+        source.id.partition,
+        letter.position,
+        letter.group,
+        name,
+        letter.attempts,
+        letter.reason,
+    )
+
+
+async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row | None]:
+    """What the first of these say in the dead-letter topic; None for one that was acked since.
+
+    Raises:
+        ChronosError: the first event cannot be read.
+    """
+    wants = source.dispatcher.wants
+    wanted = list(takewhile(wants, letters))
+    if not wanted:  # Retention may have deleted these events.
+        return [None for _ in takewhile(lambda letter: not wants(letter), letters)]
+    runs = [(letter.position, letter.position + 1) for letter in wanted]
+    try:
+        due, pages = await source.events.at_positions(runs, _BATCH_BYTES)
+    except WalError as error:  # In a cluster, repair makes a later attempt succeed.
+        raise faults.of_log(error) from None
+    events = ((page.batch, i) for page in pages for i in range(page.batch.count))
+    found = zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False)
+    return [
+        _copy(source, letter, event, offset, due_ms) if wants(letter) else None
+        for letter, event, offset, due_ms in found
+    ]
+
+
+def _copy(
+    source: Partition, letter: DeadLetter, event: tuple[EventBatch, int], offset: int, due_ms: int
+) -> Row:
+    """Return an event as it goes to the dead-letter topic: same key and payload, more headers."""
+    batch, index = event
+    facts = Facts(
+        reason=letter.reason,
+        group=letter.group,
+        attempts=letter.attempts,
+        topic=source.id.topic,
+        partition=source.id.partition,
+        offset=offset,
+        message_id=batch.message_id(index).decode(errors="replace"),
+        schedule_ts=due_ms,
+    )
+    return Row(
+        message_id=_id(source, letter),
+        due_ms=NOW,
+        key=batch.key(index) or b"",
+        meta=with_facts(batch.meta(index), facts),
+        payload=batch.payload(index),
+        flags=RELATIVE,
+    )
+
+
+def _id(source: Partition, letter: DeadLetter) -> bytes:
+    place = (
+        source.id.topic_id,
+        source.id.partition,
+        letter.group,
+        letter.since_ms,
+        letter.position,
+    )
+    return b"dlq-" + hashlib.blake2b(repr(place).encode(), digest_size=16).hexdigest().encode()

@@ -1,0 +1,63 @@
+"""Applies changed topic settings to the partitions that this node leads."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from chronosdb.node.broker.opener import PartitionDefaults
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.partition import Partition, options_for, policy_for, retention_for
+from chronosdb.raft import Settings
+from chronosdb.wire.errors import InvalidArgument
+
+logger = logging.getLogger(__name__)
+
+
+class LiveSettings:
+    """Follows the metadata. Calls `on_retention` when it has given a partition retention limits."""
+
+    def __init__(
+        self, metadata: Metadata, defaults: PartitionDefaults, on_retention: Callable[[], None]
+    ) -> None:
+        self._metadata = metadata
+        self._defaults = defaults
+        self._on_retention = on_retention
+        #: The partitions led here, with the settings last applied to each.
+        self._applied: dict[Partition, Settings | None] = {}
+
+    def add(self, partition: Partition) -> None:
+        """Track a partition that starts serving. Its topic may have changed while it was opened."""
+        self._applied[partition] = None
+        self._apply(partition)
+
+    def remove(self, partition: Partition) -> None:
+        """Stop tracking a partition."""
+        self._applied.pop(partition, None)
+
+    async def run(self) -> None:
+        """Apply every change until cancelled."""
+        seen = None
+        while True:
+            changed, topics = self._metadata.changed, self._metadata.view.topics
+            if topics is not seen:
+                seen = topics
+                for partition, applied in self._applied.items():
+                    topic = topics.get(partition.id.topic)
+                    if topic is not None and topic.settings is not applied:
+                        self._apply(partition)
+            await changed.wait()
+
+    def _apply(self, partition: Partition) -> None:
+        topic, defaults = self._metadata.view.topics.get(partition.id.topic), self._defaults
+        if topic is None or topic.id != partition.id.topic_id:
+            return
+        self._applied[partition] = settings = topic.settings
+        retention = retention_for(defaults.retention, topic.name, settings)
+        partition.reconfigure(options_for(defaults.commit, settings), retention)
+        if retention:
+            self._on_retention()
+        try:
+            partition.dispatcher.set_policy(policy_for(defaults.retry, topic.name, settings))
+        except InvalidArgument as error:
+            logger.warning("topic %s contradicts this node's defaults: %s", topic.name, error)

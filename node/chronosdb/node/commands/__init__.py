@@ -1,0 +1,1 @@
+"""The `chronos` commands that need the node package: `backup`, `demo` and `log`."""

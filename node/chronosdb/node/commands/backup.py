@@ -1,0 +1,289 @@
+"""`chronos backup` and `chronos cluster recover`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from chronosdb.client import Client
+from chronosdb.client.administration.backup_source import BackupSource
+from chronosdb.client.cli.confirm import confirm
+from chronosdb.client.cli.context import App, Command, Group, pass_app
+from chronosdb.client.cli.exits import Exit, Failure
+from chronosdb.client.cli.output import counted
+from chronosdb.client.cli.values import format_bytes, format_time
+from chronosdb.node.backup.create import DEFAULT_KEEP, Created, create_backup
+from chronosdb.node.backup.errors import BackupError
+from chronosdb.node.backup.manifest import Manifest
+from chronosdb.node.backup.recover import Condition, RecoveryPlan, plan_recovery, recover
+from chronosdb.node.backup.repository import Repository
+from chronosdb.node.backup.restore import restore_backup
+from chronosdb.node.backup.verify import verify_backups
+from chronosdb.node.configuration.config import SETTINGS, ConfigError, resolve_config
+from chronosdb.node.configuration.setting_sources import flag_options
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.raft import ClusterView, RaftError
+from chronosdb.wal import OsDisk, WalError
+from chronosdb.wal.disk import full_disk_is_clean
+
+_EXISTING: Final = click.Path(exists=True, file_okay=False, resolve_path=True)
+_NUMBER: Final = click.IntRange(min=1)
+#: Restore takes every flag of chronos-node, and lists these in its help.
+_LISTED_SETTINGS: Final = ("data_dir", "node_id", "initial_cluster", "peer_listen", "workers")
+_MAY_BE_MISSING: Final = {
+    Condition.LEADER: "nothing, unless another node took over later",
+    Condition.IN_SYNC: "writes after the last record",
+    Condition.OUT_OF_SYNC: "writes after the last record (it was lagging)",
+    Condition.INCOMPLETE: "any events and cursors",
+    Condition.ABSENT: "EVERYTHING: the partition will be empty",
+}
+
+
+@click.group(cls=Group)
+def backup() -> None:
+    """Back up a running node or cluster; list, verify and restore backups."""
+
+
+@backup.command()
+@click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, resolve_path=True))
+@click.option(
+    "--keep",
+    type=_NUMBER,
+    metavar="N",
+    default=DEFAULT_KEEP,
+    show_default=True,
+    help="Keep the newest N backups in DIR and delete older ones.",
+)
+@click.option("--quick", is_flag=True, help="Check reused files by size, not by checksum.")
+@pass_app
+def create(app: App, directory: str, *, keep: int, quick: bool) -> None:
+    """Add a backup of the running node or cluster to DIR, on this machine.
+
+    Only records that DIR does not have yet are copied. After an interruption, run it again.
+    """
+
+    async def run(db: Client) -> Created:
+        source, progress = BackupSource(db), app.output.progress
+        with _reported(directory):
+            return await create_backup(
+                Environment(), source, directory, keep=keep, quick=quick, progress=progress
+            )
+
+    done = app.run(run)
+    _warn(app, done.warnings)
+    if app.json:
+        details = {"copied_bytes": done.copied_bytes, "pruned": done.pruned}
+        app.output.json(_summary(done.manifest, done.view) | details | {"warnings": done.warnings})
+        return
+    line = (
+        f"created backup {done.manifest.number} in {directory}: {_contents(done.view)},"
+        f" {format_bytes(done.manifest.size)} ({format_bytes(done.copied_bytes)} copied)"
+    )
+    app.output.text([line, *(f"deleted backup {n} (--keep {keep})" for n in done.pruned)])
+
+
+@backup.command("list")
+@click.argument("directory", metavar="DIR", type=_EXISTING)
+@pass_app
+def list_backups(app: App, directory: str) -> None:
+    """List the backups in DIR, oldest first."""
+    repository = Repository(OsDisk(), directory)
+    rows, errors = [], []
+    for number in repository.numbers():
+        try:
+            manifest = repository.manifest(number)
+            view = repository.metadata(manifest)
+        except (BackupError, RaftError) as error:
+            errors.append(str(error))
+            continue
+        if app.json:
+            app.output.json(_summary(manifest, view))
+        created, size = format_time(manifest.created_ms), format_bytes(manifest.size)
+        rows.append((number, created, manifest.cluster_id, size, _contents(view)))
+    if not app.json:
+        app.output.table(("BACKUP", "CREATED", "CLUSTER", "SIZE", "CONTENTS"), rows)
+    if errors:
+        raise Failure("; ".join(errors))
+
+
+@backup.command()
+@click.argument("directory", metavar="DIR", type=_EXISTING)
+@click.option("--backup", "number", type=_NUMBER, metavar="N", help="Verify only this backup.")
+@pass_app
+def verify(app: App, directory: str, number: int | None) -> None:
+    """Check every byte of the backups in DIR; name damaged files and exit with 1 if there are any."""
+    with _reported(directory):
+        results = verify_backups(Repository(OsDisk(), directory), number, app.output.progress)
+    for each, problems in results.items():
+        if app.json:
+            files = [{"path": one.path, "reason": one.reason} for one in problems]
+            app.output.json({"backup": each, "ok": not problems, "damaged": files})
+        else:
+            verdict = f"backup {each}: {'DAMAGED' if problems else 'ok'}"
+            app.output.text([verdict, *(f"  {one.path}: {one.reason}" for one in problems)])
+    damaged = [problems[0] for problems in results.values() if problems]
+    if damaged:
+        raise Failure(
+            f"{damaged[-1]}; {len(damaged)} of {counted(len(results), 'backup')} cannot be restored."
+            " Make a new one with `chronos backup create`"
+        )
+
+
+def _node_options() -> list[click.Option]:
+    options = flag_options(SETTINGS)
+    for option in options:
+        option.hidden = option.name not in _LISTED_SETTINGS
+    return options
+
+
+@backup.command(params=_node_options())
+@click.argument("directory", metavar="DIR", type=_EXISTING)
+@click.option("--config", metavar="FILE", help="The TOML file that the node will start with.")
+@click.option("--backup", "number", type=_NUMBER, metavar="N", help="Restore this one  [newest]")
+@pass_app
+def restore(app: App, /, directory: str, number: int | None, **settings: Any) -> None:
+    """Restore a backup from DIR into a new or empty data directory.
+
+    Pass the settings that the node will start with: all flags and variables of chronos-node work here.
+    For a cluster, restore the same backup on each node of initial_cluster, then start them.
+    """
+    env = Environment()
+    with _reported(directory):
+        config, _ = resolve_config(settings, os.environ, lambda path: Path(path).read_bytes())
+    with _reported(config.data_dir):
+        repository = Repository(env.disk, directory)
+        done = restore_backup(env, repository, config, number, app.output.progress)
+    _warn(app, done.warnings)
+    if app.json:
+        target = {
+            "data_dir": config.data_dir,
+            "node": done.identity.node_id,
+            "new_cluster": done.identity.cluster_id,
+            "written_bytes": done.written_bytes,
+            "warnings": done.warnings,
+        }
+        app.output.json(_summary(done.manifest, done.view) | target)
+        return
+    line = (
+        f"restored backup {done.manifest.number} of {format_time(done.manifest.created_ms)} into"
+        f" {config.data_dir}: {_contents(done.view)}, {format_bytes(done.written_bytes)}"
+    )
+    app.output.text([line])
+    if others := sorted(done.view.nodes.keys() - {done.identity.node_id}):
+        app.output.note(f"the same backup must also be restored on {', '.join(others)}")
+    app.output.note("start chronos-node with the same settings; its first start rebuilds the views")
+
+
+@click.command("recover", cls=Command)
+@click.option("--data-dir", type=_EXISTING, required=True, help="The stopped survivor's directory.")
+@click.option("--dry-run", is_flag=True, help="Only report what may be missing.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@pass_app
+def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> None:
+    """Turn a stopped survivor into a cluster of one.
+
+    Use it only when a majority of the nodes is lost for good. Data that only they had is lost, and they
+    can never rejoin. The command first reports what may be missing, then asks.
+    """
+    env = Environment()
+    with _reported(data_dir), plan_recovery(env, data_dir) as plan:
+        node = plan.charter.node_id
+        if app.json:
+            app.output.json(_plan_json(plan))
+        else:
+            _print_plan(app, plan)
+        if dry_run:
+            return
+        confirm(f"Make {node} a cluster of one? This cannot be undone.", yes=yes)
+        recover(env, plan)
+    app.output.note(
+        f"{node} is now a cluster of one, with one replica of everything. Start it with its usual"
+        " settings, then add nodes under new names with `chronos cluster add`"
+    )
+
+
+def _print_plan(app: App, plan: RecoveryPlan) -> None:
+    app.output.facts(
+        [
+            ("cluster", plan.charter.cluster_id),
+            ("survivor", plan.charter.node_id),
+            ("to be removed", ", ".join(plan.removed) or "none"),
+            ("metadata", f"version {plan.view.version}: {_contents(plan.view)}"),
+        ]
+    )
+    rows = [
+        (
+            f"{one.id.topic}/{one.id.partition}",
+            one.condition.replace("_", " "),
+            one.next_offset,
+            "-" if one.last_record_ms is None else format_time(one.last_record_ms),
+            _MAY_BE_MISSING[one.condition],
+        )
+        for one in plan.partitions
+    ]
+    app.output.table(("PARTITION", "REPLICA", "NEXT OFFSET", "LAST RECORD", "MAY BE MISSING"), rows)
+    app.output.text(
+        [
+            "Changes to topics, groups and schedules that this node never received may be missing too.",
+            "A lost ack repeats a delivery; a lost cancellation lets the event fire.",
+        ]
+    )
+
+
+def _plan_json(plan: RecoveryPlan) -> dict[str, Any]:
+    return {
+        "cluster": plan.charter.cluster_id,
+        "node": plan.charter.node_id,
+        "removed": plan.removed,
+        "metadata_version": plan.view.version,
+        "partitions": [
+            {
+                "topic": one.id.topic,
+                "partition": one.id.partition,
+                "replica": one.condition,
+                "next_offset": one.next_offset,
+                "last_record_ms": one.last_record_ms,
+                "may_be_missing": _MAY_BE_MISSING[one.condition],
+            }
+            for one in plan.partitions
+        ],
+    }
+
+
+def _summary(manifest: Manifest, view: ClusterView) -> dict[str, Any]:
+    return {
+        "backup": manifest.number,
+        "created_ms": manifest.created_ms,
+        "cluster": manifest.cluster_id,
+        "topics": len(view.topics),
+        "groups": len(view.groups),
+        "schedules": len(view.schedules),
+        "bytes": manifest.size,
+    }
+
+
+def _contents(view: ClusterView) -> str:
+    counts = {"topic": len(view.topics), "group": len(view.groups), "schedule": len(view.schedules)}
+    return ", ".join(counted(count, noun) for noun, count in counts.items())
+
+
+def _warn(app: App, warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        app.output.note(f"warning: {warning}")
+
+
+@contextmanager
+def _reported(directory: str) -> Iterator[None]:
+    """Turn the expected errors of work on a directory into command failures."""
+    try:
+        with full_disk_is_clean(f"write to {directory}"):
+            yield
+    except ConfigError as error:
+        raise Failure("; ".join(error.problems), Exit.USAGE) from error
+    except (BackupError, RaftError, WalError) as error:
+        raise Failure(str(error)) from error

@@ -1,0 +1,265 @@
+"""`chronos log`: read a partition's log on disk, with or without a running node. Changes no record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from itertools import islice
+from typing import Any, Final
+
+import click
+
+from chronosdb.client.cli.context import App, Group, pass_app
+from chronosdb.client.cli.exits import Exit, Failure
+from chronosdb.client.cli.output import counted, json_line
+from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time
+from chronosdb.node.integrity.quarantine import (
+    ASIDE,
+    TAIL,
+    Manifest,
+    is_republished,
+    mark_republished,
+    read_manifest,
+)
+from chronosdb.node.integrity.republish import Report, Republisher
+from chronosdb.node.partition.removal import is_going
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.describe import describe
+from chronosdb.wal import (
+    Disk,
+    Log,
+    LogDamaged,
+    LogOptions,
+    OsDisk,
+    Record,
+    VerifyReport,
+    WalError,
+    layout,
+    verify,
+)
+
+#: A data directory holds its logs this deep: worker-<n> / partitions / <topic id>-<partition>, the first if
+#: there are workers.
+_DEPTH_MAX: Final = 3
+#: At the root of a volume; it belongs to the file system, and only root may read it.
+_LOST_AND_FOUND: Final = "lost+found"
+
+_DIRECTORY: Final = click.Path(exists=True, file_okay=False)
+
+
+@click.group(cls=Group)
+def log() -> None:
+    """Verify, print and republish logs on disk: of one partition, or of a whole data directory."""
+
+
+@log.command("verify")
+@click.argument("directory", metavar="DIR", type=_DIRECTORY)
+@pass_app
+def verify_logs(app: App, directory: str) -> None:
+    """Read every byte of each log under DIR and report all damage; exit with 1 if there is any.
+
+    Beside a running node the newest bytes may look torn: they are being written.
+    """
+    disk = OsDisk()
+    logs = _logs_or_fail(disk, directory)
+    sizes = {path: _log_bytes(disk, path) for path in logs}
+    reports: list[VerifyReport] = []
+    with app.output.progress("verifying", sum(sizes.values())) as advance:
+        for path in logs:
+            report = _verify(disk, path)
+            if report is not None:
+                reports.append(report)
+            advance(sizes[path], path)
+    for report in reports:
+        if app.json:
+            app.output.json({**asdict(report), "ok": report.ok})
+        else:
+            app.output.text(str(report).splitlines())
+    damaged = sum(not report.ok for report in reports)
+    if damaged:
+        raise Failure(
+            f"damage in {damaged} of {counted(len(logs), 'log')}; restore what is damaged from a copy"
+        )
+
+
+@log.command()
+@click.argument("directory", metavar="DIR", type=_DIRECTORY)
+@click.option("--from-offset", type=click.IntRange(min=0), help="Begin at the record that adds it.")
+@click.option("--limit", type=click.IntRange(min=1), help="Print at most so many records.")
+@click.option("--payload", is_flag=True, help="Show the payload of each event as well.")
+@pass_app
+def dump(
+    app: App, directory: str, from_offset: int | None, limit: int | None, *, payload: bool
+) -> None:
+    """Print the records of the log in DIR, one on a line."""
+    disk = OsDisk()
+    path = _one_log(disk, directory)
+    as_line = json_line if app.json else _as_text
+    try:
+        for record in islice(_scan(disk, path, from_offset), limit):
+            app.output.text([as_line(_described(record, payload=payload, text=not app.json))])
+    except WalError as error:
+        raise Failure(f'{error}; "chronos log verify {path}" tells more') from None
+
+
+@log.command()
+@click.argument("directory", metavar="DIR", type=_DIRECTORY)
+@click.option("--topic", help="Publish to this topic. Needed for a log that is not quarantined.")
+@pass_app
+def republish(app: App, directory: str, topic: str | None) -> None:
+    """Publish quarantined events to the cluster again, and clear the alert.
+
+    DIR is a node's data directory, for every log in it that awaits this, or one log. The node may be
+    running. Events keep their ids, keys, headers and due times; lost cancels and reschedules are
+    repeated. An interrupted run can be repeated. Exits with 1 if the cluster rejects anything.
+    """
+    disk = OsDisk()
+    chosen = _to_republish(disk, directory, topic)
+    if not chosen and not app.json:
+        app.output.text([f"no quarantined log in {directory} awaits republishing"])
+    rejected = 0
+    for path, manifest in chosen.items():
+        target = topic or manifest.topic
+        if not target:
+            raise click.UsageError(f"{path} does not name its topic: give that path and --topic.")
+        try:
+            report = _republish(app, disk, path, target, manifest.from_lsn)
+            if not report.rejected and read_manifest(disk, path) is not None:
+                mark_republished(disk, path)
+        except WalError as error:
+            raise Failure(f"cannot finish republishing {path}: {error}") from None
+        rejected += report.rejected
+        if app.json:
+            app.output.json({"directory": path, "topic": target, **asdict(report)})
+        else:
+            summary = (
+                f"{path}: {counted(report.published, 'event')} republished to {target},"
+                f" {report.duplicates:,} already there, {report.changed:,} cancelled or rescheduled"
+            )
+            app.output.text([summary, *(f"  rejected: {reason}" for reason in report.reasons)])
+    if rejected:
+        raise Failure(
+            f"{counted(rejected, 'event')} rejected; see them with `chronos log dump --payload`."
+            " Moving the quarantined directory away clears the alert"
+        )
+
+
+def _to_republish(disk: Disk, directory: str, topic: str | None) -> dict[str, Manifest]:
+    logs = _logs_or_fail(disk, directory)
+    if logs == [directory]:
+        return {directory: read_manifest(disk, directory) or Manifest("", 0, 0)}
+    if topic is not None:
+        raise click.UsageError("--topic needs the directory of one log, not a data directory.")
+    found = {path: read_manifest(disk, path) for path in logs if ASIDE in path.rpartition("/")[2]}
+    return {path: one for path, one in found.items() if one and not is_republished(disk, path)}
+
+
+def _republish(app: App, disk: Disk, path: str, topic: str, from_lsn: int) -> Report:
+    reader = Log.open(disk, path, LogOptions(), log_id=None, writable=False)
+    try:
+        with app.output.progress("republishing", reader.end_lsn - reader.start_lsn) as advance:
+            report = app.run(
+                lambda client: Republisher(client, topic, reader, from_lsn).run(
+                    lambda nbytes: advance(nbytes, "")
+                )
+            )
+        if reader.recovery.damage:
+            raise LogDamaged(reader.recovery)
+    finally:
+        reader.close()
+    return report
+
+
+def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:
+    """Every directory at or below this one that holds segments, in order of name."""
+    try:
+        names = sorted(set(disk.listdir(directory)) - {_LOST_AND_FOUND})
+    except NotADirectoryError:
+        return []
+    if any(layout.segment_base(name) is not None for name in names):
+        return [directory]
+    if depth == 0:
+        return []
+    inner = (find_logs(disk, layout.join(directory, name), depth - 1) for name in names)
+    return [path for paths in inner for path in paths]
+
+
+def find_live_logs(disk: Disk, directory: str) -> list[str]:
+    """Return the logs of `find_logs` that are neither set aside nor saved tails."""
+    names = {path: path.rpartition("/")[2] for path in find_logs(disk, directory)}
+    return [path for path, name in names.items() if ASIDE not in name and TAIL not in name]
+
+
+def _logs_or_fail(disk: Disk, directory: str) -> list[str]:
+    logs = find_logs(disk, directory)
+    if not logs:
+        raise Failure(f"there is no log in {directory}", Exit.NOT_FOUND)
+    return logs
+
+
+def _one_log(disk: Disk, directory: str) -> str:
+    logs = _logs_or_fail(disk, directory)
+    if len(logs) > 1:
+        raise click.UsageError(
+            f"{directory} holds {counted(len(logs), 'log')}; name one: {', '.join(logs)}."
+        )
+    return logs[0]
+
+
+def _log_bytes(disk: Disk, directory: str) -> int:
+    names = [name for name in disk.listdir(directory) if layout.segment_base(name) is not None]
+    return sum(disk.size(layout.join(directory, name)) for name in names)
+
+
+def _verify(disk: Disk, directory: str) -> VerifyReport | None:
+    """None: a running node removes it, or has: what is missing there is not lost."""
+    names: list[str] = []
+    try:
+        names = disk.listdir(directory)
+        report = verify(disk, directory)
+    except (WalError, FileNotFoundError) as error:
+        if is_going(disk, directory):
+            return None
+        if isinstance(error, WalError):
+            raise Failure(str(error)) from None
+        if disk.listdir(directory) == names:
+            raise
+        # A running node has deleted its oldest segments meanwhile: the log begins later now.
+        return _verify(disk, directory)
+    return report if report.ok or not is_going(disk, directory) else None
+
+
+def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Record]:
+    reader = Log.open(disk, directory, LogOptions(), log_id=None, writable=False)
+    try:
+        start = None if from_offset is None else reader.at_offset(from_offset).lsn
+        yield from reader.scan(start)
+        if reader.recovery.damage:
+            # Opening found it, and the scan ended before it.
+            raise LogDamaged(reader.recovery)
+    finally:
+        reader.close()
+
+
+def _described(record: Record, *, payload: bool, text: bool) -> dict[str, Any]:
+    """What the header and the body say, in the order in which a reader wants it."""
+    body = describe(record)
+    if payload and record.kind == records.Kind.PUBLISH:
+        batch = records.read_batch(record)
+        for i, event in enumerate(body["events"]):
+            raw = batch.payload(i)
+            event.update({"payload": bytes_text(raw)} if text else bytes_fields("payload", raw))
+    return {
+        "lsn": record.lsn,
+        "ts_ms": record.ts_ms,
+        "kind": body.pop("kind"),
+        "epoch": record.epoch,
+        "offset": record.offset,
+        "position": record.position,
+        **body,
+    }
+
+
+def _as_text(described: dict[str, Any]) -> str:
+    time, kind = format_time(described.pop("ts_ms")), described.pop("kind")
+    return f"{described.pop('lsn'):>10}  {time}  {kind:<8} {json_line(described)}"

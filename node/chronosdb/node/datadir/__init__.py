@@ -1,0 +1,1 @@
+"""The data directory: identity, bootstrap and the view store."""

@@ -1,0 +1,77 @@
+"""The stamp of a data directory: which cluster and which node it belongs to."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from chronosdb.node.configuration.settings import ConfigError
+from chronosdb.node.datadir.json_file import read_setup
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.wal.layout import DataDir
+
+#: At feature level 0. Each level adds one, so a version refuses a directory of a level it does not know.
+_FORMAT: Final = 1
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """Written when the directory is first used, and again when the feature level rises."""
+
+    format: int
+    cluster_id: str
+    node_id: str
+
+    @property
+    def pinned_level(self) -> int:
+        """The feature level that a version must support to open this directory."""
+        return self.format - _FORMAT
+
+
+_DECODER: Final = msgspec.json.Decoder(Identity)
+
+
+def load_or_create(
+    env: Environment, data_dir: DataDir, node_id: str, cluster_id: str = ""
+) -> Identity:
+    """The stamp of `data_dir`; a new one is made for a new directory. Empty ids: any.
+
+    Raises:
+        ConfigError: it is another node's or another cluster's; or as `read_identity`.
+    """
+    identity = read_identity(env, data_dir)
+    if identity is None:
+        identity = Identity(
+            _FORMAT,
+            cluster_id or f"{env.random.getrandbits(64):016x}",
+            node_id or f"node-{env.random.getrandbits(32):08x}",
+        )
+        env.disk.write_file_atomic(data_dir.identity, msgspec.json.encode(identity))
+        return identity
+    for what, asked, found in (
+        ("node", node_id, identity.node_id),
+        ("cluster", cluster_id, identity.cluster_id),
+    ):
+        if asked not in {"", found}:
+            problem = (
+                f"{data_dir.path} belongs to {what} {found!r}, not to {asked!r};"
+                " use its name or another directory"
+            )
+            raise ConfigError([problem])
+    return identity
+
+
+def read_identity(env: Environment, data_dir: DataDir) -> Identity | None:
+    """The stamp of `data_dir`; None: it is new. Raises as `read_setup`."""
+    return read_setup(env.disk, data_dir.identity, _DECODER, _FORMAT + env.supported_level)
+
+
+def pin_level(env: Environment, data_dir: DataDir, identity: Identity, level: int) -> Identity:
+    """Make versions below feature level `level` refuse `data_dir`, and return the new identity.
+
+    Raises:
+        DiskFull: nothing was changed.
+    """
+    pinned = msgspec.structs.replace(identity, format=_FORMAT + level)
+    env.disk.write_file_atomic(data_dir.identity, msgspec.json.encode(pinned))
+    return pinned

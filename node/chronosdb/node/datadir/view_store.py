@@ -1,0 +1,87 @@
+"""Opens the node's view store, and discards it after any sign of damage.
+
+Views can always be computed from the logs, so all damage is handled alike: the node stops and leaves
+a marker file, and the next start begins with an empty store.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Final
+
+import trio
+
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.wal import Disk, KeyValue, ViewsDamaged
+from chronosdb.wal.layout import DataDir, join
+
+logger = logging.getLogger(__name__)
+
+_MARKER_SUFFIX: Final = ".doubtful"
+_CRASH_REPORT: Final = "crash-report"
+#: LevelDB maps its tables into memory, so a bad sector in one kills the process with SIGBUS.
+_SIGBUS_REPORT: Final = "Fatal Python error: Bus error"
+
+
+@contextmanager
+def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> Iterator[KeyValue]:
+    """Open the store; it is empty if it was missing, is unreadable, or failed in the last run.
+
+    Raises:
+        ViewsDamaged: the store reported damage, and the block was cancelled.
+    """
+    marker = data_dir.views + _MARKER_SUFFIX
+    crash_report = join(data_dir.path, _CRASH_REPORT)
+    if report := _read_crash_report(env.disk, crash_report):
+        logger.error("the last run of this node crashed:\n%s", report)
+    if _SIGBUS_REPORT in report:
+        env.disk.write_file_atomic(marker, b"")
+    if env.disk.exists(marker):
+        logger.warning(
+            "the views in %s failed before; they are rebuilt from the logs", data_dir.views
+        )
+        env.discard_views(data_dir.views)
+        env.disk.unlink(marker)
+    try:
+        with (
+            env.record_crashes(crash_report),
+            closing(env.open_views(data_dir.views, write_buffer_bytes)) as views,
+            _fail_on_damage(views),
+        ):
+            yield views
+    except BaseException as error:
+        if _is_views_damage(error):
+            env.disk.write_file_atomic(marker, b"")
+        raise
+
+
+@contextmanager
+def _fail_on_damage(views: KeyValue) -> Iterator[None]:
+    """Cancel the block and raise, even if a request handler caught the store's error."""
+    errors: list[ViewsDamaged] = []
+    token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
+
+    def cancel(error: ViewsDamaged) -> None:
+        errors.append(error)
+        token.run_sync_soon(scope.cancel)
+
+    views.on_damage(cancel)
+    with scope:
+        yield
+    if errors:
+        raise errors[0]
+
+
+def _read_crash_report(disk: Disk, path: str) -> str:
+    with suppress(OSError):
+        if disk.exists(path):
+            return disk.read_file(path).decode(errors="replace").strip()
+    return ""
+
+
+def _is_views_damage(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_views_damage, error.exceptions))
+    return isinstance(error, ViewsDamaged)

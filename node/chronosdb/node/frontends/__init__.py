@@ -1,0 +1,1 @@
+"""Client listeners: connections, encoding and backpressure."""

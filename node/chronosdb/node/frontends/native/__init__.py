@@ -1,0 +1,1 @@
+"""The listener for the native protocol (docs/protocol.md)."""

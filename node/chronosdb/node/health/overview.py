@@ -1,0 +1,199 @@
+"""How the cluster is, put together from the metadata, the controller, and what each node says of itself."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from importlib.metadata import version
+from typing import Final
+
+import msgspec
+
+from chronosdb.node.health.availability import metadata_problems, node_problems, survey_partitions
+from chronosdb.node.health.report import Check, bounded, worst_first
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
+from chronosdb.raft import NodeState as State
+from chronosdb.sched import TZDATA_RELEASE
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.problems import ProblemKind
+
+#: What nodes that do not answer delay the whole by.
+_WITHIN_MS: Final = 1_500
+
+_version = cache(version)
+
+
+@dataclass(frozen=True, slots=True)
+class Readings:
+    """What only this node knows."""
+
+    #: If it leads the metadata: what it heard of each node.
+    heard: Callable[[], Sequence[f.Heard]] = tuple
+    #: Of the partitions of a topic that are led here: by how much each copy is behind.
+    lags: Callable[[TopicInfo], Sequence[f.Lag]] = lambda _topic: ()
+    #: See `NodeReading.unserved`; None on a standalone node.
+    unserved: Callable[[], Awaitable[Sequence[tuple[int, int]]]] | None = None
+
+
+@dataclass(slots=True)
+class _Said:
+    """What all nodes together said."""
+
+    readings: dict[str, f.NodeReading] = field(default_factory=dict)
+    heard: dict[str, f.Heard] = field(default_factory=dict)
+    #: (partition, node) → bytes.
+    lags: dict[tuple[int, str], int] = field(default_factory=dict)
+
+
+class Overview:
+    """Any node's answer to how the cluster is."""
+
+    def __init__(
+        self,
+        cluster_id: str,
+        node_id: str,
+        *,
+        metadata: Metadata,
+        readings: Readings,
+        fanout: Fanout | None,
+        one_machine: bool,
+    ) -> None:
+        self._cluster_id = cluster_id
+        self._node_id = node_id
+        self._metadata = metadata
+        self._readings = readings
+        self._fanout = fanout
+        #: On one machine a single replica is no problem: a second would share its disk.
+        self._one_machine = one_machine
+        self._checks: list[Check] = []
+        # Read at the start: an upgrade may replace the files under a running node.
+        self._version = _version("chronosdb")
+        self._calendar = f"tzdata {TZDATA_RELEASE}, cronsim {_version('cronsim')}"
+        if fanout is not None:
+            fanout.answer(f.ReadNode, self._serve)
+
+    def add_check(self, check: Check) -> None:
+        """Report what `check` finds as problems of this node, in status, metrics and alerts."""
+        self._checks.append(check)
+
+    async def problems(self) -> list[m.Problem]:
+        """Return the problems of the whole cluster, exactly as `describe` does."""
+        cluster, _ = await self.describe(None)
+        return cluster.problems or []
+
+    async def describe(self, topic: str | None) -> tuple[m.ClusterState, list[m.PartitionState]]:
+        """The cluster; and the partitions of a topic, if there is one asked for.
+
+        Raises:
+            NotFound: there is no such topic.
+        """
+        said = await self._ask_all(topic)
+        view = self._metadata.view
+        partitions: list[m.PartitionState] = []
+        if topic is not None:
+            info = view.topics.get(topic)
+            if info is None:
+                raise NotFound(f"there is no topic {topic!r}")
+            partitions = [_partition(info, p, said.lags) for p in range(info.partitions)]
+        return await self._cluster(view, said), partitions
+
+    async def _ask_all(self, topic: str | None) -> _Said:
+        """What the nodes say; of one that does not answer there is nothing."""
+        answers: Mapping[str, f.NodeReading | ChronosError]
+        if self._fanout is None:
+            answers = {self._node_id: await self._read(topic)}
+        else:
+            nodes = self._metadata.view.nodes.values()
+            names = [node.node for node in nodes if node.state is not State.LEFT]
+            question = f.ReadNode(topic)
+            answers = await self._fanout.each(names, question, f.NodeReading, within_ms=_WITHIN_MS)
+        said = _Said()
+        for name, answer in answers.items():
+            if isinstance(answer, f.NodeReading):
+                said.readings[name] = answer
+                said.heard.update({one.node: one for one in answer.heard})
+                said.lags.update({(lag.partition, lag.node): lag.nbytes for lag in answer.lags})
+        return said
+
+    async def _cluster(self, view: ClusterView, said: _Said) -> m.ClusterState:
+        members = {name: info for name, info in sorted(view.nodes.items()) if not info.has_left}
+        expect_replicas = len(members) > 1 and not self._one_machine
+        survey = await survey_partitions(view, said.readings, expect_replicas=expect_replicas)
+        voters = view.voters or (self._node_id,)
+        nodes = [
+            _node(info, name in voters, said, survey.led[name], survey.replicas[name])
+            for name, info in members.items()
+        ]
+        leader = self._metadata.leader or ""
+        if leader not in said.readings:
+            leader = ""
+        shared = [*metadata_problems(voters, leader, said.readings), *node_problems(nodes)]
+        local = [problem for one in said.readings.values() for problem in one.problems]
+        return m.ClusterState(
+            cluster_id=self._cluster_id,
+            answered_by=self._node_id,
+            leader=leader,
+            nodes=nodes,
+            partitions=survey.total,
+            leaderless=survey.affected[ProblemKind.NO_LEADER],
+            behind=survey.affected[ProblemKind.UNDER_REPLICATED],
+            moving=survey.moving,
+            problems=worst_first([*shared, *bounded(survey.problems), *local]),
+        )
+
+    async def _serve(self, _asker: str, question: f.ReadNode) -> f.NodeReading:
+        return await self._read(question.topic)
+
+    async def _read(self, topic: str | None) -> f.NodeReading:
+        readings = self._readings
+        info = self._metadata.view.topics.get(topic) if topic is not None else None
+        lags = [] if info is None else list(readings.lags(info))
+        problems = bounded([problem for check in self._checks for problem in await check()])
+        return f.NodeReading(
+            self._version,
+            list(readings.heard()),
+            lags,
+            problems=tuple(msgspec.structs.replace(one, node=self._node_id) for one in problems),
+            unserved=() if readings.unserved is None else tuple(await readings.unserved()),
+            calendar=self._calendar,
+        )
+
+
+def _node(info: NodeInfo, votes: bool, said: _Said, led: int, copies: int) -> m.NodeState:
+    heard, reading = said.heard.get(info.node), said.readings.get(info.node)
+    return m.NodeState(
+        name=info.node,
+        address=info.address,
+        peer_address=info.peer_address,
+        rack=info.rack,
+        state=info.state.value,
+        votes=votes,
+        reached=reading is not None,
+        silent_ms=None if heard is None else heard.silent_ms,
+        ahead_ms=None if heard is None else heard.ahead_ms,
+        version="" if reading is None else reading.version,
+        led=led,
+        copies=copies,
+        calendar="" if reading is None else reading.calendar,
+    )
+
+
+def _partition(
+    info: TopicInfo, partition: int, lags: Mapping[tuple[int, str], int]
+) -> m.PartitionState:
+    leaving = info.leaving(partition)
+    copies = [
+        m.CopyState(
+            node,
+            in_sync=node in info.isrs[partition],
+            leaving=node in leaving,
+            lag_bytes=lags.get((partition, node)),
+        )
+        for node in info.replicas[partition]
+    ]
+    return m.PartitionState(partition, info.leaders[partition], info.epochs[partition], copies)

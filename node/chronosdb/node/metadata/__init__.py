@@ -1,0 +1,1 @@
+"""The driver of this node's Raft replica, and the cluster's feature level."""

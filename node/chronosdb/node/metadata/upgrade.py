@@ -1,0 +1,193 @@
+"""Raises the cluster's feature level once every node supports it.
+
+Finalizing has two phases. First every node *pins* the level: it marks its data directory, so that an older
+version refuses to open it, and stops accepting older peers. Only then is the level committed to the
+metadata. A node therefore cannot be rolled back between the check and the commit. If finalizing is
+interrupted between the phases, any node that has pinned the level resumes it.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+import trio
+
+from chronosdb.node.configuration.config import Config
+from chronosdb.node.datadir.identity import pin_level, read_identity
+from chronosdb.node.metadata.metadata import Cluster, Metadata
+from chronosdb.node.peers.rpc import CallFailed
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.raft import LEVEL_SETTING, PutClusterSettings
+from chronosdb.wal import DataDir, DiskFull
+from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
+from chronosdb.wire.messages import NodeLevel, UpgradeStatus
+
+logger = logging.getLogger(__name__)
+
+_CHECK_INTERVAL_S: Final = 5.0
+_PIN_TIMEOUT_S: Final = 3.0
+_PIN_METHOD: Final = "pin_level"
+
+
+class Finalizer:
+    """One node's part in raising the feature level. `cluster` is None on a standalone node."""
+
+    def __init__(
+        self, env: Environment, config: Config, metadata: Metadata, cluster: Cluster | None = None
+    ) -> None:
+        self._env = env
+        self._data_dir = DataDir(config.data_dir)
+        self._metadata = metadata
+        self._cluster = cluster
+        #: 0: only an operator finalizes.
+        self._delay_ms = config.finalize_upgrade_after_ms
+        self._supported = env.supported_level
+        identity = read_identity(env, self._data_dir)
+        assert identity is not None
+        self._identity = identity
+        #: Since when every node has supported the new level, by the monotonic clock.
+        self._upgraded_since_s: float | None = None
+        if cluster is not None:
+            cluster.peers.require_level(identity.pinned_level)
+            cluster.calls.serve(_PIN_METHOD, self._serve_pin)
+
+    @property
+    def level(self) -> int:
+        """The cluster's feature level."""
+        return self._metadata.view.feature_level
+
+    def status(self) -> UpgradeStatus:
+        """Describe the progress of the upgrade."""
+        return UpgradeStatus(
+            self.level, self._supported, self._nodes(), self._blockers(), self._delay_ms
+        )
+
+    async def finalize_at_start(self, *, single_program: bool) -> None:
+        """Finalize before this node registers, if there is no rolling upgrade to wait for.
+
+        That holds for a new cluster, and for a `single_program`: a standalone node or a set of workers.
+
+        Raises:
+            ChronosError: the metadata did not commit the level.
+        """
+        is_new = not any(node.incarnation for node in self._metadata.view.nodes.values())
+        wanted = is_new or (single_program and self._delay_ms > 0)
+        mixed = any(node.level not in {None, self._supported} for node in self._nodes())
+        if wanted and not mixed and self.level < self._supported:
+            try:
+                self._pin(self._supported)
+            except Overloaded as error:
+                logger.warning("the upgrade is not finalized: %s", error)
+            else:
+                await self._commit()
+
+    async def finalize(self) -> None:
+        """Raise the feature level to the highest that this node supports. Idempotent.
+
+        Raises:
+            Conflict: a node is older or unreachable; nothing was changed.
+            ChronosError: a node or the metadata failed midway; finalizing resumes by itself.
+        """
+        if not self._blockers():
+            await self._metadata.read()  # This node may not know of the newest member yet.
+        if self.level >= self._supported:
+            return
+        if blockers := self._blockers():
+            raise Conflict(f"cannot finalize the upgrade: {'; '.join(blockers)}")
+        self._pin(self._supported)
+        for node in self._nodes():
+            if node.name != self._identity.node_id:
+                await self._pin_peer(node.name)
+        await self._commit()
+        await self._metadata.propagate()
+
+    async def run(self) -> None:
+        """Pin the committed level and finalize when due. Returns once both are done."""
+        while True:
+            changed = self._metadata.changed
+            try:
+                self._pin(self.level)
+                if self.level >= self._supported:
+                    return
+                if self._is_due() and not self._blockers():
+                    await self.finalize()
+            except ChronosError as error:
+                logger.warning("finalizing the upgrade failed and will be retried: %s", error)
+                await trio.sleep(_CHECK_INTERVAL_S)
+            with trio.move_on_after(_CHECK_INTERVAL_S):
+                await changed.wait()
+
+    def _nodes(self) -> list[NodeLevel]:
+        """List all members, including this node, by name."""
+        nodes = [NodeLevel(self._identity.node_id, self._supported, connected=True)]
+        if self._cluster is not None:
+            peers = self._cluster.peers
+            nodes += [NodeLevel(n, level, peers.is_up(n)) for n, level in peers.levels().items()]
+        return sorted(nodes, key=lambda node: node.name)
+
+    def _blockers(self) -> list[str]:
+        """List the reasons why the upgrade cannot be finalized now."""
+        if self.level >= self._supported:
+            return []
+        return [
+            f"node {node.name} runs an older version: upgrade it"
+            if node.connected
+            else f"node {node.name} is unreachable: start it, or remove it from the cluster"
+            for node in self._nodes()
+            if not (node.connected and self._is_upgraded(node))
+        ]
+
+    def _is_upgraded(self, node: NodeLevel) -> bool:
+        return node.level is not None and node.level >= self._supported
+
+    def _is_due(self) -> bool:
+        now_s = trio.current_time()
+        if not all(map(self._is_upgraded, self._nodes())):
+            self._upgraded_since_s = None
+            return False
+        if self._upgraded_since_s is None:
+            self._upgraded_since_s = now_s
+        interrupted = self._identity.pinned_level >= self._supported
+        waited = 0 < self._delay_ms <= (now_s - self._upgraded_since_s) * 1000
+        return interrupted or (waited and self._metadata.is_leader)
+
+    async def _commit(self) -> None:
+        settings = {**self._metadata.view.settings, LEVEL_SETTING: int(self._supported)}
+        await self._metadata.submit(PutClusterSettings(settings))
+        logger.info("the feature level is now %d", self.level)
+
+    def _pin(self, level: int) -> None:
+        if level <= self._identity.pinned_level:
+            return
+        if self._cluster is not None and level <= self.level:
+            self._cluster.peers.require_level(level)  # Even if the disk is full.
+        try:
+            self._identity = pin_level(self._env, self._data_dir, self._identity, level)
+        except DiskFull:
+            raise Overloaded(
+                f"node {self._identity.node_id} has no disk space: free some"
+            ) from None
+        if self._cluster is not None:
+            self._cluster.peers.require_level(level)
+
+    async def _pin_peer(self, node: str) -> None:
+        assert self._cluster is not None
+        try:
+            with trio.fail_after(_PIN_TIMEOUT_S):
+                error = await self._cluster.calls.ask(node, _PIN_METHOD, bytes([self._supported]))
+        except (CallFailed, trio.TooSlowError):
+            raise Timeout(f"node {node} did not confirm the new feature level; try again") from None
+        if error:
+            raise Overloaded(error.decode(errors="replace"))
+
+    async def _serve_pin(self, _peer: str, body: bytes) -> bytes:
+        """Pin the level in `body`. The response is empty, or an error message."""
+        await trio.lowlevel.checkpoint()
+        if len(body) != 1 or body[0] > self._supported:
+            return f"node {self._identity.node_id} supports only level {self._supported}".encode()
+        try:
+            self._pin(body[0])
+        except Overloaded as error:
+            return error.message.encode()
+        return b""

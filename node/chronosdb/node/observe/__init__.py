@@ -1,1 +1,0 @@
-"""What a node says of itself: health, metrics, readings for people."""

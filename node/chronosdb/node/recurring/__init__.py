@@ -1,1 +1,0 @@
-"""Recurring schedules: the rule, the events made of it, and changing it."""

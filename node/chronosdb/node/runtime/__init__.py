@@ -1,0 +1,1 @@
+"""Operating system seams, task primitives and error mapping."""

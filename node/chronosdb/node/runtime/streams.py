@@ -1,0 +1,151 @@
+"""Streams of bytes to whoever dials this node, and the real ones.
+
+A client that waits for its answer costs a node mostly turns of the event loop and system calls. So these
+can send without a task that waits for it, and they wait for bytes before they ask for them; trio's own
+streams ask first, and hear each time that there are none yet.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from typing import final
+
+import trio
+
+from chronosdb.node.runtime import open_files
+
+_READ_BYTES = 64 * 1024
+
+
+class Stream(trio.abc.HalfCloseableStream):
+    """One connection."""
+
+    def send_now(self, data: bytes) -> int:
+        """Send the first bytes of `data`, as many as go without waiting; how many went.
+
+        Never fails: who sends the rest with `send_all` hears what is wrong. Not while that is under way.
+        """
+        del data
+        return 0
+
+    def uses_reserved_descriptor(self) -> bool:
+        """Tell whether the connection holds a file descriptor that is kept for the node's files."""
+        return False
+
+
+@final
+class TcpStream(Stream):
+    """A connected socket; one task may send, and one receive."""
+
+    def __init__(self, connected: trio.SocketStream) -> None:
+        """Takes the socket over."""
+        taken = connected.socket
+        self._socket = socket.socket(taken.family, taken.type, taken.proto, taken.detach())
+        self._socket.setblocking(False)
+
+    def send_now(self, data: bytes) -> int:
+        """See `Stream.send_now`."""
+        try:
+            return self._socket.send(data)
+        except OSError:
+            return 0
+
+    def uses_reserved_descriptor(self) -> bool:
+        """See `Stream.uses_reserved_descriptor`."""
+        return open_files.is_reserved(self._socket.fileno())
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """See `trio.abc.SendStream`."""
+        rest = memoryview(data)
+        try:
+            while rest:
+                try:
+                    rest = rest[self._socket.send(rest) :]
+                except BlockingIOError:
+                    await trio.lowlevel.wait_writable(self._socket)
+        except (OSError, ValueError) as error:  # the latter of a socket without a number
+            raise self._broken(error) from error
+        await trio.lowlevel.checkpoint()
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """See `trio.abc.SendStream`."""
+        try:
+            await trio.lowlevel.wait_writable(self._socket)
+        except (OSError, ValueError) as error:
+            raise self._broken(error) from error
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        """See `trio.abc.ReceiveStream`."""
+        try:
+            while True:
+                await trio.lowlevel.wait_readable(self._socket)
+                try:
+                    return self._socket.recv(max_bytes or _READ_BYTES)
+                except BlockingIOError:
+                    continue  # the kernel may think better of it
+        except (OSError, ValueError) as error:
+            raise self._broken(error) from error
+
+    async def send_eof(self) -> None:
+        """See `trio.abc.HalfCloseableStream`."""
+        await trio.lowlevel.checkpoint()
+        try:
+            self._socket.shutdown(socket.SHUT_WR)
+        except (OSError, ValueError) as error:
+            raise self._broken(error) from error
+
+    async def aclose(self) -> None:
+        """See `trio.abc.AsyncResource`."""
+        if self._socket.fileno() != -1:
+            trio.lowlevel.notify_closing(self._socket)
+            self._socket.close()
+        await trio.lowlevel.checkpoint()
+
+    def _broken(self, error: Exception) -> trio.BrokenResourceError | trio.ClosedResourceError:
+        if self._socket.fileno() == -1:
+            return trio.ClosedResourceError("this connection was closed here")
+        return trio.BrokenResourceError(f"the connection is broken: {error}")
+
+
+@final
+class TcpListener(trio.abc.Listener[Stream]):
+    """A listening socket."""
+
+    def __init__(self, listener: trio.SocketListener) -> None:
+        self._listener = listener
+
+    @property
+    def address(self) -> str:
+        """HOST:PORT, as the system chose it."""
+        host, port = self._listener.socket.getsockname()[:2]
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+    async def accept(self) -> Stream:
+        """See `trio.abc.Listener`."""
+        return TcpStream(await self._listener.accept())
+
+    async def aclose(self) -> None:
+        """See `trio.abc.AsyncResource`."""
+        await self._listener.aclose()
+
+
+async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
+    """Listen on every address of `host`; `::` accepts IPv4 too, which trio would turn off.
+
+    Raises:
+        OSError: the address cannot be bound.
+    """
+    if not _is_ipv6_wildcard(host) or not socket.has_dualstack_ipv6():
+        return await trio.open_tcp_listeners(port, host=host)
+    listening = socket.create_server(
+        (host, port), family=socket.AF_INET6, backlog=socket.SOMAXCONN, dualstack_ipv6=True
+    )
+    return [trio.SocketListener(trio.socket.from_stdlib_socket(listening))]
+
+
+def _is_ipv6_wildcard(host: str) -> bool:
+    try:
+        return ipaddress.IPv6Address(host).is_unspecified
+    except ValueError:
+        return False

@@ -1,0 +1,1 @@
+"""Recurring schedules, and the scheduler that publishes their events."""

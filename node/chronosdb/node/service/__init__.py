@@ -1,1 +1,0 @@
-"""What clients are served: connections, the protocol session, and what each message does."""

@@ -1,1 +1,0 @@
-"""Rolling upgrades: enforcing and raising the feature level."""

@@ -1,0 +1,85 @@
+"""`chronos top` as a command, against a client that has nothing but readings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+
+import pytest
+
+from chronosdb.client import NodeStats, TopicStats
+from chronosdb.client.cli.app import run
+from chronosdb.client.cli.exits import Exit
+from chronosdb.wire.errors import AuthError, ChronosError, Timeout
+from tests.client.cli.stub_client import StandIn
+
+ONCE = ("top", "--once", "--interval", "0.1")
+
+
+@dataclass
+class Reader(StandIn):
+    """The part of a client that `top` uses: a topic, and the minutes ahead that its node knows."""
+
+    pending: int
+    upcoming: list[int]
+    #: What becomes of the next readings; None: they succeed.
+    outcomes: list[ChronosError | None] = field(default_factory=list)
+
+    async def stats(self) -> NodeStats:
+        if self.outcomes and (outcome := self.outcomes.pop(0)) is not None:
+            raise outcome
+        counts = (0, 0, 0, 0, self.pending, 0, 0, 0, 0)
+        topic = TopicStats("t", 1, *counts, lateness=[0, 0], upcoming=self.upcoming)
+        return NodeStats("n", "c", "1", 0, 1000, 1, 0, 0, 0, [1], [topic])
+
+
+@pytest.mark.parametrize(
+    ("pending", "upcoming", "due", "bars"),
+    [
+        (0, [], ["0", "0", "0"], ""),
+        (9, [], ["≥ 0", "≥ 0", "≥ 0"], ""),
+        (9, [2, 0, 0, 0, 0, 0, 2], ["2", "2", "≥ 4"], "█ █"),
+        (4, [2, 0, 0, 0, 0, 0, 2], ["2", "2", "4"], "█ █"),
+        (9, [1, *[0] * 59], ["1", "1", "1"], "█"),
+    ],
+)
+def test_a_node_need_not_know_the_whole_hour(
+    capsys: pytest.CaptureFixture[str],
+    *,
+    pending: int,
+    upcoming: list[int],
+    due: list[str],
+    bars: str,
+) -> None:
+    """Of a topic that nobody has used yet, and of more timers than it has memory for, it tells less."""
+    assert run(ONCE, connect=Reader(pending, upcoming).connect) is Exit.OK
+    row = capsys.readouterr().out.splitlines()[-1].split("\t")
+    assert row[:5] == ["t", str(pending), *due]
+    assert row[-1] == bars.ljust(20)
+
+
+def test_a_node_that_is_away_is_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
+    """As long as it may come back; one reading is another matter."""
+    node = Reader(0, [], [None, Timeout("away"), Timeout("away"), None, AuthError("go away")])
+    words = ("top", "--json", "--interval", "0.1")
+    assert run(words, connect=node.connect) is Exit.ERROR
+    out, err = capsys.readouterr()
+    assert (len(out.splitlines()), err) == (1, "error: go away\n")
+    node.outcomes = [None, Timeout("away")]
+    assert run((*words, "--once"), connect=node.connect) is Exit.TRY_AGAIN
+
+
+def test_the_screen_says_that_it_shows_what_was(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It stays, with the last reading."""
+    drawn: list[tuple[str, int]] = []
+
+    class Screen:
+        def draw(self, title: str, _columns: object, rows: Sequence[object], **_: object) -> None:
+            drawn.append((title[:9], len(rows)))
+
+    monkeypatch.setattr("chronosdb.client.cli.top.screen", lambda: nullcontext(Screen()))
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    node = Reader(0, [], [None, Timeout("away"), None, AuthError("go away")])
+    assert run(("top", "--interval", "0.1"), connect=node.connect) is Exit.ERROR
+    assert drawn == [("n  versio", 1), ("no answer", 1), ("n  versio", 1)]

@@ -1,0 +1,150 @@
+"""The real client library against the real node, both under virtual time."""
+
+from __future__ import annotations
+
+import gc
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from chronosdb.client import Conflict, Event, InvalidArgument, StoredEvent, connect
+from tests.client.slow_network import slow_line
+from tests.support.in_process import START_MS, broker, topic_broker
+from tests.support.raw_client import event
+
+
+async def test_an_event_goes_all_the_way(clock: MockClock) -> None:
+    """Published with a delay, consumed on its millisecond, acked on leaving its block."""
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("orders", partitions=4)
+        result = await db.publish("orders", b"payload", message_id="pay-42", after=30.0, key=b"u7")
+        assert (result.message_id, result.duplicate) == ("pay-42", False)
+        async with db.consume("orders", group="billing") as events:
+            async for event in events:
+                async with event:
+                    assert (event.payload, event.key, event.lateness_ms) == (b"payload", b"u7", 0)
+                    assert node.now_ms == START_MS + 30_000
+                break
+        stored = await db.get("orders", "pay-42", key=b"u7")
+        assert stored is not None
+        assert stored.state == "fired"
+
+
+async def test_a_client_and_its_consumer_outlive_a_power_cut_of_the_node(clock: MockClock) -> None:
+    """Both reconnect by themselves; nothing acked is lost, and each event is handled."""
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        due_ms = [node.now_ms + 500 * i for i in range(20)]
+        await db.publish_many(
+            "t",
+            [Event(payload=b"", message_id=f"e{i}", schedule_ts=t) for i, t in enumerate(due_ms)],
+        )
+        handled: list[str] = []
+        async with db.consume("t", group="g") as events:
+            async for event in events:
+                handled.append(event.message_id)
+                await event.ack()
+                if len(handled) == 7:
+                    await node.crash()
+                    await node.start()
+                if len(handled) == 20:
+                    break
+        assert handled == [f"e{i}" for i in range(20)]
+
+
+async def test_a_large_event_may_take_its_time_over_a_slow_line(clock: MockClock) -> None:
+    """The client's question for a sign of life stands behind it, in whatever buffers there are on the way."""
+    async with broker(clock) as node:
+        line = slow_line(node.network.dial, 64 * 1024)
+        async with connect("node", timeout=90, stream_factory=line) as db:
+            await db.create_topic("orders")
+            await db.publish("orders", bytes(4 * 2**20))
+
+
+@pytest.mark.parametrize("mode", ["shared", "ordered"])
+async def test_events_that_wait_for_a_slow_worker_come_once(clock: MockClock, mode: str) -> None:
+    """The last waits for eight ack timeouts, and the worker needs most of one for each."""
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t", ack_timeout_ms=5000)
+        await db.publish_many("t", [Event(payload=b"") for _ in range(10)])
+        attempts = []
+        with trio.move_on_after(60):
+            async with db.consume("t", group="g", mode=mode) as events:
+                async for event in events:
+                    async with event:
+                        await trio.sleep(4.5)
+                    attempts.append((event.position, event.attempt))
+        assert attempts == [(position, 1) for position in range(10)]
+
+
+async def test_events_that_are_forgotten_come_again_and_stop_nobody(clock: MockClock) -> None:
+    """A worker that neither acks nor gives back what fails has its credits again in the end."""
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t", ack_timeout_ms=5000)
+        await db.publish_many("t", [Event(payload=b"") for _ in range(10)])
+        settled = set()
+        with trio.move_on_after(120):
+            async with db.consume("t", group="g", credits=2) as events:
+                async for event in events:
+                    if event.attempt == 2:
+                        await event.ack()
+                        settled.add(event.position)
+        assert settled == set(range(10))
+
+
+async def test_an_argument_of_the_wrong_type_is_an_error_of_its_call_only(clock: MockClock) -> None:
+    """The node would close the connection for it, again and again, and with it everybody's leases."""
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        async with db.consume("t", group="g") as events:
+            await db.publish("t", b"")
+            event = await anext(events)
+            anything: Any = None  # such as a variable of the environment that is not set
+            assert await db.cancel_where("t", dry_run=anything) == 0
+            with pytest.raises(Conflict, match="member"):
+                await db.reset_group("t", "g", to="latest", dry_run=anything, force=anything)
+            for request in (
+                db.cluster.add("n2", anything),
+                db.cluster.add("n2", "n2:9001", rack=anything),
+                db.cluster.drain("n2", undo=anything),
+                db.cluster.remove("n2", force=anything),
+                db.cluster.rebalance(cancel=anything),
+                db.cluster.transfer("n2", topic="t", unclean=anything),
+                db.cluster.transfer("n2", topic="t", partition=5000),
+                db.cluster.set_replication("t", 2.0),  # type: ignore[arg-type]
+            ):
+                with pytest.raises(InvalidArgument):
+                    await request
+            await event.extend(30)
+
+
+async def test_an_event_with_strange_headers_does_not_hide_the_others(clock: MockClock) -> None:
+    """Clients in other languages may send any bytes as headers; those are shown as they are."""
+    async with topic_broker(clock) as (node, raw), node.library() as db:
+        due_ms = node.now_ms + 60_000
+        await raw.publish(event("strange", due_ms)._replace(meta=b"\xff"), event("usual", due_ms))
+        rows = [(row.message_id, row.meta) async for row in db.pending("t")]
+        assert rows == [("strange", {"undecodable": b"\xff"}), ("usual", {})]
+        found = await db.get("t", "strange")
+        assert found is not None
+        assert found.meta == {"undecodable": b"\xff"}
+        assert [stored.meta async for stored in db.replay("t")] == [{"undecodable": b"\xff"}, {}]
+        async with db.consume("t", group="g") as events:
+            assert (await anext(events)).meta == {"undecodable": b"\xff"}
+
+
+async def test_large_pending_events_of_many_partitions_are_not_all_in_memory(
+    clock: MockClock,
+) -> None:
+    """Each partition has its share of what is read ahead."""
+    async with topic_broker(clock, partitions=64) as (node, _), node.library() as db:
+        due_ms = node.now_ms + 3_600_000
+        large = Event(payload=bytes(100_000), schedule_ts=due_ms)
+        await db.publish_many("t", [large] * 400)
+        held: list[int] = []
+        async for _ in db.pending("t"):
+            held.append(0 if held else sum(isinstance(o, StoredEvent) for o in gc.get_objects()))
+        assert len(held) == 400
+        assert 60 <= held[0] <= 64 * 3

@@ -1,0 +1,110 @@
+"""A replica that has the whole log, and has yet to compute what it says, as after its views were lost."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+from trio.testing import MockClock
+
+from tests.support.cluster_consumer import publish
+from tests.support.in_cluster import Cluster, Node, cluster
+from tests.support.raw_client import event
+
+
+async def test_leaderships_return_to_a_node_when_it_could_lead_at_once(clock: MockClock) -> None:
+    """Until then nobody would lead: for a large log that takes minutes."""
+    async with cluster(clock) as nodes:
+        info = await nodes.topic(partitions=1)
+        preferred = nodes[info.leaders[0]]
+        await _publish_much(nodes)
+        await preferred.kill()
+        preferred.views.discard()
+        await nodes.led()
+        with preferred.threads.held("_some"):
+            await preferred.start()
+            for second in range(20):
+                await trio.sleep(1)
+                with trio.fail_after(5):
+                    await publish(nodes, 0, event(f"s{second}"))
+            assert preferred.name in nodes.any.view.topics["t"].isrs[0]
+        with trio.fail_after(20):
+            while nodes.any.view.topics["t"].leaders != (preferred.name,):  # noqa: ASYNC110
+                await trio.sleep(0.1)
+
+
+async def test_another_one_is_elected_when_the_leader_dies(clock: MockClock) -> None:
+    """Though it comes after it in the order of the replicas, and both have everything."""
+    async with cluster(clock) as nodes:
+        first, second, third = (await nodes.topic(partitions=1)).replicas[0]
+        await _publish_much(nodes)
+        await nodes[second].kill()
+        nodes[second].views.discard()
+        with nodes[second].threads.held("_some"):
+            await nodes[second].start()
+            await _until_in_sync(nodes[first], second)
+            await nodes[first].kill()
+            assert (await nodes.led()).leaders == (third,)
+            with trio.fail_after(5):
+                await publish(nodes, 0, event("s"))
+
+
+async def test_another_one_is_elected_when_all_start_again(clock: MockClock) -> None:
+    """Nobody knows then how much of its log is committed."""
+    async with cluster(clock) as nodes:
+        first, *_ = (await nodes.topic(partitions=1)).replicas[0]
+        await _publish_much(nodes)
+        await nodes.stop()
+        nodes[first].views.discard()
+        with nodes[first].threads.held("_some"):
+            await nodes.start()
+            assert (await nodes.led()).leaders != (first,)
+            with trio.fail_after(5):
+                await publish(nodes, 0, event("s"))
+
+
+async def test_who_leads_before_it_can_gives_way_to_one_that_can(clock: MockClock) -> None:
+    """Nobody else was there when it was elected; then the leader of before comes back."""
+    async with cluster(clock) as nodes:
+        first, *others = (await nodes.topic(partitions=1)).replicas[0]
+        await _publish_much(nodes)
+        for name in others:
+            await nodes[name].kill()
+            nodes[name].views.discard()
+            _slow_down(nodes[name])
+            await nodes[name].start()
+            await _until_in_sync(nodes[first], name)
+        await nodes[first].kill()
+        assert (await nodes.led()).leaders[0] in others
+        await nodes[first].start()
+        with trio.fail_after(60):
+            while nodes.any.view.topics["t"].leaders != (first,):  # noqa: ASYNC110
+                await trio.sleep(0.1)
+        with trio.fail_after(5):
+            await publish(nodes, 0, event("s"))
+
+
+def _slow_down(node: Node) -> None:
+    """It needs minutes for each step of applying its log."""
+    run = node.threads.run
+
+    async def slowly(function: Any, *args: Any) -> Any:
+        if function.__name__ == "_some":
+            await trio.sleep(300)
+        return await run(function, *args)
+
+    node.threads.run = slowly  # type: ignore[assignment, method-assign]
+
+
+async def _publish_much(nodes: Cluster) -> None:
+    """More than a copy may have yet to apply when it is to lead."""
+    for number in range(6):
+        await publish(nodes, 0, event(f"e{number}", payload=bytes(3_000_000)))
+    await trio.sleep(1)
+
+
+async def _until_in_sync(leader: Node, name: str) -> None:
+    with trio.fail_after(20):
+        while name not in leader.view.topics["t"].isrs[0]:  # noqa: ASYNC110
+            await trio.sleep(0.1)
+    await trio.sleep(1)

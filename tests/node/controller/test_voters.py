@@ -1,0 +1,138 @@
+"""Nodes come and go while another one is down: who votes on the metadata, and who is found again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from chronosdb.client import Client
+from chronosdb.node.configuration.config import Address
+from chronosdb.wire.errors import ChronosError
+from tests.node.controller.test_operations import latecomer, until_healthy
+from tests.support.in_cluster import Cluster, cluster
+
+
+async def test_a_voter_stays_while_the_others_could_not_do_without_it(clock: MockClock) -> None:
+    """One of three is down: without another one, nobody could change the metadata any more, or lead anything."""
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await db.cluster.add("n4", "n4:9001")
+        await latecomer(nodes, "n4").start()
+        await until_healthy(db, 4)
+        await nodes["n3"].kill()
+        await trio.sleep(5)
+        with pytest.raises(ChronosError, match="n3"):
+            await db.cluster.remove("n1")
+        await db.create_topic("t", 1, replication=2)
+        await db.publish("t", b"x")
+        with trio.fail_after(120):
+            while await db.cluster.remove("n3", force=True):  # noqa: ASYNC110 - as an operator does
+                await trio.sleep(0.2)
+            while len(nodes["n2"].view.voters) < 3:  # noqa: ASYNC110 - no event says so
+                await trio.sleep(0.2)
+            while await db.cluster.remove("n1"):  # noqa: ASYNC110
+                await trio.sleep(0.2)
+        await nodes["n1"].end_process()
+        await db.publish("t", b"y")
+
+
+@pytest.mark.slow
+async def test_a_node_that_was_away_is_told_of_those_that_replaced_all_others(
+    clock: MockClock,
+) -> None:
+    """It knows none of them, and refused them for ever."""
+    new = ("n5", "n6", "n7")
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await db.cluster.add("n4", "n4:9001")
+        await latecomer(nodes, "n4").start()
+        await until_healthy(db, 4)
+        await nodes["n4"].stop()
+        await _replace(nodes, db, ("n1", "n2", "n3"), new)
+        nodes["n4"].settings |= {"join": tuple((name, Address(name, 9001)) for name in new)}
+        nodes["n4"].launch()
+        with trio.fail_after(60):
+            await nodes["n4"].settled()
+
+
+@pytest.mark.slow
+async def test_so_is_one_of_the_first_voters(clock: MockClock) -> None:
+    """Of three it would have to be removed before the others could be, of five it need not."""
+    first, new = ("n1", "n2", "n3", "n4", "n5"), ("n6", "n7", "n8", "n9")
+    async with cluster(clock, *first) as nodes, nodes.library() as db:
+        await until_healthy(db, 5)
+        await nodes["n1"].stop()
+        await _replace(nodes, db, first[1:], new)
+        del nodes["n1"].settings["initial_cluster"]
+        nodes["n1"].settings |= {
+            "join": tuple((name, Address(name, 9001)) for name in new),
+            "cluster_name": nodes["n6"].member.cluster_id,
+        }
+        nodes["n1"].launch()
+        with trio.fail_after(60):
+            await nodes["n1"].settled()
+
+
+async def test_a_node_that_was_told_wrong_addresses_may_be_told_the_right_ones(
+    clock: MockClock,
+) -> None:
+    """It went on with those of its first start, and never came to serve."""
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await db.cluster.add("n4", "n4:9001")
+        right = latecomer(nodes, "n4").settings["join"]
+        nodes["n4"].settings["join"] = tuple((name, Address(name, 9009)) for name, _ in right)
+        nodes["n4"].launch()
+        await trio.sleep(30)
+        await nodes["n4"].kill()
+        nodes["n4"].settings["join"] = right
+        nodes["n4"].launch()
+        with trio.fail_after(60):
+            await nodes["n4"].settled()
+
+
+@pytest.mark.slow
+async def test_a_cluster_that_has_moved_as_a_whole_finds_itself(clock: MockClock) -> None:
+    """Each knows where the others were. It is told where they are, and looks there, too."""
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await until_healthy(db, 3)
+        await trio.sleep(20)  # by then each has noted where the others are
+        name = nodes["n1"].member.cluster_id
+        places = tuple((node, Address(node, 9500)) for node in nodes.nodes)
+        await nodes.stop()
+        for node, place in places:
+            del nodes[node].settings["initial_cluster"]
+            nodes[node].settings |= {"cluster_name": name, "peer_listen": place, "join": places}
+            nodes[node].launch()
+        with trio.fail_after(60):
+            for node, _ in places:
+                await nodes[node].settled()
+        await until_healthy(db, 3)
+
+
+@pytest.mark.parametrize("dead", [False, True])
+async def test_three_nodes_vote_as_soon_as_a_voter_is_removed(clock, dead):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await db.cluster.add("n4", "n4:9001")
+        await latecomer(nodes, "n4").start()
+        await until_healthy(db, 4)
+        if dead:
+            await nodes["n3"].kill()
+            await trio.sleep(5)
+        assert await db.cluster.remove("n3", force=dead) == 0
+        assert nodes["n1"].view.voters == ("n1", "n2", "n4")
+        if not dead:
+            await nodes["n3"].end_process()
+
+
+async def _replace(nodes: Cluster, db: Client, old: Sequence[str], new: Sequence[str]) -> None:
+    """As an operator does: first the new ones come, then the old ones go, one by one."""
+    for name in new:
+        await db.cluster.add(name, f"{name}:9001")
+        await latecomer(nodes, name).start()
+    async with nodes.library("other") as other:
+        for name in old:
+            while await other.cluster.remove(name):  # noqa: ASYNC110 - no event says so
+                await trio.sleep(1)
+            await nodes[name].end_process()
+            await trio.sleep(10)

@@ -1,0 +1,75 @@
+"""Whoever reaches the HTTP port may say anything: it costs them their connection, and nobody else anything."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from chronosdb.node.frontends.http import server
+from tests.process.harness import http_get
+
+UPGRADE = b"GET /health HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nHTTP2-Settings: %s\r\n\r\n"
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+NO_SETTINGS = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+#: HEADERS of stream 1: GET, http, the authority "x", and a path that is no text.
+STRANGE_PATH = bytes((0, 0, 9, 1, 5, 0, 0, 0, 1)) + b"\x82\x04\x02\xff\xfe\x86\x41\x01x"
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        pytest.param(UPGRADE % b"A", id="settings that are no base64"),
+        pytest.param(UPGRADE % b"AAAA", id="settings that are cut off"),
+        pytest.param(PREFACE + NO_SETTINGS + STRANGE_PATH, id="a path that is no text"),
+        pytest.param(b"\0" * 100, id="no HTTP at all"),
+    ],
+)
+async def test_a_request_that_breaks_its_connection_breaks_nothing_else(
+    request_bytes: bytes,
+) -> None:
+    """The server's library lets errors out that it does not expect: they would end the node."""
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(server.serve, server.Health(), "127.0.0.1:0")
+        address = url.removeprefix("http://")
+        host, port = address.split(":")
+        async with await trio.open_tcp_stream(host, int(port)) as stream:
+            await stream.send_all(request_bytes)
+            with trio.fail_after(5):
+                while await stream.receive_some():
+                    pass
+        assert await http_get(address, "/health") == (200, "OK")
+        nursery.cancel_scope.cancel()
+
+
+class LargePage(server.Pages):
+    """A page that does not fit into the socket buffers."""
+
+    def __init__(self):
+        self.sent = trio.Event()
+
+    async def answer(self, _path):
+        return 200, server.TEXT, bytes(32 * 1024 * 1024)
+
+    async def _respond(self, scope, send):
+        try:
+            await super()._respond(scope, send)
+        finally:
+            self.sent.set()
+
+
+@pytest.mark.parametrize("ended_by", ["shutdown", "timeout"])
+async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypatch):
+    monkeypatch.setattr(server, "_SEND_TIMEOUT_S", 0.2 if ended_by == "timeout" else 600)
+    page = LargePage()
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(server.serve, page, "127.0.0.1:0")
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+            while (data := await stream.receive_some(1024)) and b"\0" not in data:
+                pass
+            if ended_by == "shutdown":
+                nursery.cancel_scope.cancel()
+            with trio.move_on_after(10, shield=True):
+                await page.sent.wait()
+            assert page.sent.is_set()
+        nursery.cancel_scope.cancel()

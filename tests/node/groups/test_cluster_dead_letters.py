@@ -1,0 +1,106 @@
+"""Dead letters whose topic is led by another node than their event's."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+from trio.testing import MockClock
+
+from chronosdb.wire import partition_for
+from chronosdb.wire.limits import MAX_META_BYTES
+from tests.support.cluster_consumer import Attached, attached, publish
+from tests.support.in_cluster import Cluster, cluster
+from tests.support.raw_client import Delivery, event
+
+PARTITIONS = 6
+
+
+async def letters(nodes: Cluster, ms: float = 3000) -> list[Delivery]:
+    """What arrives for a new group of the dead-letter topic."""
+    number = trio.current_time()
+    reader = Attached("reader", f"dead{number}", {n.name: await n.connect() for n in nodes.running})
+    for node, client in reader.clients.items():
+        reader.subscriptions[node] = await client.subscribe(
+            reader.group, topic="t.dlq", member="reader"
+        )
+    got = await reader.drain(ms)
+    await reader.vanish()
+    return got
+
+
+async def all_nacked(nodes: Cluster, **given: Any) -> None:
+    """One event of each partition, given back for good by its only member."""
+    await nodes.topic(partitions=PARTITIONS, max_attempts=1)
+    member = await attached(nodes, "a", mode="shared")
+    for partition in range(PARTITIONS):
+        await publish(nodes, partition, event(f"e{partition}", **given))
+    for delivery in await member.drain(500):
+        client = member.clients[member.sender[delivery.partition, delivery.position, 1]]
+        await client.nack(delivery, reason="no good")
+
+
+async def test_dead_letters_find_their_topic_wherever_it_is_led(clock: MockClock) -> None:
+    """From every partition, with their reason; and the group has nothing left of them."""
+    async with cluster(clock) as nodes:
+        await all_nacked(nodes)
+        got = await letters(nodes)
+        info = await nodes.led("t.dlq")
+        assert set(nodes.any.view.topics["t"].leaders) - set(info.leaders)
+        assert sorted(d.meta["message_id"] for d in got) == [f"e{p}" for p in range(PARTITIONS)]
+        assert {d.meta["reason"] for d in got} == {"no good"}
+
+
+async def test_headers_as_large_as_they_may_be_keep_no_letter(clock: MockClock) -> None:
+    """With what is said of its end a letter has more than any publisher may send."""
+    async with cluster(clock) as nodes:
+        meta = {"large": "x" * (MAX_META_BYTES - 20)}
+        await all_nacked(nodes, meta=meta)
+        got = await letters(nodes)
+        assert sorted(d.meta["message_id"] for d in got) == [f"e{p}" for p in range(PARTITIONS)]
+        assert {d.meta["large"] for d in got} == {meta["large"]}
+
+
+async def test_dead_letters_wait_until_their_topic_can_be_reached(clock: MockClock) -> None:
+    """Then each arrives once, however often it was tried."""
+    async with cluster(clock) as nodes:
+        await nodes.topic("t.dlq", partitions=1)
+        lonely = (await nodes.led("t.dlq")).leaders[0]
+        nodes.hosts.isolate(lonely, [name for name in nodes.nodes if name != lonely])
+        nodes.hosts.heal()
+        await all_nacked(nodes)
+        got = await letters(nodes, 10_000)
+        assert len(got) == len({d.message_id for d in got}) == PARTITIONS
+
+
+async def test_a_partition_that_cannot_be_reached_keeps_no_letters_for_the_others(
+    clock: MockClock,
+) -> None:
+    """Its node is down, and nobody else has a copy: more letters wait for it than go together."""
+    async with cluster(clock) as nodes:
+        await nodes.topic(replication=3, max_attempts=1)
+        await nodes.topic("t.dlq", partitions=2, replication=1)
+        leaders = (await nodes.led("t.dlq")).leaders
+        assert leaders[0] != leaders[1]
+        keys = {partition_for(key, b"", 2): key for key in (b"a", b"b", b"c", b"d")}
+        await nodes[leaders[1]].kill()
+        lost = [event(f"lost{n}", key=keys[1]) for n in range(300)]
+        await publish(nodes, 0, *lost, event("found", key=keys[0]))
+        member = await attached(nodes, "a", mode="shared")
+        for delivery in await member.drain(10_000):
+            client = member.clients[member.sender[0, delivery.position, 1]]
+            await client.nack(delivery)
+        assert [d.meta["message_id"] for d in await letters(nodes, 10_000)] == ["found"]
+
+
+async def test_the_first_dead_letter_arrives_while_a_node_is_down(clock: MockClock) -> None:
+    """Its topic is made with the copies that there can be; it wants as many as the events' own."""
+    async with cluster(clock) as nodes:
+        await nodes.topic(replication=3, max_attempts=1)
+        await nodes["n1"].kill()
+        await publish(nodes, 0, event("e"))
+        member = await attached(nodes, "a", mode="shared")
+        [delivery] = await member.drain(500)
+        await member.clients[member.sender[0, 0, 1]].nack(delivery)
+        assert [d.meta["message_id"] for d in await letters(nodes)] == ["e"]
+        assert nodes.any.view.topics["t.dlq"].settings["replication"] == 3

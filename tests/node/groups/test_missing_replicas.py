@@ -1,0 +1,186 @@
+"""A partition that waits for a lost replica takes nothing in: what a node does for others goes on."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+import trio
+from trio.testing import MockClock
+
+from chronosdb.wire import messages as m
+from chronosdb.wire import partition_for
+from chronosdb.wire.errors import ChronosError, Timeout
+from tests.support.cluster_consumer import Attached, assigned, attached, publish
+from tests.support.in_cluster import Cluster, Node, cluster
+from tests.support.raw_client import Delivery, event
+from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrence, spec
+
+#: So many that each node leads some.
+PARTITIONS = 16
+
+
+async def careful(nodes: Cluster, name: str, leader: Node) -> tuple[bytes, Node]:
+    """A topic that wants both its copies; a key that `leader` has, and who has the other copy of it."""
+    info = await nodes.topic(name, partitions=PARTITIONS, replication=2, min_insync=2)
+    index = info.leaders.index(leader.name)
+    keys = (b"%d" % n for n in range(1000))
+    key = next(key for key in keys if partition_for(key, b"", PARTITIONS) == index)
+    [other] = {*info.replicas[index]} - {leader.name}
+    return key, nodes[other]
+
+
+async def new(member: Attached, ms: float) -> list[Delivery]:
+    """What comes for the first time."""
+    return [delivery for delivery in await member.drain(ms) if delivery.attempt == 1]
+
+
+@pytest.mark.slow
+async def test_other_schedules_go_on(clock: MockClock) -> None:
+    """They fire punctually and can be changed; that of the partition is made up when all are back."""
+    async with cluster(clock) as nodes:
+        await nodes.topic(replication=3)
+        chief = await nodes.chief()
+        key, lost = await careful(nodes, "careful", chief)
+        client = await chief.connect()
+        stuck = msgspec.structs.replace(spec(every_ms=SECOND_MS, key=key), topic="careful")
+        await client.call(m.PutSchedule, "stuck", stuck, False)
+        await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
+        await lost.kill()
+        await nodes.led()
+        await trio.sleep(10)
+        member = await attached(nodes, "a", mode="shared")
+        await new(member, SECOND_MS)
+        got = await new(member, MINUTE_MS)
+        assert {d.sent_ms - d.schedule_ts for d in got} == {0}
+        assert len(got) == 60
+        with pytest.raises(Timeout):
+            await client.call(m.PauseSchedule, "stuck", True)
+        await client.call(m.PauseSchedule, "s", True)
+        await new(member, 0)
+        assert await new(member, 10 * SECOND_MS) == []
+
+
+@pytest.mark.slow
+async def test_what_waited_is_stored_once(clock: MockClock) -> None:
+    """However often it was tried meanwhile."""
+    async with cluster(clock) as nodes:
+        chief = await nodes.chief()
+        key, lost = await careful(nodes, "t", chief)
+        client = await chief.connect()
+        await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS, key=key), False)
+        await trio.sleep(5)
+        await lost.kill()
+        await trio.sleep(60)
+        lost.launch()
+        await lost.settled()
+        member = await attached(nodes, "a", mode="shared")
+        found = sorted(occurrence(d) for d in await member.drain(20 * SECOND_MS))
+        assert found == list(range(found[0], found[-1] + 1, SECOND_MS))
+        assert len(found) > 80
+
+
+@pytest.mark.slow
+async def test_dead_letters_of_other_topics_arrive(clock: MockClock) -> None:
+    """One that cannot be stored does not keep them."""
+    async with cluster(clock) as nodes:
+        one = await nodes.chief()
+        key, lost = await careful(nodes, "t.dlq", one)
+        for name in ("t", "u"):
+            await nodes.topic(name, PARTITIONS, replication=3, max_attempts=1)
+        await nodes.topic("u.dlq", 1, replication=3)
+        await lost.kill()
+        client = await one.connect()
+        for name in ("t", "u"):
+            partition = (await nodes.led(name)).leaders.index(one.name)
+            await client.subscribe(topic=name)
+            await client.publish(event(name, key=key), topic=name, partition=partition)
+            await client.nack(await client.next_event())
+        reader = await nodes[(await nodes.led("u.dlq")).leaders[0]].connect()
+        await reader.subscribe(topic="u.dlq")
+        assert (await reader.next_event(within_ms=20_000)).meta["message_id"] == "u"
+
+
+@pytest.mark.slow
+async def test_who_joins_a_group_that_could_not_be_deleted_is_sent_events(clock: MockClock) -> None:
+    """From where the group was, also when its end, which waited for the replica, is committed after that."""
+    async with cluster(clock) as nodes:
+        one = await nodes.chief()
+        key, lost = await careful(nodes, "t", one)
+        partition = partition_for(key, b"", PARTITIONS)
+        client = await one.connect()
+        subscription = await client.subscribe()
+        await client.publish(event("done"), partition=partition)
+        await client.ack(await client.next_event())
+        await client.unsubscribe(subscription)
+        await lost.kill()
+        await trio.sleep(10)
+        with pytest.raises(ChronosError):
+            await client.call(m.DeleteGroup, "t", "g")
+        await client.subscribe()
+        lost.launch()
+        await lost.settled()
+        await nodes.led()
+        await client.publish(event("new"), partition=partition)
+        got = await client.next_event(within_ms=20_000)
+        assert got.message_id == "new"
+        await client.ack(got)
+        assert await client.drain(40_000) == []
+
+
+@pytest.mark.slow
+async def test_a_new_group_is_sent_what_other_partitions_have(clock: MockClock) -> None:
+    """Though its node leads one that cannot take the group in; that follows when the replica is back."""
+    async with cluster(clock) as nodes:
+        one = await nodes.chief()
+        key, lost = await careful(nodes, "t", one)
+        await lost.kill()
+        await trio.sleep(10)
+        info = await nodes.led()
+        whole = next(
+            p
+            for p, replicas in enumerate(info.replicas)
+            if info.leaders[p] == one.name and lost.name not in replicas
+        )
+        client = await one.connect()
+        with trio.fail_after(10):
+            await client.subscribe()
+        await client.publish(event("e"), partition=whole)
+        assert (await client.next_event()).message_id == "e"
+        lost.launch()
+        await lost.settled()
+        await nodes.led()
+        await client.publish(event("f"), partition=partition_for(key, b"", PARTITIONS))
+        assert (await client.next_event(within_ms=20_000)).message_id == "f"
+
+
+@pytest.mark.slow
+async def test_who_joins_such_a_group_need_not_own_the_partition(clock: MockClock) -> None:
+    """Its owner is attached elsewhere when the end is committed; who is here leaves in order, and returns."""
+    async with cluster(clock) as nodes:
+        one = await nodes.chief()
+        key, lost = await careful(nodes, "t", one)
+        partition = partition_for(key, b"", PARTITIONS)
+        [other] = {*nodes.nodes} - {one.name, lost.name}
+        before = await attached(nodes, "before", at=[one.name, other])
+        await publish(nodes, partition, event("done"))
+        with trio.fail_after(60):
+            while not (got := await before.drain(500)):
+                pass
+        await before.ack(*got)
+        await before.vanish()
+        await lost.kill()
+        await trio.sleep(10)
+        client = await one.connect()
+        with pytest.raises(ChronosError):
+            await client.call(m.DeleteGroup, "t", "g")
+        subscription = await client.subscribe(mode="ordered", member="a")
+        await assigned(nodes, "a")
+        late = await attached(nodes, "b", at=[other])
+        assert (await assigned(nodes, "a", "b"))[partition] == "b"
+        lost.launch()
+        await lost.settled()
+        await trio.sleep(2)
+        await client.unsubscribe(subscription)
+        await late.attach(one.name)
+        await publish(nodes, partition, event("new"))
+        assert [d.message_id for d in await late.drain(5000)] == ["new"]

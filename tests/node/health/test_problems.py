@@ -1,0 +1,185 @@
+"""Status reports each kind of problem while it lasts, and metrics and alert rules agree with it."""
+
+import re
+
+import pytest
+import trio
+from prometheus_client.parser import text_string_to_metric_families
+
+from chronosdb.node.health import overview
+from chronosdb.node.health.alerts import rule_file
+from chronosdb.node.health.availability import metadata_problems
+from chronosdb.node.health.report import PROBLEMS_PER_KIND, bounded, problem_figure
+from chronosdb.node.monitoring.prometheus import figures_page
+from chronosdb.wire.problems import ProblemKind
+from tests.node.controller.test_operations import latecomer, state, until_healthy
+from tests.node.partition.test_retention import NODE, SHORT, all_of, days
+from tests.support.in_cluster import cluster
+from tests.support.in_process import DATA_DIR, topic_broker
+from tests.support.raw_client import event
+from tests.tidy.repository import read
+
+MIB = 1024 * 1024
+
+
+def alerting(page):
+    """Return the severity, by kind, of the shipped problem alerts whose condition holds on a page."""
+    rules = re.findall(
+        r'\((\w+)\{kind="(\w+)"\}\) > 0\n.*\n.*\n +severity: (\w+)', read("configs/alerts.yml")
+    )
+    samples = {
+        (sample.name, sample.labels.get("kind")): sample.value
+        for family in text_string_to_metric_families(page)
+        for sample in family.samples
+    }
+    return {kind: severity for metric, kind, severity in rules if samples[metric, kind] > 0}
+
+
+async def problems(node):
+    return {one.kind: one for one in (await state(node)).cluster.problems}
+
+
+def leave_free(node, nbytes):
+    node.disk.capacity = 1 << 40
+    node.disk.capacity -= node.disk.free_bytes(DATA_DIR) - nbytes
+
+
+async def test_nodes_fail_one_after_the_other_and_return(clock):
+    async with cluster(clock) as nodes:
+        await nodes.topic()
+        assert not await problems(nodes["n1"])
+        await nodes["n3"].kill()
+        await trio.sleep(5)
+        assert list(await problems(nodes["n1"])) == ["node_down", "under_replicated"]
+        await nodes["n2"].kill()
+        await trio.sleep(3)
+        assert list(await problems(nodes["n1"]))[:2] == ["no_majority", "no_leader"]
+        found = (await state(nodes["n1"])).cluster
+        assert (found.leader, found.leaderless, found.behind) == ("", 3, 3)
+        await nodes["n2"].start()
+        await nodes["n3"].start()
+        await trio.sleep(10)
+        assert not await problems(nodes["n1"])
+
+
+def test_a_majority_without_a_leader():
+    [problem] = metadata_problems(["a", "b", "c"], "", dict.fromkeys("ab"))
+    assert problem.kind == "no_metadata_leader"
+
+
+def test_half_of_the_voters_is_no_majority():
+    [problem] = metadata_problems(["a", "b", "c", "d"], "a", dict.fromkeys("ab"))
+    assert problem.kind == "no_majority"
+
+
+async def test_a_leader_that_cannot_commit(clock):
+    async with cluster(clock) as nodes:
+        info = await nodes.topic(partitions=1, replication=2, min_insync=2)
+        [follower] = set(info.replicas[0]) - {info.leaders[0]}
+        await nodes[info.leaders[0]].member.metadata.transfer(info.leaders[0])
+        await nodes[follower].kill()
+        await trio.sleep(3)
+        assert (await problems(nodes.any))["no_quorum"].topic == "t"
+
+
+async def test_a_single_replica_until_more_are_added(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await nodes.topic(partitions=1, replication=1)
+        assert list(await problems(nodes.any)) == ["single_replica"]
+        await db.cluster.set_replication("t", 3)
+        assert (await until_healthy(db, 3)).problems == []
+
+
+async def test_a_drained_node_without_a_vote_may_be_off(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await db.cluster.add("n4", "n4:9001")
+        await latecomer(nodes, "n4").start()
+        await db.cluster.drain("n4")
+        await nodes["n4"].stop()
+        await trio.sleep(3)
+        assert not await problems(nodes.any)
+
+
+@pytest.mark.usefixtures("steady")
+async def test_a_group_pins_the_log_only_past_retention_and_until_it_consumes(clock):
+    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
+        await client.subscribe("forgotten")
+        await client.reconnect()
+        await days(node, client, 3)
+        assert not await problems(node)
+        await days(node, client, 3)
+        assert "chronos group delete t forgotten" in (await problems(node))["log_pinned"].message
+        await all_of(client, "forgotten")
+        assert not await problems(node)
+
+
+@pytest.mark.usefixtures("steady")
+async def test_unhandled_dead_letters_pin_their_log(clock):
+    async with topic_broker(clock, **NODE) as (node, client):
+        await client.create_topic("t.dlq", 1, **SHORT)
+        for n in range(12):
+            await client.publish(event(str(n), None, b"x" * 2000), topic="t.dlq")
+        await days(node, client, 4, per_day=0)
+        assert "chronos dlq redrive t`" in (await problems(node))["log_pinned"].message
+
+
+@pytest.mark.parametrize(("topic", "filling"), [({}, ["disk_filling"]), (SHORT, [])])
+async def test_a_disk_fills(clock, topic, filling):
+    async with topic_broker(clock, topic=topic, disk_reserve_bytes=MIB // 8) as (node, client):
+        await client.publish(event("a", None, b"x" * 2 * MIB))
+        for free, expected in ((MIB // 8, ["disk_full"]), (MIB // 2, filling), (MIB, [])):
+            leave_free(node, free)
+            assert list(await problems(node)) == expected
+
+
+async def test_a_followers_disk_is_reported_by_every_node(clock):
+    async with cluster(clock, disk_reserve_bytes=MIB // 8) as nodes, nodes.library() as db:
+        info = await nodes.topic(partitions=1)
+        await db.publish("t", b"x" * 2 * MIB, acks="all")
+        follower = next(node for node in nodes.running if node.name != info.leaders[0])
+        leave_free(follower, MIB // 2)
+        for node in nodes.running:
+            assert (await problems(node))["disk_filling"].node == follower.name
+
+
+async def test_a_corrupt_replica_that_cannot_be_repaired(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        node = nodes[(await nodes.topic(partitions=1, replication=1)).leaders[0]]
+        await db.publish("t", b"x")
+        await node.stop()
+        [segment] = [path for path in node.disk.files() if path.endswith("0.log")]
+        node.disk.damage(segment, 0, b"not a header")
+        await node.start()
+        await trio.sleep(3)
+        found = await problems(nodes.any)
+        assert (found["corrupt_log"].node, found["no_leader"].topic) == (node.name, "t")
+
+
+async def test_a_node_with_other_time_zone_rules(clock, monkeypatch):
+    async with cluster(clock) as nodes:
+        await nodes["n3"].stop()
+        monkeypatch.setattr(overview, "TZDATA_RELEASE", "1999a")
+        await nodes["n3"].start()
+        assert "n3: tzdata 1999a" in (await problems(nodes.any))["calendar_mismatch"].message
+
+
+def test_many_problems_of_one_kind_hide_no_other_kind():
+    many = [ProblemKind.LOG_PINNED.problem("x")] * (PROBLEMS_PER_KIND + 7)
+    kept = bounded([*many, ProblemKind.DISK_FULL.problem("full")])
+    assert [one.message for one in kept[PROBLEMS_PER_KIND:]] == ["7 more of this kind", "full"]
+
+
+@pytest.mark.parametrize("kind", ProblemKind)
+def test_each_kind_raises_exactly_its_alert_and_is_documented(kind):
+    page = figures_page([problem_figure([kind.problem("x")])]).decode()
+    assert alerting(page) == {kind.code: kind.severity}
+    assert f"| `{kind.code}` | {kind.severity} | {kind.alert_after} |" in read("docs/monitoring.md")
+
+
+def test_the_shipped_rules_are_the_generated_ones():
+    assert read("configs/alerts.yml") == rule_file()
+
+
+def test_the_rules_use_only_metrics_that_exist():
+    for name in re.findall(r"chronosdb_\w+", rule_file()):
+        assert f"| `{name.removesuffix('_bucket')}` |" in read("docs/metrics.md")

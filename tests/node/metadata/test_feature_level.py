@@ -1,0 +1,152 @@
+"""The feature level rises only when every node supports it. Real versions: `make upgrade-test`."""
+
+from contextlib import asynccontextmanager
+from dataclasses import fields, replace
+
+import pytest
+import trio
+
+from chronosdb.client import Conflict, Timeout
+from chronosdb.node.configuration.settings import ConfigError
+from chronosdb.node.datadir.identity import read_identity
+from chronosdb.node.metadata.upgrade import Finalizer
+from chronosdb.raft import LATEST_LEVEL, PutClusterSettings, UpdateTopic
+from chronosdb.raft.machine.encoding import _OPS
+from chronosdb.raft.machine.features import COMMAND_LEVELS
+from chronosdb.wal import DataDir
+from tests.support.in_cluster import Cluster
+from tests.support.in_process import DATA_DIR, broker
+from tests.support.seeded_trio import schedule_by
+
+NAMES = ("n1", "n2", "n3")
+
+
+def install(node, level):
+    """Make the node's next start that of a version which supports `level`."""
+    node.environment = lambda: replace(type(node).environment(node), supported_level=level)
+
+
+async def roll(nodes, *names, to=LATEST_LEVEL):
+    for name in names:
+        await nodes[name].stop()
+        install(nodes[name], to)
+        await nodes[name].start()
+        await trio.sleep(1.5)
+
+
+def levels(nodes):
+    return {node.view.feature_level for node in nodes.running}
+
+
+@asynccontextmanager
+async def mixed(_clock, old, started=NAMES, **settings):
+    schedule_by(0)
+    async with trio.open_nursery() as nursery:
+        nodes = Cluster(nursery, NAMES, 0, settings)
+        for name in old:
+            install(nodes[name], 0)
+        for name in started:
+            nodes[name].launch()
+        for name in started:
+            await nodes[name].settled()
+        yield nodes
+        await nodes.stop()
+
+
+def test_a_new_command_or_argument_needs_a_level():
+    base = [command for command, _ in _OPS.values() if command not in COMMAND_LEVELS]
+    assert (len(base), sum(len(fields(command)) for command in base)) == (23, 51)
+
+
+async def test_a_new_cluster_starts_finalized_and_refuses_an_old_peer(autojump_clock, caplog):
+    async with mixed(autojump_clock, old=["n3"], started=["n1", "n2"]) as nodes:
+        assert levels(nodes) == {LATEST_LEVEL}
+        nodes["n3"].launch()
+        await trio.sleep(4)
+        assert not nodes["n3"].view.nodes
+        assert "node n3 supports only level 0" in caplog.text
+        await nodes["n3"].kill()
+
+
+async def test_an_old_node_blocks_finalizing_and_new_commands(autojump_clock):
+    async with (
+        mixed(autojump_clock, old=["n1"], finalize_upgrade_after_ms=1) as nodes,
+        nodes.library() as db,
+    ):
+        await db.create_topic("t")
+        await trio.sleep(11)
+        with pytest.raises(Conflict, match="n1 runs an older version"):
+            await db.cluster.finalize_upgrade()
+        with pytest.raises(Conflict, match="updating a topic needs feature level 1"):
+            await db.update_topic("t", max_attempts=1)
+        with pytest.raises(Conflict, match="needs feature level 1"):
+            await nodes["n2"].member.metadata.submit(UpdateTopic("t", 1, {}, {}))
+        assert levels(nodes) == {0}
+
+
+async def test_replication_can_change_before_finalizing(autojump_clock):
+    async with mixed(autojump_clock, old=["n1"]) as nodes, nodes.library() as db:
+        for name in ("t", "t.dlq"):
+            await db.create_topic(name, replication=1)
+        await db.cluster.set_replication("t", 2)
+        assert (await db.topic("t.dlq")).settings == {"replication": 2}
+
+
+async def test_an_unreachable_node_blocks_finalizing(autojump_clock):
+    """It may come back with the old version."""
+    async with mixed(autojump_clock, old=["n3"]) as nodes, nodes.library() as db:
+        await roll(nodes, "n3")
+        await nodes["n3"].kill()
+        await trio.sleep(5)
+        with pytest.raises(Conflict, match="n3 is unreachable"):
+            await db.cluster.finalize_upgrade()
+
+
+async def test_every_node_refuses_a_rollback_before_the_level_is_committed(
+    autojump_clock, monkeypatch
+):
+    async def interrupted(_):
+        raise Timeout("interrupted")
+
+    async with mixed(autojump_clock, old=["n3"], finalize_upgrade_after_ms=0) as nodes:
+        await roll(nodes, "n3")
+        monkeypatch.setattr(Finalizer, "_commit", interrupted)
+        with pytest.raises(Timeout, match="interrupted"):
+            await nodes.any.member._finalizer.finalize()
+        for node in nodes.running:
+            await node.kill()
+            with pytest.raises(ConfigError, match="has format 2"):
+                read_identity(replace(node.environment(), supported_level=0), DataDir(DATA_DIR))
+        monkeypatch.undo()
+        await nodes.start()
+        await trio.sleep(6)
+        assert levels(nodes) == {LATEST_LEVEL}
+
+
+async def test_a_cluster_finalizes_by_itself_after_the_delay(autojump_clock):
+    async with mixed(autojump_clock, old=["n3"], finalize_upgrade_after_ms=15_000) as nodes:
+        await roll(nodes, "n3")
+        await trio.sleep(8)
+        assert levels(nodes) == {0}
+        await trio.sleep(16)
+        assert levels(nodes) == {LATEST_LEVEL}
+
+
+@pytest.mark.parametrize(("delay_ms", "level"), [(86_400_000, LATEST_LEVEL), (0, 0)])
+async def test_a_standalone_node_finalizes_at_start_unless_disabled(
+    autojump_clock, delay_ms, level
+):
+    async with broker(autojump_clock, start=False, finalize_upgrade_after_ms=delay_ms) as node:
+        install(node, 0)
+        await node.start()
+        await roll({"only": node}, "only")
+        async with node.library() as db:
+            assert (await db.cluster.upgrade_status()).feature_level == level
+            assert (await db.cluster.finalize_upgrade()).feature_level == LATEST_LEVEL
+
+
+async def test_the_level_never_decreases(autojump_clock):
+    async with broker(autojump_clock) as node:
+        metadata = node.node.member.metadata
+        await metadata.submit(PutClusterSettings({"feature_level": 0}))
+        assert metadata.view.feature_level == LATEST_LEVEL

@@ -1,0 +1,85 @@
+"""Retention in the long run: passes that do not end, or would begin again every minute; ids that leave late.
+
+Under virtual time, with segments of a few kilobytes.
+"""
+
+from __future__ import annotations
+
+import pytest
+from trio.testing import MockClock
+
+from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.partition.views import dedup_expiry
+from tests.node.partition.test_retention import DAY_MS, HOUR_MS, NODE, SHORT, first_offset, segments
+from tests.support.in_process import START_MS, topic_broker
+from tests.support.partition_log import open_log
+from tests.support.raw_client import event
+
+pytestmark = pytest.mark.usefixtures("steady")
+
+
+async def test_a_partition_that_waits_for_replicas_does_not_keep_the_others(
+    clock: MockClock,
+) -> None:
+    """It commits nothing for as long, perhaps weeks, and what is alive in it cannot be stored again."""
+    async with topic_broker(clock, partitions=2, topic=SHORT, **NODE) as (node, client):
+        for partition in range(2):
+            for n in range(20):
+                await client.publish(event(f"{n}", None, b"x" * 2000), partition=partition)
+        assert node.node is not None
+        assert node.node.member is not None
+        waiting, _ = node.node.member.holding.open_partitions()
+        waiting.committer.pause(paused=True)
+        await node.advance(4 * DAY_MS)
+        await node.wait(HOUR_MS)
+        assert (segments(node, 0), segments(node, 1)) == (3, 1)
+        waiting.committer.pause(paused=False)
+        await node.wait(1000)
+        assert segments(node, 0) == 1
+
+
+async def test_what_is_pending_is_not_stored_again_every_minute(clock: MockClock) -> None:
+    """Though it is more than `retention_bytes`: only what comes besides can go."""
+    topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
+    async with topic_broker(clock, topic=topic, **NODE) as (node, client):
+        for n in range(30):
+            rows = [event(f"far {n} {i}", START_MS + 90 * DAY_MS, b"x" * 1000) for i in range(2)]
+            await client.publish(*rows)
+        await node.wait(10 * 60_000)
+        assert open_log(node.disk).end_lsn < 200_000
+        for n in range(50):
+            await client.publish(event(f"{n}", None, b"x" * 4000))
+        await node.wait(10 * 60_000)
+        log = open_log(node.disk)
+        assert log.end_lsn - log.start_lsn < 130_000
+        assert (await client.get("far 0 0")).state == "pending"
+
+
+async def test_what_was_pending_and_has_fired_can_go(clock: MockClock) -> None:
+    """At once, not only when as much has been published since: it was stored again, and is over."""
+    topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
+    async with topic_broker(clock, topic=topic, **NODE) as (node, client):
+        for n in range(60):
+            await client.publish(event(f"far {n}", START_MS + HOUR_MS, b"x" * 1000))
+        await node.wait(10 * 60_000)
+        assert open_log(node.disk).start_lsn > 0
+        await node.advance(HOUR_MS)
+        await node.wait(10 * 60_000)
+        log = open_log(node.disk)
+        assert log.end_lsn - log.start_lsn < 40_000
+
+
+async def test_no_id_outlives_what_the_log_says_of_it(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Where a checkpoint forgets few of very many, the oldest segments wait for some more of them."""
+    monkeypatch.setattr(dedup_expiry, "_BACKLOG", 0)
+    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
+        for n in range(40):
+            await client.publish(event(f"{n}", None, b"x" * 2000))
+        await node.advance(4 * DAY_MS)
+        await node.wait(HOUR_MS)
+        assert first_offset(node) > 30
+        store = node.views.store.namespaced(PartitionId("t", 1, 0).log_id + b"id:")
+        offsets = [int.from_bytes(offset, "little") for _, offset in store.scan()]
+        assert all(offset >= first_offset(node) for offset in offsets)

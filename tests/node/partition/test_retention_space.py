@@ -1,0 +1,102 @@
+"""Retention where there is too little room: for all that is pending, or for one event in a segment.
+
+Under virtual time, with segments of a few kilobytes.
+"""
+
+from __future__ import annotations
+
+import pytest
+from trio.testing import MockClock
+
+from chronosdb.wire.errors import Overloaded
+from tests.node.partition.test_retention import (
+    DAY_MS,
+    HOUR_MS,
+    NODE,
+    SHORT,
+    carries,
+    days,
+    first_offset,
+    restart,
+)
+from tests.support.in_process import START_MS, topic_broker
+from tests.support.raw_client import RawClient, event
+
+pytestmark = pytest.mark.usefixtures("steady")
+
+
+async def fill_up(client: RawClient) -> None:
+    """More than there is space for."""
+    for n in range(20):
+        await client.publish(event(f"too much {n}", None, b"x" * 2000))
+
+
+async def test_a_full_disk_is_freed(clock: MockClock) -> None:
+    """Carrying may use the reserve, and needs no checkpoint for what was saved long ago."""
+    async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=100_000, **NODE) as (
+        node,
+        client,
+    ):
+        await client.publish(*(event(f"far {n}", START_MS + 90 * DAY_MS) for n in range(10)))
+        await days(node, client, 3)
+        node.disk.capacity = node.disk.used_bytes + 90_000
+        with pytest.raises(Overloaded):
+            await fill_up(client)
+        await node.advance(DAY_MS)
+        await node.wait(1000)
+        assert first_offset(node) > 0
+        await restart(node, client, "crash")
+        assert (await client.get("far 3")).state == "pending"
+
+
+async def test_a_full_disk_is_not_filled_in_vain(clock: MockClock) -> None:
+    """Where more is pending than there is room for, nothing is carried until there is."""
+    async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=20_000, **NODE) as (
+        node,
+        client,
+    ):
+        for n in range(20):
+            await client.publish(event(f"far {n}", START_MS + 90 * DAY_MS, b"x" * 2000))
+        await days(node, client, 2)
+        node.disk.capacity = node.disk.used_bytes + 25_000
+        with pytest.raises(Overloaded):
+            await fill_up(client)
+        await node.advance(3 * DAY_MS)
+        await node.wait(200_000)
+        assert not carries(node)
+        node.disk.capacity += 1_000_000
+        await node.wait(HOUR_MS)
+        assert first_offset(node) >= 20
+        assert carries(node)
+
+
+async def test_a_disk_that_becomes_full_during_a_pass_is_left_to_others(clock: MockClock) -> None:
+    """The reserve is for events that fire; the next pass will know how much it needs."""
+    async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=20_000, **NODE) as (
+        node,
+        client,
+    ):
+        for n in range(20):
+            await client.publish(event(f"far {n}", START_MS + 90 * DAY_MS, b"x" * 2000))
+        await days(node, client, 2)
+        with node.threads.held("next"):
+            await node.advance(3 * DAY_MS)
+            node.disk.capacity = node.disk.used_bytes + 18_000
+        await node.wait(200_000)
+        assert not carries(node)
+
+
+async def test_an_event_that_no_segment_can_hold_any_more_keeps_the_log(clock: MockClock) -> None:
+    """The node was given smaller segments meanwhile; it says so, goes on, and carries nothing in vain."""
+    async with topic_broker(
+        clock, topic=SHORT, segment_bytes=64 * 1024, idle_timeout_ms=1 << 40
+    ) as (node, client):
+        await client.publish(*(event(f"far {n}", START_MS + 90 * DAY_MS) for n in range(10)))
+        await client.publish(event("large", START_MS + 90 * DAY_MS, b"x" * 20_000))
+        await days(node, client, 2)
+        node.settings["segment_bytes"] = 16 * 1024
+        await restart(node, client, "restart")
+        await days(node, client, 10)
+        assert first_offset(node) == 0
+        assert not carries(node)
+        assert (await client.get("large")).state == "pending"

@@ -1,0 +1,130 @@
+"""A leader that may not lead just now, and one that makes room for another."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from chronosdb.node.partition.writing.proposals import Placement
+from chronosdb.node.replication.messages import Handover
+from chronosdb.wal import LogOptions
+from tests.node.replication.cluster import FIRST, START_MS, publish, world
+
+
+async def test_a_leader_without_a_lease_serves_nothing_until_it_has_one_again(
+    autojump_clock: MockClock,
+) -> None:
+    """What was under way is committed all the same: that never rests on leases."""
+    async with world(autojump_clock, "a", "b") as w:
+        leader = await w.leader()
+        assert w["a"].life is not None
+        w["a"].life.lease.set(held=False)
+        assert w["a"].copies.leading(FIRST) is None
+        assert not leader.dispatcher.may_send()
+        assert await publish(leader, "under way") == Placement(0)
+        w["a"].life.lease.set(held=True)
+        assert w["a"].copies.leading(FIRST) is leader
+        assert leader.dispatcher.may_send()
+
+
+async def test_a_leader_without_a_lease_has_nothing_to_do(autojump_clock: MockClock) -> None:
+    """What is due to be sent again does not keep it busy; it is looked at when there is a lease."""
+    async with world(autojump_clock, "a", "b") as w:
+        leader = await w.leader()
+        looked = 0
+
+        def due_since_long() -> int:
+            nonlocal looked
+            looked += 1
+            assert looked < 100, "busy"
+            return START_MS + 15_000 if looked < 50 else START_MS + 10_000_000
+
+        leader.dispatcher._next_event_ms = due_since_long  # type: ignore[method-assign]
+        assert w["a"].life is not None
+        w["a"].life.lease.set(held=False)
+        await trio.sleep(30)
+        assert looked < 10
+        w["a"].life.lease.set(held=True)
+        await trio.sleep(1)
+        assert looked >= 10
+
+
+async def test_a_leader_hands_over_to_a_follower_that_is_level(autojump_clock: MockClock) -> None:
+    """It writes nothing more for a moment; if nobody else is elected, it goes on."""
+    async with world(autojump_clock, "a", "b", "c") as w:
+        leader = await w.leader()
+        await publish(leader, "one")
+        copies = w["a"].copies
+        assert not await copies.handover(Handover(1, 0, 7, "b"))
+        assert not await copies.handover(Handover(1, 0, 1, "nobody"))
+        assert await copies.handover(Handover(1, 0, 1, "b"))
+        placed: list[object] = []
+        async with trio.open_nursery() as nursery:
+
+            async def wait() -> None:
+                placed.append(await publish(leader, "two"))
+
+            nursery.start_soon(wait)
+            await trio.sleep(0.5)
+            assert placed == []
+        assert placed == [Placement(1)]
+        assert await copies.handover(Handover(1, 0, 1, "b"))
+        assert await w.elect(prefer="b") == "b"
+        assert await publish(await w.leader(), "three") == Placement(2)
+        w.cut_off("c")
+        await publish(await w.leader(), "four")
+        with trio.fail_after(2):
+            assert not await w["b"].copies.handover(Handover(1, 0, 2, "c"))
+
+
+async def test_a_handover_that_is_broken_off_stops_nothing(autojump_clock: MockClock) -> None:
+    """Whoever asked has gone before the other was level: the leader writes on."""
+    async with world(autojump_clock, "a", "b", "c") as w:
+        leader = await w.leader()
+        w.cut_off("c")
+        await publish(leader, "one")
+        with trio.move_on_after(0.1) as asking:
+            await w["a"].copies.handover(Handover(1, 0, 1, "c"))
+        assert asking.cancelled_caught
+        with trio.fail_after(5):
+            assert await publish(leader, "two") == Placement(1)
+
+
+@pytest.mark.parametrize("free", [0, 100_000], ids=["nothing", "records"])
+async def test_who_has_no_room_to_begin_a_term_lets_others_lead(
+    autojump_clock: MockClock, free: int
+) -> None:
+    """Be it that no log can be made, or only no record written; with room again it may lead."""
+    options = LogOptions(disk_floor_bytes=1 << 20)
+    async with world(autojump_clock, "a", "b", "c", log_options=options, start=False) as w:
+        w["a"].disk.capacity = free
+        for name in "abc":
+            await w[name].start()
+        await trio.sleep(3)
+        assert w["a"].life is not None
+        assert set(w["a"].life.lease.refusals) == {(1, 0, 1)}
+        assert await w.elect(prefer="a") in {"b", "c"}
+        assert await publish(await w.leader(), "one") == Placement(0)
+        w["a"].disk.capacity = 1 << 40
+        await trio.sleep(3)
+        await w.settled()
+        assert await w.elect(prefer="a") == "a"
+        assert await publish(await w.leader(), "two") == Placement(1)
+
+
+async def test_who_alone_can_lead_does_so_as_soon_as_there_is_room(
+    autojump_clock: MockClock,
+) -> None:
+    """It is not elected in vain meanwhile."""
+    options = LogOptions(disk_floor_bytes=1 << 20)
+    async with world(autojump_clock, "a", log_options=options, start=False) as w:
+        w["a"].disk.capacity = 100_000
+        await w["a"].start()
+        for _ in range(10):
+            await trio.sleep(0.35)
+            assert await w.elect() == ""
+        w["a"].disk.capacity = 1 << 40
+        await trio.sleep(1.1)
+        assert await w.elect() == "a"
+        assert await publish(await w.leader(), "one") == Placement(0)

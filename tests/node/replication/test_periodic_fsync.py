@@ -1,0 +1,63 @@
+"""`fsync = "periodic"` in a cluster: a power cut of all nodes takes the last interval, whoever leads next."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import trio
+from trio.testing import MockClock
+
+from chronosdb.node.partition.stored.records import SettleReason
+from chronosdb.node.partition.writing.committer import CommitOptions
+from chronosdb.node.partition.writing.proposals import Placement
+from chronosdb.sched import RetryPolicy
+from tests.node.replication.cluster import FIRST, START_MS, World, publish, world
+from tests.node.replication.test_follower import SMALL
+from tests.node.replication.test_older_logs import begin_group
+
+
+async def _only_b_comes_back(w: World) -> None:
+    """After the power of both is cut."""
+    for name in "ab":
+        await w[name].crash()
+    await w["b"].start()
+    w.change(FIRST, isr=("b",))
+    assert await w.elect() == "b"
+
+
+async def test_what_was_acked_an_interval_ago_is_on_the_disks_of_followers(
+    autojump_clock: MockClock,
+) -> None:
+    """Also if nothing was published after it."""
+    commit = CommitOptions(fsync="periodic", fsync_interval_ms=50)
+    async with world(autojump_clock, "a", "b", commit=commit) as w:
+        placed = await publish(await w.leader(), "one", due_ms=START_MS + 1_000_000)
+        assert placed == Placement(0)
+        await trio.sleep(0.2)
+        await _only_b_comes_back(w)
+        assert (await w.leader()).find(b"one") is not None
+
+
+async def test_what_a_follower_deletes_is_on_its_disk_where_it_was_said_again(
+    autojump_clock: MockClock,
+) -> None:
+    """Else that cut would take what groups had done, and events of long ago."""
+    set_up: dict[str, Any] = {
+        **SMALL,
+        "commit": replace(SMALL["commit"], fsync="periodic", fsync_interval_ms=3_600_000),
+    }
+    async with world(autojump_clock, "a", "b", **set_up) as w:
+        leader = await w.leader()
+        await begin_group(leader, "g")
+        leader.dispatcher.open_group("g", RetryPolicy())
+        for n in range(60):
+            await publish(leader, f"{n}", payload=bytes(200))
+            await trio.sleep(0.1)
+        leader.dispatcher.purge("g", [(0, 60)], SettleReason.PURGED, lambda _error: None)
+        await trio.sleep(0.1)
+        await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+        await trio.sleep(2)
+        assert w["b"].log().start_lsn > 0
+        await _only_b_comes_back(w)
+        assert (await w.leader()).state.groups["g"].cursor.low == 60
