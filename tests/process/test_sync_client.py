@@ -17,7 +17,7 @@ import trio
 
 from chronosdb.client import Client, ConnectionLost, Event, NotFound
 from chronosdb.client.administration.cluster import Operating
-from chronosdb.client.administration.dlq import DeadLetters
+from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.sync import SyncClient, connect
 from chronosdb.client.sync.client import SyncDeadLetters, SyncOperating, SyncSchedules

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from chronosdb.client import Event
-from chronosdb.client.administration.backup_source import BackupSource
+from chronosdb.client.backup_source import BackupSource
 from chronosdb.node.backup.create import create_backup
 from chronosdb.node.backup.repository import Repository
 from chronosdb.node.backup.restore import restore_backup

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, Overloaded
-from chronosdb.client.administration.backup_source import BackupSource
+from chronosdb.client.backup_source import BackupSource
 from chronosdb.node.backup import create, cut, exporter
 from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.partition.partition import Partition

@@ -9,10 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.controller.controller import Controller
-from chronosdb.node.controller.election_winner import Standing
+from chronosdb.node.controller.election_rules import Standing
 from chronosdb.node.controller.isr_proposer import Proposer
-from chronosdb.node.controller.life import begin_life
-from chronosdb.node.controller.lifecycle import Heart
+from chronosdb.node.controller.lifecycle import Heart, begin_life
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.metadata.metadata import Cluster, Metadata

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.node.controller.election_winner import Standing, winner
+from chronosdb.node.controller.election_rules import Standing, winner
 from chronosdb.node.replication.quorum import quorum
 
 NODES = ("a", "b", "c", "d", "e")

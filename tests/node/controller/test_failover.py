@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.controller.election_winner import Standing
+from chronosdb.node.controller.election_rules import Standing
 from chronosdb.node.replication.messages import Fence, Fenced
 from chronosdb.raft import NOBODY, DeleteTopic, NodeState
 from chronosdb.raft.limits import NAME_CHARS_MAX

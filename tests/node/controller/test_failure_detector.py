@@ -5,10 +5,8 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.node.controller.failure_detector import Liveness
-from chronosdb.node.controller.fitness import Fitness, judge
+from chronosdb.node.controller.failure_detector import Fitness, Liveness, far_off, judge
 from chronosdb.node.controller.messages import Heartbeat, Reading
-from chronosdb.node.controller.skew import far_off
 from chronosdb.node.controller.voters import next_voter
 from chronosdb.raft import AdmitNode, BeginLife, ChangeVoters, ClusterView, SetNodeState
 from chronosdb.raft.machine.view import NodeState

@@ -7,7 +7,6 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.controller.lease import Always
 from chronosdb.node.controller.lifecycle import Heart
 from chronosdb.node.controller.messages import REFUSED_MAX, Granted, Heartbeat
 from chronosdb.node.controller.options import ControllerOptions
@@ -144,14 +143,6 @@ async def test_what_was_refused_is_said_in_portions(
     heart.refused(1, 5, 2)
     await trio.sleep(0.5)
     assert calls.beats[-1].refused == [(1, 5, 2)]
-
-
-def test_a_node_alone_always_may_lead() -> None:
-    """There is nobody who could lead instead."""
-    lease = Always()
-    lease.watch(lambda _: None)
-    lease.refused(1, 0, 1)
-    assert lease.held
 
 
 async def test_who_saw_that_there_was_no_lease_is_told_of_the_next(

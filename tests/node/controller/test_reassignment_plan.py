@@ -10,8 +10,12 @@ from hypothesis import strategies as st
 
 from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.election_rules import seat_of, taken
-from chronosdb.node.controller.fitness import Fitness
-from chronosdb.node.controller.moving import leaders_to_relieve, leaders_to_return, next_steps
+from chronosdb.node.controller.failure_detector import Fitness
+from chronosdb.node.controller.reassignment_plan import (
+    leaders_to_relieve,
+    leaders_to_return,
+    next_steps,
+)
 from chronosdb.raft import (
     AdmitNode,
     AlterPartitions,

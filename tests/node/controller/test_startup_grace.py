@@ -7,10 +7,8 @@ from collections.abc import Mapping
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.controller.arrivals import awaited, can_wait
-from chronosdb.node.controller.election_rules import Seat, seat_of
-from chronosdb.node.controller.failure_detector import Liveness
-from chronosdb.node.controller.fitness import judge
+from chronosdb.node.controller.election_rules import Seat, awaited, can_wait, seat_of
+from chronosdb.node.controller.failure_detector import Liveness, judge
 from chronosdb.node.controller.messages import Heartbeat
 from chronosdb.node.replication.messages import Fence, Fenced
 from chronosdb.raft import BeginLife, SetNodeState

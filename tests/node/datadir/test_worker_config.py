@@ -75,7 +75,7 @@ def test_clients_from_elsewhere_are_told_a_port_for_each_worker() -> None:
 
 def test_any_free_port_stays_any_free_port() -> None:
     """0 is not counted on from."""
-    assert client_port(replace(THREE, workers_port=0), 3) == 0
+    assert client_port(THREE.listen.port, 0, 3) == 0
 
 
 def test_names_are_read_back() -> None:

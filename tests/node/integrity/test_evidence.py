@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from chronosdb.node.controller.election_winner import Standing, winner
+from chronosdb.node.controller.election_rules import Standing, winner
 from chronosdb.node.integrity.watermarks import LogWatermarks, Mark, Watermarks
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.views.epochs import Extent, agreement, before_fork

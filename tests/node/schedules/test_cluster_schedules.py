@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.controller.election_rules import Seat
 from chronosdb.node.controller.elections import Elections
-from chronosdb.node.controller.fitness import Fitness
+from chronosdb.node.controller.failure_detector import Fitness
 from chronosdb.node.peers.fanout_messages import PublishOccurrence
 from chronosdb.raft import AdvanceSchedules, ClusterView, Command, PutSchedule, Result
 from chronosdb.wire import encode_batch

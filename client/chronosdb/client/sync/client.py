@@ -10,7 +10,7 @@ from functools import partial
 from anyio.from_thread import start_blocking_portal
 
 from chronosdb.client.administration.cluster import Operating
-from chronosdb.client.administration.dlq import DeadLetters
+from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async

@@ -19,18 +19,17 @@ from chronosdb.node.configuration.config import Config
 from chronosdb.node.controller.controller import Controller
 from chronosdb.node.controller.disk_space import DiskRoom
 from chronosdb.node.controller.isr_proposer import Proposer
-from chronosdb.node.controller.life import begin_life
-from chronosdb.node.controller.lifecycle import Heart
+from chronosdb.node.controller.lifecycle import Heart, begin_life
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.datadir.bootstrap import charter_path, others, read_secret
 from chronosdb.node.datadir.bootstrap_record import Charter
 from chronosdb.node.datadir.worker_identity import is_worker
-from chronosdb.node.groups.assigned import Assigned
 from chronosdb.node.groups.assigner import Assigner
 from chronosdb.node.groups.cluster_admin import GroupsEverywhere
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.local import GroupsHere
+from chronosdb.node.groups.owners import Assigned
 from chronosdb.node.groups.reporter import Reporter
 from chronosdb.node.health.overview import Overview, Readings
 from chronosdb.node.health.replicas import corrupt_replicas, replica_sizes, unserved_partitions

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from chronosdb.client.administration.backup_source import BackupSource
+from chronosdb.client.backup_source import BackupSource
 from chronosdb.node.backup.cut import Cut, read_metadata, take_cut, without_deleted_topics
 from chronosdb.node.backup.errors import BackupError, CorruptBackup
 from chronosdb.node.backup.manifest import Chunk, LogBackup, Manifest, log_point, wal_point

@@ -21,7 +21,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.client.administration.backup_source import BackupSource
+from chronosdb.client.backup_source import BackupSource
 from chronosdb.raft import ClusterView, TopicInfo
 from chronosdb.raft.offline import decode_view
 from chronosdb.wire.errors import NotFound, Overloaded

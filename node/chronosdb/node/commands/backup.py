@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 
 from chronosdb.client import Client
-from chronosdb.client.administration.backup_source import BackupSource
+from chronosdb.client.backup_source import BackupSource
 from chronosdb.client.cli.confirm import confirm
 from chronosdb.client.cli.context import App, Command, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure

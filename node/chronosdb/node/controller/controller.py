@@ -14,17 +14,13 @@ from typing import Final, Protocol
 
 import trio
 
-from chronosdb.node.controller.arrivals import awaited, can_wait
 from chronosdb.node.controller.changes import submit_all
-from chronosdb.node.controller.election_rules import Key, Seat, open_seats
-from chronosdb.node.controller.elections import Elections
-from chronosdb.node.controller.failure_detector import Liveness
-from chronosdb.node.controller.fitness import Fitness, judge
-from chronosdb.node.controller.handovers import Handovers
+from chronosdb.node.controller.election_rules import Key, Seat, awaited, can_wait, open_seats
+from chronosdb.node.controller.elections import Elections, Handovers
+from chronosdb.node.controller.failure_detector import Fitness, Liveness, far_off, judge
 from chronosdb.node.controller.messages import Granted, Heartbeat
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.reassigner import Mover
-from chronosdb.node.controller.skew import far_off
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.rpc import Calls
 from chronosdb.node.replication.messages import BadMessage, Fence, Fenced, Handover, decode, encode

@@ -1,4 +1,6 @@
-"""Holds elections: fences the in-sync replicas, compares, and has the outcome committed.
+"""Runs leader elections: fencing of replicas, the commit of results, and leadership transfers.
+
+Holds elections: fences the in-sync replicas, compares, and has the outcome committed.
 
 Of those who may be elected the first who could lead at once is: one that has yet to compute what its log
 says, as after its views were lost, would keep everybody waiting, for a large log for minutes.
@@ -7,24 +9,90 @@ says, as after its views were lost, would keep everybody waiting, for a large lo
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from math import inf
+from typing import Final, TypeAlias
 
 import trio
 
 from chronosdb.node.controller.changes import alter
-from chronosdb.node.controller.election_rules import Key, Seat, deserted, filled
-from chronosdb.node.controller.election_winner import Standing
-from chronosdb.node.controller.fencing import Fencing
-from chronosdb.node.controller.fitness import Fitness
+from chronosdb.node.controller.election_rules import Key, Seat, Standing, deserted, filled
+from chronosdb.node.controller.failure_detector import Fitness
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.rpc import Calls
-from chronosdb.node.replication.messages import Handover
+from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.replication.messages import (
+    FENCES_MAX,
+    BadMessage,
+    Fence,
+    Fenced,
+    Handover,
+    Trust,
+    decode,
+    encode,
+)
 from chronosdb.node.replication.readiness import could_lead
 from chronosdb.raft import PartitionChange
 
 logger = logging.getLogger(__name__)
+
+#: A promise costs the node one small write, and a look at each copy; who takes longer is not waited for.
+_FENCE_TIMEOUT_S: Final = 0.5
+_PER_COPY_S: Final = 0.002
+
+#: By partition and node.
+Standings: TypeAlias = dict[Key, dict[str, Standing]]
+
+
+#: Leaders that are ready wait for a second at most: who takes longer does not keep them waiting.
+_TRANSFER_TIMEOUT_S: Final = 0.5
+#: Trying holds up publishers: the same heir is asked for again after so long, another one after so long.
+_PAUSE_S: Final = 5.0
+_NEXT_S: Final = 1.0
+
+
+class Fencing:
+    """The controller's questions to the nodes that hold copies."""
+
+    def __init__(self, me: str, calls: Calls) -> None:
+        self._me = me
+        self._calls = calls
+        #: How this node itself is asked.
+        self.here: Callable[[Fence], Awaitable[Fenced]] | None = None
+
+    async def standings(self, seats: Iterable[Seat], nodes: Collection[str]) -> Standings:
+        """What those of `nodes` answer that are in sync; a node that does not is left out."""
+        wants: dict[str, list[tuple[int, int, int]]] = defaultdict(list)
+        for seat in seats:
+            for node in seat.isr:
+                if node in nodes:
+                    wants[node].append((*seat.key, seat.next_epoch))
+        found: Standings = defaultdict(dict)
+        async with trio.open_nursery() as nursery:
+            for node, rows in wants.items():
+                for start in range(0, len(rows), FENCES_MAX):
+                    part = rows[start : start + FENCES_MAX]
+                    nursery.start_soon(self._ask, node, Fence(part), found)
+        return found
+
+    async def _ask(self, node: str, fence: Fence, found: Standings) -> None:
+        asked = {(topic_id, partition) for topic_id, partition, _ in fence.wants}
+        with trio.move_on_after(_FENCE_TIMEOUT_S + _PER_COPY_S * len(asked)):
+            fenced = await self._answer(node, fence)
+            witnesses = [(*row, Trust.WITNESS) for row in fenced.standings]
+            for topic_id, partition, last_epoch, end_lsn, trust in witnesses + fenced.suspects:
+                if (topic_id, partition) in asked:
+                    found[topic_id, partition][node] = Standing(last_epoch, end_lsn, trust)
+
+    async def _answer(self, node: str, fence: Fence) -> Fenced:
+        try:
+            if node == self._me:
+                return Fenced([]) if self.here is None else await self.here(fence)
+            return decode(await self._calls.ask(node, "fence", encode(fence)), Fenced)
+        except (CallFailed, BadMessage) as error:
+            logger.info("node %s did not promise anything: %s", node, error)
+            return Fenced([])
 
 
 class Elections:
@@ -119,3 +187,51 @@ class Elections:
                 news[0].partition,
                 ", ".join(news[0].isr),
             )
+
+
+class Handovers:
+    """The controller's questions to leaders that work well, and are to be relieved."""
+
+    def __init__(self, me: str, calls: Calls) -> None:
+        self._me = me
+        self._calls = calls
+        #: How this node itself is asked.
+        self.here: Callable[[Handover], Awaitable[bool]] | None = None
+        #: When each heir was last asked for in vain.
+        self._in_vain_s: dict[Key, dict[str, float]] = {}
+
+    def rests(self, seat: Seat) -> bool:
+        """Whether it was asked for in vain just now; others come first then."""
+        in_vain_s = self._in_vain_s.get(seat.key, {})
+        again_s = in_vain_s.get(seat.wanted, -inf) + _PAUSE_S
+        next_s = max(in_vain_s.values(), default=-inf) + _NEXT_S
+        return trio.current_time() < max(again_s, next_s)
+
+    async def prepare(self, seats: Sequence[Seat]) -> list[Seat]:
+        """Those of `seats` whose heir is level, and whose leader waits for the election."""
+        ready: list[Seat] = []
+        since_s = trio.current_time() - _PAUSE_S
+        self._in_vain_s = {k: s for k, s in self._in_vain_s.items() if max(s.values()) > since_s}
+        async with trio.open_nursery() as nursery:
+            for seat in seats:
+                if not self.rests(seat):
+                    nursery.start_soon(self._ask, seat, ready)
+        return ready
+
+    async def _ask(self, seat: Seat, ready: list[Seat]) -> None:
+        level = False
+        with trio.move_on_after(_TRANSFER_TIMEOUT_S):
+            try:
+                level = await self._answer(seat)
+            except (CallFailed, BadMessage) as error:
+                logger.info("no handover of %s/%d: %s", seat.topic, seat.partition, error)
+        if level:
+            ready.append(seat)
+        else:
+            self._in_vain_s.setdefault(seat.key, {})[seat.wanted] = trio.current_time()
+
+    async def _answer(self, seat: Seat) -> bool:
+        question = Handover(*seat.key, seat.epoch, seat.wanted)
+        if seat.leader == self._me:
+            return self.here is None or await self.here(question)
+        return decode(await self._calls.ask(seat.leader, "handover", encode(question)), bool)

@@ -1,11 +1,17 @@
-"""Who was heard when (pure). Times are seconds of one monotonic clock, given by the caller."""
+"""Failure detection (pure): heartbeat timeouts, clock skew and leader eligibility.
+
+Who was heard when (pure). Times are seconds of one monotonic clock, given by the caller.
+
+Whose clock is too far from the others' (pure): it would fire early, or late (I17).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from chronosdb.node.controller.messages import Heartbeat, Reading
+from chronosdb.raft import ClusterView, NodeInfo, NodeState
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,3 +114,85 @@ class Liveness:
             for node, heard in self._heard.items()
             if heard.beat.reading is not None and not self.is_silent(node, now_s)
         }
+
+
+def far_off(
+    readings: Mapping[str, Reading], max_ms: int, before: Collection[str]
+) -> dict[str, int]:
+    """The nodes whose clock is more than `max_ms` off, and how far it is ahead (milliseconds).
+
+    Off from the median. Where there are two of them, an even number of clocks, anything between
+    counts as right: of two clocks nobody knows which is wrong. A reading is believed as far as its
+    round trip allows; who was found far off `before` must be surely right again.
+    """
+    ahead = {node: -reading.ahead_ms for node, reading in readings.items()}
+    if not ahead:
+        return {}
+    times = sorted(ahead.values())
+    low, high = times[(len(times) - 1) // 2], times[len(times) // 2]
+    off = {node: ms - min(max(ms, low), high) for node, ms in ahead.items()}
+    return {
+        node: ms
+        for node, ms in off.items()
+        if abs(ms) + (1 if node in before else -1) * readings[node].error_ms > max_ms
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class Fitness:
+    """The nodes, at one moment."""
+
+    #: Whoever may go on leading, and may be elected where nobody better can.
+    able: frozenset[str]
+    #: Of them, whoever should be given more.
+    willing: frozenset[str]
+    #: Alive as the metadata says, and not so.
+    lost: tuple[NodeInfo, ...]
+    #: Fenced as the metadata says, and well.
+    back: tuple[NodeInfo, ...]
+    #: Given up as the metadata says, and well.
+    found: tuple[NodeInfo, ...] = ()
+
+
+def judge(view: ClusterView, liveness: Liveness, far_off: Collection[str], now_s: float) -> Fitness:
+    """By what was heard of each, and by whose clock is wrong."""
+    nodes = [node for node in view.nodes.values() if not node.has_left]
+    well = {
+        node.node
+        for node in nodes
+        if node.node not in far_off
+        and not liveness.is_silent(node.node, now_s)
+        and not liveness.is_deaf(node.node)
+    }
+    heard = {node.node for node in nodes if node.node in well and _is_heard(liveness, node)}
+    able = {
+        node.node
+        for node in nodes
+        if node.node in well
+        and node.state is not NodeState.FENCED
+        # One that nobody could hear yet has its time; one that began a new life must show itself.
+        and (node.node in heard or liveness.last(node.node) is None)
+    }
+    willing = {
+        node.node
+        for node in nodes
+        if node.node in able and node.state is NodeState.ALIVE and not _resigns(liveness, node)
+    }
+    return Fitness(
+        able=frozenset(able),
+        willing=frozenset(willing),
+        lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in well),
+        back=tuple(n for n in nodes if n.state is NodeState.FENCED and n.node in heard),
+        found=tuple(n for n in nodes if n.state is NodeState.LOST and n.node in heard),
+    )
+
+
+def _is_heard(liveness: Liveness, node: NodeInfo) -> bool:
+    """In the life that the metadata knows."""
+    last = liveness.last(node.node)
+    return last is not None and last.beat.incarnation == node.incarnation
+
+
+def _resigns(liveness: Liveness, node: NodeInfo) -> bool:
+    last = liveness.last(node.node)
+    return last is not None and last.beat.resigns

@@ -1,4 +1,4 @@
-"""Lets the controller hear of this node, and knows for how long it may lead."""
+"""A cluster node's registration, heartbeats and node lease."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from chronosdb.node.peers.rpc import CallFailed, Calls
 from chronosdb.node.replication.messages import BadMessage, decode, encode
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import NodeState
+from chronosdb.raft import BeginLife, NodeState
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
@@ -26,6 +26,27 @@ logger = logging.getLogger(__name__)
 _UNANSWERED_MAX: Final = 2
 #: Without a lease there is nothing to do but to ask.
 _EAGER_S: Final = 0.05
+
+
+async def begin_life(
+    metadata: Metadata, node: str, address: str, on_chosen: Callable[[int], None] = lambda _: None
+) -> int:
+    """Register a node that clients reach at `address`; returns its incarnation.
+
+    What it led in its former life nobody leads from now on: the controller elects anew, perhaps it.
+    `on_chosen` gets the incarnation before the cluster can learn of it.
+
+    Raises:
+        ChronosError: no leader of the metadata was reached in time.
+    """
+    # A node that starts may not have applied its own last registration yet.
+    view = await metadata.read()
+    known = view.nodes.get(node)
+    # Counted, not timed: after a clock step back this life would seem older than the last.
+    incarnation = 1 if known is None else known.incarnation + 1
+    on_chosen(incarnation)
+    await metadata.submit(BeginLife(node, address, incarnation))
+    return incarnation
 
 
 @final

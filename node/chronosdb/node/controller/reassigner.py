@@ -11,12 +11,12 @@ from typing import Final, Protocol
 
 import trio
 
-from chronosdb.node.controller import moving, reassignment_plan
+from chronosdb.node.controller import reassignment_plan
+from chronosdb.node.controller import reassignment_plan as moving
 from chronosdb.node.controller.changes import alter, plan
 from chronosdb.node.controller.election_rules import Key, Seat
-from chronosdb.node.controller.elections import Elections
-from chronosdb.node.controller.fitness import Fitness
-from chronosdb.node.controller.handovers import Handovers
+from chronosdb.node.controller.elections import Elections, Handovers
+from chronosdb.node.controller.failure_detector import Fitness
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.voters import next_voter, removed_voter
 from chronosdb.node.metadata.metadata import Metadata

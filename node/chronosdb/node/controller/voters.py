@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from chronosdb.node.controller.fitness import Fitness
+from chronosdb.node.controller.failure_detector import Fitness
 from chronosdb.raft import ClusterView, NodeState
 
 _FEW, _MANY = 3, 5

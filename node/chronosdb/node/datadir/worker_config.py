@@ -20,9 +20,13 @@ def config_of(
     config: Config, number: int, *, cluster_id: str, listen: Address | None = None
 ) -> Config:
     """The settings of one worker; `listen` is where it listened before, if it did."""
-    first: Nodes = ((name_of(FIRST), peer_address(config, FIRST)),)
+    first: Nodes = ((name_of(FIRST), peer_address(config.peer_listen, FIRST)),)
     # Not its host: that of the settings may be a name for several addresses, of which this is one.
-    port = client_port(config, number) if listen is None else listen.port
+    port = (
+        client_port(config.listen.port, config.workers_port, number)
+        if listen is None
+        else listen.port
+    )
     return replace(
         config,
         workers=1,
@@ -35,7 +39,7 @@ def config_of(
         cluster_secret_file=secret_path(config.data_dir),
         initial_cluster=first if number == FIRST else (),
         join=() if number == FIRST else first,
-        peer_listen=peer_address(config, number),
+        peer_listen=peer_address(config.peer_listen, number),
         replication=1,
         # The others follow the metadata, so that their ends keep nobody from changing them.
         voters=1,
@@ -58,4 +62,6 @@ def _advertised(config: Config, number: int) -> Address | None:
     """Elsewhere too, each worker is at a port of its own."""
     if config.advertise is None or number == FIRST:
         return config.advertise
-    return replace(config.advertise, port=client_port(config, number))
+    return replace(
+        config.advertise, port=client_port(config.listen.port, config.workers_port, number)
+    )

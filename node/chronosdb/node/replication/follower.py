@@ -29,7 +29,6 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
-from chronosdb.node.replication.repair import place_of
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.wal import BadCopy, DamagedRecord, DiskFull, Log, LogDamaged, Point, Record
 
@@ -342,3 +341,8 @@ def _write(log: Log, raw: bytes, sync: bool) -> list[Record]:
     if sync:
         log.sync()
     return records
+
+
+def place_of(damage: LogDamaged | DamagedRecord) -> int:
+    """The LSN of the first record that is missing."""
+    return damage.recovery.end_lsn if isinstance(damage, LogDamaged) else damage.lsn

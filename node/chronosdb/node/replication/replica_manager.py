@@ -40,10 +40,9 @@ from chronosdb.node.replication.messages import (
     encode,
 )
 from chronosdb.node.replication.options import ReplicationOptions
-from chronosdb.node.replication.owner import CopyOwner
 from chronosdb.node.replication.readiness import could_lead
 from chronosdb.node.replication.repair import Mended, Mender, answer_record
-from chronosdb.node.replication.replica import Copy
+from chronosdb.node.replication.replica import Copy, CopyOwner
 from chronosdb.node.replication.sender import Sender
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DiskFull
@@ -56,7 +55,7 @@ A = TypeVar("A")
 #: Partitions of one call that are worked at at a time.
 _AT_ONCE: Final = 16
 #: A copy that is busy for longer, as while its log is opened anew, is not waited for where others would
-#: have to wait with it. Both are less than the controller's patience with a node (controller/fencing.py).
+#: have to wait with it. Both are less than the controller's patience with a node (controller/elections.py).
 _PATIENCE_S: Final = 0.3
 _PER_COPY_S: Final = 0.001
 #: Who has more than this of its log to apply could not lead at once. As much as any copy may have after a

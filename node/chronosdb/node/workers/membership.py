@@ -12,7 +12,7 @@ from chronosdb.node.configuration.worker_addresses import name_of, peer_address
 async def admit(db: Client, config: Config, numbers: Sequence[int]) -> None:
     """Let workers in that are new, or were drained."""
     for number in numbers:
-        await db.cluster.add(name_of(number), str(peer_address(config, number)))
+        await db.cluster.add(name_of(number), str(peer_address(config.peer_listen, number)))
         await db.cluster.drain(name_of(number), undo=True)
 
 

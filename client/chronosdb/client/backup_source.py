@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 import anyio
 
-from chronosdb.client.administration.groups import Administration
+from chronosdb.client.client import Client
 from chronosdb.client.network.connection import Ask
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.network.pool import REACH_S
@@ -25,7 +25,7 @@ _LEVEL: Final = 1
 class BackupSource:
     """Reads metadata from any node and logs from their leaders, following leader changes."""
 
-    def __init__(self, client: Administration) -> None:
+    def __init__(self, client: Client) -> None:
         self._cluster = client._cluster  # noqa: SLF001 - keeps raw log reads out of the public API
         self._topics = Topics(self._cluster)
 
