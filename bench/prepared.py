@@ -11,10 +11,10 @@ from bench.load import Load
 from bench.publishing import make_topic
 from bench.stopwatch import Spent, Stopwatch
 from chronosdb.client import Client, connect
-from chronosdb.client.network.connection import Ask
+from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import columns_of
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.publisher import publish_request
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import messages as m
@@ -29,7 +29,9 @@ async def publish_prepared(address: str, load: Load) -> Spent:
     return await _send_all(address, load, iter(_prepared(load)))
 
 
-async def _send_all(address: str, load: Load, turns: Iterator[tuple[Partition, Ask]]) -> Spent:
+async def _send_all(
+    address: str, load: Load, turns: Iterator[tuple[Partition, RequestFactory]]
+) -> Spent:
     async with connect(address, timeout=60) as db:
         await db.count_pending(load.topic, end=1)  # by then the client knows who leads
         watch = Stopwatch()
@@ -48,10 +50,10 @@ async def publish_encoded(address: str, load: Load) -> Spent:
     return await _send_all(address, load, turns)
 
 
-def _prepared(load: Load) -> list[tuple[Partition, Ask]]:
+def _prepared(load: Load) -> list[tuple[Partition, RequestFactory]]:
     events = list(chain.from_iterable(load.batches()))
-    columns = columns_of(events, IdMaker(Seams()))
-    found: list[tuple[int, int, Partition, Ask]] = []
+    columns = columns_of(events, IdGenerator(Seams()))
+    found: list[tuple[int, int, Partition, RequestFactory]] = []
     for number, indices in columns.by_partition(load.partitions).items():
         partition = Partition(load.topic, number)
         for start in range(0, len(indices), load.batch):
@@ -62,7 +64,7 @@ def _prepared(load: Load) -> list[tuple[Partition, Ask]]:
     return [(partition, ask) for _, _, partition, ask in found]
 
 
-async def _send(db: Client, turns: Iterator[tuple[Partition, Ask]]) -> None:
+async def _send(db: Client, turns: Iterator[tuple[Partition, RequestFactory]]) -> None:
     cluster = db._cluster  # noqa: SLF001 - what lies below encoding has no public name
     for partition, ask in turns:
         await cluster.call(ask, m.Published, partition)

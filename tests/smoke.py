@@ -81,9 +81,9 @@ async def main(data_dir, run):
         await trio.to_thread.run_sync(asyncio.run, on_asyncio)
         await trio.to_thread.run_sync(check_pending, node.address, run)
         check_command_line(node.address, run)
-        check_metrics(re.search(r"metrics are at (\S+)", node.said())[1])
-        assert await node.stop() == 0, node.said()
-        assert not re.search("rebuilt|Warning|Traceback", node.said()), node.said()
+        check_metrics(re.search(r"metrics are at (\S+)", node.log_text())[1])
+        assert await node.stop() == 0, node.log_text()
+        assert not re.search("rebuilt|Warning|Traceback", node.log_text()), node.log_text()
 
 
 if __name__ == "__main__":

@@ -332,11 +332,11 @@ class FakeNode:
                 )
             )
 
-    def _topic(self, name: str, chosen_of: int = 0) -> m.TopicInfo:
+    def _topic(self, name: str, expected_count: int = 0) -> m.TopicInfo:
         if name not in self.topics:
             raise NotFound(f"no topic {name}: create it first")
         there = self.topics[name].partitions
-        if chosen_of not in {0, there}:
+        if expected_count not in {0, there}:
             raise NotFound(f"{there} partitions", details={"partitions": there})
         return self.topics[name]
 

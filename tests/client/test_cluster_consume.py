@@ -8,10 +8,10 @@ import anyio
 import pytest
 
 from chronosdb.client import Client, Delivery, Event, LeaseLost, NotFound, NotLeader, Subscription
-from chronosdb.client.consuming.attachment import Terms
+from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import FIRST_ASK_S, TURN_S
-from chronosdb.client.consuming.node_subscription import Seat
+from chronosdb.client.consuming.node_subscription import NodeSubscription
 from chronosdb.client.network import leader_cache
 from chronosdb.wire import messages as m
 from tests.client.fake_cluster import (
@@ -369,9 +369,9 @@ async def test_a_seat_that_is_left_while_the_answer_comes_is_left() -> None:
     """The wait for the answer ends with it, and not by being cancelled."""
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
         cluster["n1"].script(m.Subscribe, lambda _peer, _message: None)
-        terms = Terms("orders", "g", "shared", "earliest", "member")
+        terms = SubscriptionOptions("orders", "g", "shared", "earliest", "member")
         inbox = Inbox(10)
-        seat = Seat(
+        seat = NodeSubscription(
             db._cluster, "n1:9000", number=1, terms=terms, inbox=inbox, changed=lambda: None
         )
         tasks.start_soon(seat.keep)

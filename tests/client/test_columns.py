@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from chronosdb.client import Event, Seams
 from chronosdb.client.meta import encode_meta
 from chronosdb.client.publishing.columns import FRAME_BYTES, FRAME_EVENTS, Columns, columns_of
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE
 
@@ -28,7 +28,7 @@ EVENTS = st.lists(
 
 
 def columns(events: list[Event]) -> Columns:
-    return columns_of(events, IdMaker(Seams()))
+    return columns_of(events, IdGenerator(Seams()))
 
 
 def row(event: Event) -> Row:

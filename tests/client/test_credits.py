@@ -5,7 +5,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, rule
 
-from chronosdb.client.consuming.credits import Credits, Line
+from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.wire.errors import ProtocolError
 
 CAPACITY = 8
@@ -14,7 +14,7 @@ CAPACITY = 8
 class Node:
     """A node, as it knows its credits. What is granted or asked back reaches it at once."""
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, line: NodeCredits) -> None:
         self.line = line
         self.attached = False
         self.credits = 0
@@ -30,7 +30,7 @@ class Flow(RuleBasedStateMachine):
         self.credits = Credits(CAPACITY)
         self.there: list[Node] = []
         #: Lines with events in the application's hands, also of nodes that are gone.
-        self.holding: list[Line] = []
+        self.holding: list[NodeCredits] = []
 
     @rule(target=nodes)
     def come(self) -> Node:
@@ -121,7 +121,7 @@ TestFlow = Flow.TestCase
 TestFlow.settings = settings(max_examples=40, stateful_step_count=40)
 
 
-def attached(credits_: Credits) -> Line:
+def attached(credits_: Credits) -> NodeCredits:
     line = credits_.add()
     credits_.attach(line)
     return line

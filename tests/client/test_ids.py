@@ -6,11 +6,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chronosdb.client import Seams
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 
 
-def maker(clock_ms: Iterator[int], fill: bytes = b"\x00") -> IdMaker:
-    return IdMaker(Seams(now_ms=lambda: next(clock_ms), random_bytes=lambda n: fill * n))
+def maker(clock_ms: Iterator[int], fill: bytes = b"\x00") -> IdGenerator:
+    return IdGenerator(Seams(now_ms=lambda: next(clock_ms), random_bytes=lambda n: fill * n))
 
 
 @given(
@@ -33,5 +33,5 @@ def test_an_id_begins_with_the_time() -> None:
 
 
 def test_two_clients_of_one_moment_differ() -> None:
-    ids = {IdMaker(Seams(now_ms=lambda: 5)).take(1)[0] for _ in range(100)}
+    ids = {IdGenerator(Seams(now_ms=lambda: 5)).take(1)[0] for _ in range(100)}
     assert len(ids) == 100

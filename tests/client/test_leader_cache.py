@@ -8,8 +8,8 @@ import pytest
 
 from chronosdb.client.network import leader_cache as leaders_module
 from chronosdb.client.network.addresses import MAX_ADDRESSES, Address, parse_addresses
-from chronosdb.client.network.known_addresses import Contacts, address_of
-from chronosdb.client.network.leader_cache import Leaders, Partition
+from chronosdb.client.network.known_addresses import KnownAddresses, address_of
+from chronosdb.client.network.leader_cache import LeaderCache, Partition
 from chronosdb.wire import messages as m
 
 
@@ -19,7 +19,7 @@ def described(leaders: Sequence[str], version: int = 0, topic: str = "t") -> m.T
 
 
 def test_what_was_not_described_is_led_by_any_node() -> None:
-    known = Leaders()
+    known = LeaderCache()
     assert known.of(Partition("t", 0)) == ""
     known.learn(described(["a", "b"]))
     assert [known.of(Partition("t", number)) for number in range(3)] == ["a", "b", ""]
@@ -30,7 +30,7 @@ def test_what_was_not_described_is_led_by_any_node() -> None:
 
 def test_an_answer_from_an_older_view_changes_nothing() -> None:
     """One from the same view does: a node may not count them."""
-    known = Leaders()
+    known = LeaderCache()
     assert known.learn(described(["a"], version=5))
     assert not known.learn(described(["b"], version=4))
     assert known.of(Partition("t", 0)) == "a"
@@ -40,44 +40,44 @@ def test_an_answer_from_an_older_view_changes_nothing() -> None:
 
 def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leaders_module, "MAX_KNOWN", 2)
-    known = Leaders()
+    known = LeaderCache()
     for topic in ("t", "u", "v"):
         known.learn(described(["a"], topic=topic))
     assert [bool(known.all(topic)) for topic in ("t", "u", "v")] == [False, True, True]
 
 
-def names(contacts: Contacts) -> list[str]:
-    return [address.host for address in contacts.in_order()]
+def names(known_addresses: KnownAddresses) -> list[str]:
+    return [address.host for address in known_addresses.in_order()]
 
 
 def test_nodes_that_were_heard_of_are_tried_after_those_given() -> None:
-    contacts = Contacts(parse_addresses("a,b"))
-    contacts.learn(["b:9000", "c:9000", "no address"])
-    assert names(contacts) == ["a", "b", "c"]
+    known_addresses = KnownAddresses(parse_addresses("a,b"))
+    known_addresses.learn(["b:9000", "c:9000", "no address"])
+    assert names(known_addresses) == ["a", "b", "c"]
 
 
 def test_nodes_that_left_are_forgotten_but_not_those_given() -> None:
-    contacts = Contacts(parse_addresses("a,b"))
-    contacts.learn(["c:9000", "d:9000"])
-    contacts.learn(["d:9000"])
-    assert names(contacts) == ["a", "b", "d"]
-    contacts.learn([])
-    assert names(contacts) == ["a", "b", "d"], "a node that names none says nothing"
+    known_addresses = KnownAddresses(parse_addresses("a,b"))
+    known_addresses.learn(["c:9000", "d:9000"])
+    known_addresses.learn(["d:9000"])
+    assert names(known_addresses) == ["a", "b", "d"]
+    known_addresses.learn([])
+    assert names(known_addresses) == ["a", "b", "d"], "a node that names none says nothing"
 
 
 def test_whoever_failed_is_tried_last() -> None:
-    contacts = Contacts(parse_addresses("a,b,c"))
-    contacts.failed(Address("a", 9000))
-    contacts.failed(Address("x", 9000))
-    assert names(contacts) == ["b", "c", "a"]
-    contacts.learn(["d:9000"])
-    assert names(contacts) == ["b", "c", "a", "d"]
+    known_addresses = KnownAddresses(parse_addresses("a,b,c"))
+    known_addresses.failed(Address("a", 9000))
+    known_addresses.failed(Address("x", 9000))
+    assert names(known_addresses) == ["b", "c", "a"]
+    known_addresses.learn(["d:9000"])
+    assert names(known_addresses) == ["b", "c", "a", "d"]
 
 
 def test_there_are_never_too_many_contacts() -> None:
-    contacts = Contacts(parse_addresses("a"))
-    contacts.learn([f"n{i}:9000" for i in range(1000)])
-    assert len(names(contacts)) == 1 + MAX_ADDRESSES
+    known_addresses = KnownAddresses(parse_addresses("a"))
+    known_addresses.learn([f"n{i}:9000" for i in range(1000)])
+    assert len(names(known_addresses)) == 1 + MAX_ADDRESSES
 
 
 @pytest.mark.parametrize("text", ["", "a:b", "a,b", "a:0", "[::1", "x" * 300])

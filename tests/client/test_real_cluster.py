@@ -28,14 +28,14 @@ async def nodes_and_client(clock: MockClock) -> AsyncIterator[tuple[Cluster, Cli
     """Three nodes with the topic "t", three copies of each partition; and a client."""
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", PARTITIONS, replication=3, min_insync=2, acks="quorum")
-        await nodes.led("t")
+        await nodes.wait_for_leaders("t")
         yield nodes, db
 
 
 async def lose_a_leader(nodes: Cluster) -> str:
     """The power of a node that leads something goes, soon."""
     await trio.sleep(0.05)
-    info = await nodes.led("t")
+    info = await nodes.wait_for_leaders("t")
     await nodes[info.leaders[0]].kill()
     return info.leaders[0]
 
@@ -85,7 +85,7 @@ async def test_a_consumer_does_not_notice_that_leaders_move(clock: MockClock) ->
     """Nothing is delivered again but what it had in hand or in its buffer."""
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         for round_ in range(2):
-            info = await nodes.led("t")
+            info = await nodes.wait_for_leaders("t")
             to = next(n for n in nodes.nodes if n != info.leaders[0])
             await db.cluster.transfer(to, topic="t", partition=0)
             await trio.sleep(3)
@@ -120,8 +120,8 @@ async def test_a_publish_waits_for_the_disks_that_it_names(clock: MockClock, ack
 async def test_a_consumer_outlives_its_topic(clock: MockClock, *, anew: bool) -> None:
     """One that was overlooked when it was deleted is told, or is sent what a new one of its name has."""
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
-        chief = await nodes.chief()
-        await chief.member.metadata.change(DeleteTopic("t", chief.view.topics["t"].id))
+        raft_leader = await nodes.raft_leader()
+        await raft_leader.mode.metadata.change(DeleteTopic("t", raft_leader.view.topics["t"].id))
         if anew:
             async with nodes.library("other") as other:
                 await other.create_topic("t", PARTITIONS, replication=3)
@@ -135,8 +135,8 @@ async def test_an_ack_is_of_the_topic_that_its_event_was_in(clock: MockClock) ->
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         await db.publish("t", b"old", message_id="e")
         old = await anext(deliveries)
-        chief = await nodes.chief()
-        await chief.member.metadata.change(DeleteTopic("t", chief.view.topics["t"].id))
+        raft_leader = await nodes.raft_leader()
+        await raft_leader.mode.metadata.change(DeleteTopic("t", raft_leader.view.topics["t"].id))
         async with nodes.library("other") as other:
             await other.create_topic("t", PARTITIONS, replication=3)
             await other.publish("t", b"new", message_id="e")
@@ -157,7 +157,7 @@ async def _led_by_n1(nodes: Cluster, operator: Client) -> None:
 
 async def _led_by(nodes: Cluster, operator: Client, name: str) -> None:
     with trio.fail_after(60):
-        while (await nodes.led("t")).leaders != (name,):
+        while (await nodes.wait_for_leaders("t")).leaders != (name,):
             with suppress(ChronosError):
                 await operator.cluster.transfer(name, topic="t", partition=0)
             await trio.sleep(1)

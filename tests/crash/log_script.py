@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, final
 
 from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.wal import DamagedRecord, Draft, Log, LogDamaged, LogOptions, Point, Record, verify
+from chronosdb.wal import CorruptRecord, Draft, Log, LogCorrupt, LogOptions, Point, Record, verify
 from chronosdb.wal.codec import encode_group
 from tests.crash.watch import Tally, Watch
 
@@ -281,7 +281,7 @@ class LogScript:
 
     def _check_flipped(self, disk: MemoryDisk, path: str, at: int) -> None:
         """The right bytes, or an error; what goes without one is what nothing testified for (I14)."""
-        with suppress(LogDamaged, DamagedRecord):
+        with suppress(LogCorrupt, CorruptRecord):
             log = open_log(disk)
             found = list(log.scan())
             damaged = (path, at)

@@ -158,7 +158,7 @@ class PartitionScript:
         for _ in range(STEPS):
             self._rng.choices(_ACTIONS, _WEIGHTS)[0](self, partition)
             if self._rng.random() < 0.2:
-                nursery.start_soon(partition.retirement.run, self._clock.now_ms())
+                nursery.start_soon(partition.trimmer.run, self._clock.now_ms())
             if self._rng.random() < 0.7:
                 await trio.sleep(self._rng.choice((0.001, 0.03, 0.2, 1.5)))
 

@@ -12,7 +12,7 @@ from chronosdb.node.partition.views.timers import Timers
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import Record, inventory, log, recovery
 from chronosdb.wal.copying import next_piece
-from chronosdb.wal.recovery import Behind, Verdict
+from chronosdb.wal.recovery import TailContent, Verdict
 from chronosdb.wal.segment_writer import SegmentWriter
 from tests.crash.campaign import run_script
 from tests.crash.watch import Tally, Violation
@@ -92,7 +92,7 @@ def mark_not_synced(patch: pytest.MonkeyPatch) -> None:
 
 def damage_taken_for_torn(patch: pytest.MonkeyPatch) -> None:
     """A bad record in the middle is cut off with all that follows."""
-    patch.setitem(recovery.VERDICTS, (False, Behind.WITNESS), Verdict.TORN)
+    patch.setitem(recovery.VERDICTS, (False, TailContent.WITNESS), Verdict.TORN)
 
 
 def timers_not_loaded(patch: pytest.MonkeyPatch) -> None:
@@ -134,7 +134,7 @@ def cut_without_mark(patch: pytest.MonkeyPatch) -> None:
             disk.unlink(f"{directory}/{name}")
 
     patch.setattr(log, "remove_above", hasty)
-    patch.setattr(log, "forget_cut", nothing)
+    patch.setattr(log, "clear_cut_marks", nothing)
 
 
 @pytest.mark.slow
@@ -148,8 +148,8 @@ def cut_without_mark(patch: pytest.MonkeyPatch) -> None:
         (dropped_without_mark, 1, "the log begins at"),
         (mark_not_synced, 1, "first segment is missing"),
         (damage_taken_for_torn, 1, "I14"),
-        (copied_in_one_write, 1, "LogDamaged"),
-        (cut_without_mark, 1, "LogDamaged"),
+        (copied_in_one_write, 1, "LogCorrupt"),
+        (cut_without_mark, 1, "LogCorrupt"),
         (timers_not_loaded, 4, "I13"),
         (checkpoint_ahead_of_its_views, 4, "I5"),
     ],

@@ -91,8 +91,8 @@ class Fuzzer:
         data = self._mutator.mutated(self._picked(), self._random.choice(self.corpus or [b""]))
         if self._random.random() < 0.25:
             return data
-        mended = self.target.mend(data, self._random)
-        return mended if len(mended) <= INPUT_FACTOR * self.target.largest else data
+        repairs = self.target.mend(data, self._random)
+        return repairs if len(repairs) <= INPUT_FACTOR * self.target.largest else data
 
     def try_input(self, data: bytes) -> bool:
         """Runs it; True if it took a new way, and is kept."""

@@ -22,12 +22,12 @@ _LINE: Final = re.compile(
 
 def file_traces(recorder: Recorder, logs: Mapping[str, Path]) -> None:
     """File who served each partition, in which epoch and from which lsn on, in the order of time."""
-    found = sorted(one for node, path in logs.items() for one in _reigns(node, path))
+    found = sorted(one for node, path in logs.items() for one in _epoch_starts(node, path))
     for _, node, _, seen in found:
         recorder.saw("trace", seen, node)
 
 
-def _reigns(node: str, path: Path) -> Iterator[tuple[datetime, str, int, dict[str, Any]]]:
+def _epoch_starts(node: str, path: Path) -> Iterator[tuple[datetime, str, int, dict[str, Any]]]:
     epochs: dict[tuple[str, int], int] = {}
     with path.open(errors="replace") as lines:
         for number, line in enumerate(lines):

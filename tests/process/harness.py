@@ -16,7 +16,7 @@ import trio
 
 from chronosdb.client import Client, Event, connect
 from chronosdb.node.commands.demo.audit import Evidence, gather, read_histories
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from chronosdb.node.commands.demo.node_process import NodeDied, NodeProcess, NodeStuck
 from chronosdb.wal import DataDir, OsDisk
 
@@ -73,7 +73,7 @@ def events(count: int, due_ms: int, prefix: str = "event") -> list[Event]:
     ]
 
 
-async def publish(db: Client, tally: Tally, batch: Sequence[Event]) -> None:
+async def publish(db: Client, tally: Ledger, batch: Sequence[Event]) -> None:
     """Publish, and file what is answered."""
     tally.expected |= {event.message_id or "": event for event in batch}
     for result in await db.publish_many(TOPIC, batch):
@@ -81,7 +81,7 @@ async def publish(db: Client, tally: Tally, batch: Sequence[Event]) -> None:
 
 
 async def consume(
-    db: Client, tally: Tally, mode: str = "ordered", in_doubt: set[str] | None = None
+    db: Client, tally: Ledger, mode: str = "ordered", in_doubt: set[str] | None = None
 ) -> None:
     """Be a member of the group for ever; file and ack everything that comes.
 
@@ -102,7 +102,7 @@ async def consume(
             tally.ack(ids, now_ms())
 
 
-async def consume_all(db: Client, tally: Tally, timeout_s: float = 20.0) -> None:
+async def consume_all(db: Client, tally: Ledger, timeout_s: float = 20.0) -> None:
     """Consume until every expected event is acked; fails when that takes too long."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(consume, db, tally)
@@ -111,7 +111,7 @@ async def consume_all(db: Client, tally: Tally, timeout_s: float = 20.0) -> None
         nursery.cancel_scope.cancel()
 
 
-async def settled(tally: Tally) -> None:
+async def settled(tally: Ledger) -> None:
     """Wait until every expected event is acked."""
     while not tally.complete:  # noqa: ASYNC110 - any of several tasks, in several lives, may be the last
         await trio.sleep(0.01)

@@ -63,7 +63,7 @@ class Reaper:
             self._say_healthy(on=True)
             await self._world.finishing.wait()
         if not self._node.running:
-            raise NodeDied(await self._node.ended(), self._node.said())
+            raise NodeDied(await self._node.ended(), self._node.log_text())
         self._say_healthy(on=False)
 
     def _say_healthy(self, *, on: bool) -> None:
@@ -76,7 +76,7 @@ class Reaper:
             code = await self._node.stop()
             world.recorder.saw("stop", {"code": code})
             world.counts["stops"] += 1
-            assert code == 0, f"exit code {code}: {self._node.said()}"
+            assert code == 0, f"exit code {code}: {self._node.log_text()}"
         else:
             await self._node.kill()
             world.recorder.saw("crash", {"how": "kill -9"})

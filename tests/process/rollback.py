@@ -67,7 +67,7 @@ async def main(directory: Path) -> None:
         assert len(await stored(cluster)) == 200, "the rollback was meant to go unnoticed"
         await cluster.start(intact)
         await wait_for_check(cluster, alert=True)
-        assert "chronos log republish" in cluster[intact].process.said()
+        assert "chronos log republish" in cluster[intact].process.log_text()
         await cluster.kill(intact)
         await cluster.start(intact)
         await wait_for_check(cluster, alert=True)

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from chronosdb.node.peers.frames import framed
-from chronosdb.node.peers.handshake import Dialling, Self
-from chronosdb.node.peers.membership import Roster
+from chronosdb.node.peers.handshake import LocalNode, OutboundHandshake
+from chronosdb.node.peers.membership import PeerList
 from tests.process.cluster_failover import failover
 from tests.process.cluster_group import Run
 from tests.process.cluster_load import Plan, cluster_load
@@ -81,5 +81,5 @@ async def test_a_cut_cable_lets_nothing_through_until_it_is_mended() -> None:
 
 
 def _hello(sender: str) -> bytes:
-    me = Self("c1", sender, "birth", b"")
-    return framed(Dialling(me, "n2", Roster({}), bytes(32)).hello)
+    me = LocalNode("c1", sender, "birth", b"")
+    return framed(OutboundHandshake(me, "n2", PeerList({}), bytes(32)).hello)

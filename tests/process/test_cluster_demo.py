@@ -14,7 +14,7 @@ import trio.testing
 
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
-from chronosdb.node.commands.demo.cluster_scenario import ClusterStory, Findings
+from chronosdb.node.commands.demo.cluster_scenario import ClusterScenario, Findings
 from chronosdb.wire.messages import ClusterState
 from tests.process.harness import free_port
 
@@ -34,7 +34,7 @@ async def test_three_nodes_lose_nothing_when_one_is_killed(tmp_path: Path) -> No
     seen: list[ClusterState] = []
     said: list[str] = []
     peers = ",".join(f"n{n}=127.0.0.1:{free_pair()}" for n in (1, 2, 3))
-    story = ClusterStory(tmp_path, said.append, seen.append, act_s=0.5, peers=peers)
+    story = ClusterScenario(tmp_path, said.append, seen.append, act_s=0.5, peers=peers)
     await story.play(checked=found.append, stay=False)
     [findings] = found
     assert findings.kept, findings
@@ -49,12 +49,12 @@ def test_ctrl_c_in_the_middle_is_no_broken_promise(
 ) -> None:
     """What was not consumed yet when somebody had seen enough was never checked."""
 
-    async def play(story: ClusterStory, **_: Any) -> None:
+    async def play(story: ClusterScenario, **_: Any) -> None:
         story.findings.published = published
         await trio.testing.wait_all_tasks_blocked()
         signal.raise_signal(signal.SIGINT)
         await trio.sleep_forever()
 
-    monkeypatch.setattr(ClusterStory, "play", play)
+    monkeypatch.setattr(ClusterScenario, "play", play)
     assert run(["demo", "--cluster"]) is Exit.INTERRUPTED
     assert capsys.readouterr().err == ""

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, connect
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.cluster_nodes import Cluster
 from tests.process.harness import (
     TOPIC,
@@ -31,7 +31,7 @@ async def _until(holds: Callable[[], Awaitable[bool]], within_s: float = 60) -> 
 @pytest.mark.slow
 async def test_flipped_bytes_are_mended_by_the_others(tmp_path: Path) -> None:
     """In the log of who led: it starts all the same, and everything is delivered once."""
-    cluster, tally = Cluster(tmp_path, ("--http", "off")), Tally()
+    cluster, tally = Cluster(tmp_path, ("--http", "off")), Ledger()
     async with cluster.running():
         async with connect(cluster.servers, timeout=30) as db:
             await db.create_topic(TOPIC)
@@ -48,7 +48,7 @@ async def test_flipped_bytes_are_mended_by_the_others(tmp_path: Path) -> None:
         await cluster.start(leader)
 
         async def mended() -> bool:
-            return node.said().count("put right as node") == 2
+            return node.log_text().count("put right as node") == 2
 
         await _until(mended)
         async with connect(cluster.servers, timeout=30) as db:
@@ -67,7 +67,7 @@ async def test_a_node_with_a_full_disk_lets_others_lead(tmp_path: Path) -> None:
         cluster = Cluster(
             tmp_path, ("--http", "off", "--disk-reserve", "4MiB", "--replica-lag-max", "1s")
         )
-        tally = Tally()
+        tally = Ledger()
         async with cluster.running():
             node = cluster["n2"].process
             async with connect(cluster.servers, timeout=60) as db:
@@ -75,7 +75,7 @@ async def test_a_node_with_a_full_disk_lets_others_lead(tmp_path: Path) -> None:
                 await cluster.command("transfer", "n2", "--topic", TOPIC, "--partition", "0")
                 n = 0
                 with trio.fail_after(90):
-                    while "the disk is full" not in node.said():
+                    while "the disk is full" not in node.log_text():
                         n += 1
                         await publish(db, tally, _large(f"batch-{n}"))
                     while await cluster.leaders(TOPIC) in (["n2"], [""]):  # noqa: ASYNC110
@@ -86,7 +86,7 @@ async def test_a_node_with_a_full_disk_lets_others_lead(tmp_path: Path) -> None:
                 ballast.unlink()
 
                 async def may_lead() -> bool:
-                    return "this node may lead" in node.said()
+                    return "this node may lead" in node.log_text()
 
                 await _until(may_lead)
                 await _until(lambda: cluster.level(TOPIC))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import (
     NodeDied,
@@ -23,9 +23,9 @@ from tests.process.harness import (
 )
 
 
-async def filled(start_node: StartNode) -> tuple[NodeProcess, Tally, Path]:
+async def filled(start_node: StartNode) -> tuple[NodeProcess, Ledger, Path]:
     """A node that was killed with 40 events in one log, and that log's only segment."""
-    node, tally = await start_node(), Tally()
+    node, tally = await start_node(), Ledger()
     async with client(node) as db:
         for n in range(4):
             await publish(db, tally, events(10, now_ms(), f"batch-{n}"))
@@ -79,7 +79,7 @@ async def test_a_torn_tail_is_cut_and_reported(start_node: StartNode) -> None:
     verified = await chronos("--json", "log", "verify", str(node.data_dir))
     assert (verified.code, json.loads(verified.out)["torn_bytes"]) == (0, 77)
     await node.start()
-    assert "77 torn bytes" in node.said()
+    assert "77 torn bytes" in node.log_text()
     async with client(node) as db:
         await publish(db, tally, list(tally.expected.values()))
         await consume_all(db, tally)

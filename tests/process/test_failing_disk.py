@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Client, Overloaded
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import client, consume, events, evidence, now_ms, publish, settled
 
@@ -34,7 +34,7 @@ def small_disk(directory: Path, nbytes: int) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
-async def publish_until_refused(db: Client, tally: Tally, size: int) -> None:
+async def publish_until_refused(db: Client, tally: Ledger, size: int) -> None:
     """Publish batch after batch; raises why the node does not take any more."""
     for n in range(10_000):
         await publish(db, tally, events(size, now_ms() + 500, f"batch-{n}"))
@@ -47,7 +47,7 @@ async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path
         ballast = disk / "ballast"
         ballast.write_bytes(bytes(6 * MIB))
         node = await start_node("--disk-reserve", "4MiB", data_dir=disk / "data")
-        tally = Tally()
+        tally = Ledger()
         async with client(node, timeout_s=1.5) as db, trio.open_nursery() as nursery:
             with pytest.raises(Overloaded, match="no disk space"):
                 await publish_until_refused(db, tally, 500)
@@ -75,7 +75,7 @@ async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
     strace = shutil.which("strace")
     if strace is None:
         pytest.skip("strace is not installed")
-    node, tally = await start_node(), Tally()
+    node, tally = await start_node(), Ledger()
     async with client(node):
         pass
     assert await node.stop() == 0
@@ -89,9 +89,9 @@ async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
         with pytest.raises(ChronosError):
             await publish_until_refused(db, tally, 5)
     assert await node.ended() == 1
-    assert "Input/output error" in node.said()
-    assert "accepts nothing more" in node.said()
-    assert "Traceback" not in node.said()
+    assert "Input/output error" in node.log_text()
+    assert "accepts nothing more" in node.log_text()
+    assert "Traceback" not in node.log_text()
 
     node.wrapper = ()
     answered = {i: tally.expected[i] for i in tally.published}

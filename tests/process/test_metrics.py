@@ -81,7 +81,7 @@ async def tell_a_story(start_node: StartNode) -> str:
         # The copy is stored before the original is settled.
         while (await db.group(TOPIC, "g")).lag:  # noqa: ASYNC110 - only the node knows when
             await trio.sleep(0.01)
-    found = re.search("health and metrics are at (.+)", node.said())
+    found = re.search("health and metrics are at (.+)", node.log_text())
     assert found is not None
     return found[1]
 

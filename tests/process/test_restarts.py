@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import (
     client,
@@ -24,7 +24,7 @@ from tests.process.harness import (
 PUNCTUAL_MS = 500
 
 
-def assert_kept(tally: Tally) -> None:
+def assert_kept(tally: Ledger) -> None:
     """Everything was delivered as published, nothing of it early."""
     assert tally.complete
     assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
@@ -33,7 +33,7 @@ def assert_kept(tally: Tally) -> None:
 @pytest.mark.slow
 async def test_due_while_down_and_nobody_subscribed(start_node: StartNode) -> None:
     """Events that came due while the node was killed, or before anyone subscribed, are delivered."""
-    node, tally = await start_node(), Tally()
+    node, tally = await start_node(), Ledger()
     async with client(node) as db:
         await publish(db, tally, events(20, now_ms(), "unwatched"))
         await publish(db, tally, events(20, now_ms() + 300, "asleep"))
@@ -48,7 +48,7 @@ async def test_due_while_down_and_nobody_subscribed(start_node: StartNode) -> No
 @pytest.mark.slow
 async def test_two_kills_in_a_row(start_node: StartNode) -> None:
     """A second kill -9, while the node still recovers from the first, takes nothing away."""
-    node, tally = await start_node(), Tally()
+    node, tally = await start_node(), Ledger()
     async with client(node) as db:
         await publish(db, tally, events(200, now_ms()))
     await node.kill()
@@ -63,7 +63,7 @@ async def test_two_kills_in_a_row(start_node: StartNode) -> None:
     assert_kept(tally)
 
 
-def tally_due(tally: Tally) -> int:
+def tally_due(tally: Ledger) -> int:
     """The due time that all expected events share."""
     [due_ms] = {event.schedule_ts for event in tally.expected.values()}
     assert due_ms is not None
@@ -73,7 +73,7 @@ def tally_due(tally: Tally) -> int:
 @pytest.mark.slow
 async def test_pending_events_survive_twenty_restarts(start_node: StartNode) -> None:
     """After 20 restarts, clean and by kill -9 in turn, what is pending fires once and on time."""
-    node, tally = await start_node("--checkpoint-interval", "100ms"), Tally()
+    node, tally = await start_node("--checkpoint-interval", "100ms"), Ledger()
     first_ms = now_ms()
     async with client(node) as db:
         for n in range(240):
@@ -104,7 +104,7 @@ async def test_pending_events_survive_twenty_restarts(start_node: StartNode) -> 
 @pytest.mark.slow
 async def test_the_views_can_be_thrown_away(start_node: StartNode) -> None:
     """Without the LevelDB folder a node starts as ever: same duplicates, same cursor, same timers."""
-    node, tally = await start_node(), Tally()
+    node, tally = await start_node(), Ledger()
     batch = events(50, now_ms())
     async with client(node) as db:
         await publish(db, tally, batch)
@@ -124,7 +124,7 @@ async def test_the_views_can_be_thrown_away(start_node: StartNode) -> None:
 @pytest.mark.slow
 async def test_damaged_views_are_rebuilt(start_node: StartNode) -> None:
     """Flipped bytes in every file of the views cost a rebuild, which is logged, and nothing else."""
-    node, tally = await start_node(), Tally()
+    node, tally = await start_node(), Ledger()
     async with client(node) as db:
         await publish(db, tally, events(50, now_ms()))
         await consume_all(db, tally)
@@ -132,7 +132,7 @@ async def test_damaged_views_are_rebuilt(start_node: StartNode) -> None:
     for path in (node.data_dir / "views").iterdir():
         flip_every_byte(path)
     await node.start()
-    assert "rebuilt from the logs" in node.said()
+    assert "rebuilt from the logs" in node.log_text()
     async with client(node) as db:
         await publish(db, tally, list(tally.expected.values()))
     assert tally.recognised == tally.republished == 50

@@ -3,7 +3,7 @@
 import pytest
 
 from chronosdb.client import connect
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from tests.node.scrub.support import until
 from tests.process.cluster_nodes import Cluster
 from tests.process.harness import TOPIC, chronos, events, log_files, now_ms, publish
@@ -25,7 +25,7 @@ async def test_corruption_of_every_replica_is_reported_and_one_good_copy_repairs
         async with connect(cluster.servers, timeout=30) as db:
             await db.create_topic(TOPIC)
             for n in range(20):
-                await publish(db, Tally(), events(500, now_ms() + 3_600_000, f"batch-{n}"))
+                await publish(db, Ledger(), events(500, now_ms() + 3_600_000, f"batch-{n}"))
         nodes = [one.process for one in cluster.nodes.values()]
         await until(lambda: all(len(log_files(node)) > 1 for node in nodes), 60)
         before = [min(log_files(node)).read_bytes() for node in nodes]
@@ -34,7 +34,7 @@ async def test_corruption_of_every_replica_is_reported_and_one_good_copy_repairs
             overwrite(one.process, b"batch-3 5 ", b"corrupted!")
         for one in cluster.nodes.values():
             one.resume()
-        await until(lambda: all("no replica could repair" in node.said() for node in nodes), 60)
+        await until(lambda: all("no replica could repair" in node.log_text() for node in nodes), 60)
         check = await chronos("--server", cluster.servers, "cluster", "status", "--check")
         assert check.code == 7
         assert "corrupt_log" in check.out + check.err

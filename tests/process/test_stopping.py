@@ -11,12 +11,12 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Client
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import client, consume, events, evidence, now_ms, publish
 
 
-async def publish_until_refused(db: Client, tally: Tally, name: str) -> None:
+async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
     """One batch after the other; what was answered is in the tally."""
     try:
         for n in range(1_000_000):
@@ -31,7 +31,7 @@ async def test_a_stop_under_load_loses_nothing(
     start_node: StartNode, number: signal.Signals
 ) -> None:
     """The node exits with 0 within 10 s, and everything that was answered is in the log once."""
-    node, tally = await start_node(), Tally()
+    node, tally = await start_node(), Ledger()
     async with client(node, timeout_s=3) as db, trio.open_nursery() as nursery:
         for name in ("left", "right"):
             nursery.start_soon(publish_until_refused, db, tally, name)
@@ -59,7 +59,7 @@ async def test_signals_on_the_way_out_do_no_harm(
         node.send(number)
         await trio.sleep(0.001)
     assert await node.ended() == 0
-    assert "Traceback" not in node.said()
+    assert "Traceback" not in node.log_text()
 
 
 #: A service that is asked to stop while it is being made: nobody listens for signals yet.

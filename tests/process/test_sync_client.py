@@ -16,11 +16,11 @@ import pytest
 import trio
 
 from chronosdb.client import Client, ConnectionLost, Event, NotFound
-from chronosdb.client.administration.cluster import Operating
+from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.sync import SyncClient, connect
-from chronosdb.client.sync.client import SyncDeadLetters, SyncOperating, SyncSchedules
+from chronosdb.client.sync.client import SyncClusterAdmin, SyncDeadLetters, SyncSchedules
 from tests.process.conftest import StartNode
 from tests.process.harness import now_ms
 
@@ -44,7 +44,7 @@ async def in_thread(start_node: StartNode, work: Callable[[SyncClient, str], Non
     [
         (Client, SyncClient),
         (DeadLetters, SyncDeadLetters),
-        (Operating, SyncOperating),
+        (ClusterAdmin, SyncClusterAdmin),
         (Schedules, SyncSchedules),
     ],
 )

@@ -40,8 +40,8 @@ async def test_damage_met_by_a_request_ends_in_a_rebuild(start_node, damage, exi
         assert await node.ended() == exit_code
         nursery.cancel_scope.cancel()
     await node.start()
-    assert "rebuilt from the logs" in node.said()
-    assert ("Bus error" in node.said()) == (damage is truncate)
+    assert "rebuilt from the logs" in node.log_text()
+    assert ("Bus error" in node.log_text()) == (damage is truncate)
     async with client(node) as db:
         assert (await db.get(TOPIC, "event-5")).state == "pending"
         assert await db.count_pending(TOPIC) == 100

@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.progress import MofNCompleteColumn, Progress, TimeElapsedColumn
 
 from chronosdb.client import Client, ConnectionLost, Event, connect
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from chronosdb.node.commands.demo.report import Report, make_report
 from chronosdb.node.commands.demo.screen import print_report
 from tests.process.harness import (
@@ -82,7 +82,7 @@ class Torture:
     """One run."""
 
     def __init__(self, node: NodeProcess, seed: int) -> None:
-        self.tally = Tally()
+        self.ledger = Ledger()
         self.killed_while_starting = 0
         self.unanswered_at_a_kill = 0
         self._node = node
@@ -116,7 +116,7 @@ class Torture:
         async with connect(self._node.address, timeout=REQUEST_TIMEOUT_S) as db:
             await db.create_topic(TOPIC, partitions=PARTITIONS)
             task_status.started()
-            await consume(db, self.tally, "shared", self._in_doubt)
+            await consume(db, self.ledger, "shared", self._in_doubt)
 
     async def _live_and_die(self) -> None:
         self._dying = False
@@ -124,7 +124,7 @@ class Torture:
             life.start_soon(self._work_for_a_life)
             await trio.sleep(self._kills.uniform(0, LIFE_S_MAX))
             if not self._node.running:
-                raise NodeDied(await self._node.ended(), self._node.said())
+                raise NodeDied(await self._node.ended(), self._node.log_text())
             self._dying = True
             await self._node.kill()
             life.cancel_scope.cancel()
@@ -146,9 +146,11 @@ class Torture:
 
     async def _quiet(self) -> None:
         """Wait until every event came, every ack was answered or cut off, and nothing comes again."""
-        tally, seen = self.tally, -1
-        while len(tally.acked.keys() | self._in_doubt) < len(tally.expected) or seen < tally.again:
-            seen = tally.again
+        ledger, seen = self.ledger, -1
+        while (
+            len(ledger.acked.keys() | self._in_doubt) < len(ledger.expected) or seen < ledger.again
+        ):
+            seen = ledger.again
             await trio.sleep(QUIET_S)
 
     async def _work_for_a_life(self) -> None:
@@ -161,7 +163,7 @@ class Torture:
 
     async def _work_on(self, db: Client) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(consume, db, self.tally, "shared", self._in_doubt)
+            nursery.start_soon(consume, db, self.ledger, "shared", self._in_doubt)
             await self._publish_again(db)
             for _ in range(PUBLISHERS):
                 nursery.start_soon(self._publish_on, db)
@@ -176,16 +178,16 @@ class Torture:
 
     async def _publish_again(self, db: Client) -> None:
         """What the last kill left unanswered, and a sample of what was answered (I5)."""
-        answered = list(self.tally.published)
+        answered = list(self.ledger.published)
         sample = self._work.sample(answered, min(SAMPLE, len(answered)))
-        again = self._unanswered | {i: self.tally.expected[i] for i in sample}
+        again = self._unanswered | {i: self.ledger.expected[i] for i in sample}
         if again:
             await self._publish(db, list(again.values()))
 
     async def _publish(self, db: Client, batch: Sequence[Event]) -> None:
         ids = [event.message_id or "" for event in batch]
         self._unanswered |= dict(zip(ids, batch, strict=True))
-        await publish(db, self.tally, batch)
+        await publish(db, self.ledger, batch)
         for message_id in ids:
             self._unanswered.pop(message_id, None)
 
@@ -233,7 +235,7 @@ def torture(directory: Path, cycles: int, seed: int, after_each: Callable[[], No
         killed_while_starting=run.killed_while_starting,
         unanswered_at_a_kill=run.unanswered_at_a_kill,
         seconds=(now_ms() - began_ms) / 1000,
-        report=make_report(run.tally, evidence(node), exit_code),
+        report=make_report(run.ledger, evidence(node), exit_code),
     )
 
 

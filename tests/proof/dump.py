@@ -17,7 +17,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import Cursor
-from chronosdb.wal import DamagedRecord, DataDir, Disk, Log, LogOptions, Record, verify
+from chronosdb.wal import CorruptRecord, DataDir, Disk, Log, LogOptions, Record, verify
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import EXPIRES, RELATIVE
 from chronosdb.wire.letters import Facts, without_facts
@@ -63,7 +63,7 @@ def _lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
                 began = True
                 yield _point("begin", record.offset, record.position, record.ts_ms)
             yield {"ts_ms": record.ts_ms, **_BODIES[Kind(record.kind)](record)}
-    except DamagedRecord:
+    except CorruptRecord:
         assert problems
     finally:
         log.close()

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from chronosdb.node.commands.log import find_logs
 from chronosdb.raft import ClusterView, TopicInfo
-from chronosdb.wal import DamagedRecord, DataDir, Disk, Log, LogOptions, Record
+from chronosdb.wal import CorruptRecord, DataDir, Disk, Log, LogOptions, Record
 from tests.proof.dump import dump_log
 from tests.proof.history import Recorder
 from tests.proof.metadata_view import metadata_view
@@ -98,7 +98,7 @@ def copy_lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
                 if len(records) == _TOGETHER:
                     yield _columns(records)
                     records.clear()
-        except DamagedRecord:
+        except CorruptRecord:
             pass  # said by the dump of the leader's log; of another copy it is that copy's end
         yield {**_columns(records), "begin": log.start_lsn, "end": log.end_lsn}
     finally:

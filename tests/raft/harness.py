@@ -100,7 +100,7 @@ class Network:
         queue.append(msgpack.packb(message))
         return True
 
-    def has_room(self, sender: str, peer: str) -> bool:
+    def has_capacity(self, sender: str, peer: str) -> bool:
         return sum(map(len, self._queues[sender, peer])) < 1024 * 1024
 
     def take(self, sender: str, peer: str) -> Message | None:
@@ -120,8 +120,8 @@ class Endpoint:
     def send(self, peer: str, message: Message) -> bool:
         return self._network.put(self._name, peer, message)
 
-    def has_room(self, peer: str) -> bool:
-        return self._network.has_room(self._name, peer)
+    def has_capacity(self, peer: str) -> bool:
+        return self._network.has_capacity(self._name, peer)
 
 
 class Cluster:

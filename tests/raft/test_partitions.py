@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from chronosdb.raft import (
-    NOBODY,
+    NO_LEADER,
     AlterPartitions,
-    BeginLife,
     CreateTopic,
     Move,
     PartitionChange,
     PlanMoves,
+    RegisterIncarnation,
     RegisterNode,
     RemoveNode,
     Result,
@@ -81,7 +81,7 @@ def test_only_who_was_in_sync_may_lead() -> None:
     assert c.alter(isr=(first, second)).ok
     assert c.alter(leader=third, isr=(third,)).status is Status.INVALID
     assert c.alter(leader=third, isr=(second, third)).status is Status.INVALID
-    assert c.alter(leader=NOBODY, isr=(third,)).status is Status.INVALID
+    assert c.alter(leader=NO_LEADER, isr=(third,)).status is Status.INVALID
     epoch = c.state.view.topics["t"].epochs[0]
     assert c.alter(leader=third, isr=(third,), unclean=True).ok
     promised = epoch + 1  # perhaps, to an election that failed
@@ -92,8 +92,8 @@ def test_a_partition_may_be_without_a_leader() -> None:
     """Its in-sync set says who may become it."""
     c = Cluster()
     first, second, _ = c.as_it_is().replicas
-    assert c.alter(leader=NOBODY, isr=(first, second)).ok
-    assert c.state.view.topics["t"].leaders[0] == NOBODY
+    assert c.alter(leader=NO_LEADER, isr=(first, second)).ok
+    assert c.state.view.topics["t"].leaders[0] == NO_LEADER
     assert c.alter(leader=second, isr=(second,)).ok
     assert c.state.view.topics["t"].epochs[0] == 3
 
@@ -135,17 +135,17 @@ def test_a_node_that_begins_a_new_life_leads_nothing() -> None:
     before = c.state.view.topics["t"]
     first, other = before.leaders[0], next(n for n in before.isrs[0] if n != before.leaders[0])
     assert c.do(AlterPartitions((replace(c.as_it_is(1), leader=other),))).ok
-    assert c.do(BeginLife(first, "h:2", 2)).ok
+    assert c.do(RegisterIncarnation(first, "h:2", 2)).ok
     after = c.state.view.topics["t"]
-    assert after.leaders == (NOBODY, other)
+    assert after.leaders == (NO_LEADER, other)
     assert after.epochs[0] == 2
     assert after.isrs == before.isrs
     assert after.versions[0] == c.index
     assert c.alter(leader=other).ok
     view = c.state.view
-    assert c.do(BeginLife(other, "h:1", 1)).ok
+    assert c.do(RegisterIncarnation(other, "h:1", 1)).ok
     assert c.state.view is view
-    assert c.do(BeginLife(first, "h:2", 1)).status is Status.CONFLICT
+    assert c.do(RegisterIncarnation(first, "h:2", 1)).status is Status.CONFLICT
 
 
 def test_a_partition_has_a_target_until_it_is_there() -> None:

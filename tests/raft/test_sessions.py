@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chronosdb.raft import Result, Status
-from chronosdb.raft.limits import ANSWERS_PER_SESSION_MAX, SESSIONS_MAX
+from chronosdb.raft.limits import RESULTS_PER_SESSION_MAX, SESSIONS_MAX
 from chronosdb.raft.machine.sessions import Sessions
 
 
@@ -24,7 +24,7 @@ def test_answers_are_remembered_out_of_order_too() -> None:
 def test_a_forgotten_answer_is_stale_and_never_new() -> None:
     """Below the floor nothing is applied again."""
     sessions = Sessions()
-    for seq in range(1, ANSWERS_PER_SESSION_MAX + 2):
+    for seq in range(1, RESULTS_PER_SESSION_MAX + 2):
         sessions.remember("c", seq, _answer(seq))
     forgotten = sessions.recall("c", 1)
     assert forgotten is not None

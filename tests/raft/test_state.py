@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.raft import (
-    NOBODY,
+    NO_LEADER,
     BumpEpochs,
     ClusterView,
     Command,
@@ -284,7 +284,7 @@ def test_a_bump_raises_the_epochs_a_node_leads_and_takes_what_nobody_leads() -> 
     """Others' partitions are left alone."""
     m = Machine()
     m.do(CreateTopic("early", 1))
-    assert m.state.view.topics["early"].leaders == (NOBODY,)
+    assert m.state.view.topics["early"].leaders == (NO_LEADER,)
     for node in ("n1", "n2"):
         m.do(RegisterNode(node, "h:1", 1))
     m.do(CreateTopic("both", 20))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chronosdb.raft.disk.hard_state import MAGIC as BALLOT_MAGIC
-from chronosdb.raft.disk.hard_state import Ballot
+from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.record import Entry, journal_image
 from chronosdb.raft.disk.sealed import seal, unseal
 from chronosdb.raft.disk.snapshot import Snapshot, decode_snapshot, encode_snapshot
@@ -49,22 +49,22 @@ def test_what_is_found_decides(present: tuple[bool, bool, bool]) -> None:
 def test_a_vote_is_remembered() -> None:
     """Also over a power cut, and it cannot be changed within its term."""
     storage = MemoryStorage()
-    ballot = Ballot.create(storage, "b")
-    ballot.record(3, "n2")
-    again = Ballot.open(storage.after_power_cut(), "b")
+    hard_state = HardState.create(storage, "b")
+    hard_state.record(3, "n2")
+    again = HardState.open(storage.after_power_cut(), "b")
     assert (again.term, again.voted_for) == (3, "n2")
     for term, vote in ((3, "n1"), (2, None)):
         with pytest.raises(AssertionError):
-            ballot.record(term, vote)
+            hard_state.record(term, vote)
 
 
 def test_a_vote_that_did_not_reach_the_disk_was_not_given() -> None:
     """The caller hears of the error before it can tell anybody of the vote."""
     storage = MemoryStorage(fail_at=2)
-    ballot = Ballot.create(storage, "b")
+    hard_state = HardState.create(storage, "b")
     with pytest.raises(OSError, match="b"):
-        ballot.record(3, "n2")
-    assert ballot.term == 0
+        hard_state.record(3, "n2")
+    assert hard_state.term == 0
 
 
 def test_a_snapshot_reads_back() -> None:

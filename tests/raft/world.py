@@ -47,7 +47,7 @@ class Endpoint:
     def send(self, peer: str, message: Message) -> bool:
         return self._world.send(self._name, peer, message)
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         return self._world.on_the_way[self._name, peer] < 64
 
 

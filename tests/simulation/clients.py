@@ -31,13 +31,13 @@ class Person:
         self.world = world
         self.name = name
         self.random = world.chance(name)
-        self._presence = trio.CancelScope()
+        self._activity = trio.CancelScope()
         self._absence_s = 0.0
 
     async def live(self) -> None:
         """Until there is nothing left to do."""
         while True:
-            with trio.CancelScope() as self._presence:
+            with trio.CancelScope() as self._activity:
                 await self.work()
                 return
             await trio.sleep(self._absence_s)
@@ -47,7 +47,7 @@ class Person:
         """Without a word."""
         self._absence_s = absence_s
         self.world.network.power_lost(self.name)
-        self._presence.cancel()
+        self._activity.cancel()
 
     async def work(self) -> None:
         """What this person does, over one connection or several."""

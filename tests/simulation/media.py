@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from chronosdb.node.app.clustered import InCluster
+from chronosdb.node.app.clustered import ClusterMode
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.random_source import Random
 from chronosdb.wal import DataDir, layout
@@ -42,8 +42,8 @@ def unrepaired(world: World) -> Iterator[str]:
 
 def _segments(computer: Computer) -> Iterator[tuple[str, int]]:
     """Yield the path and used size of each segment that has records, all of them committed."""
-    member = computer.node.member if computer.node and computer.serves else None
-    for replica in member.copies.replicas() if isinstance(member, InCluster) else ():
+    member = computer.node.mode if computer.node and computer.serves else None
+    for replica in member.replica_manager.replicas() if isinstance(member, ClusterMode) else ():
         directory = DataDir(DATA_DIR).partition(replica.identity.directory)
         for segment in replica.log.segments() if replica.log else ():
             start, end = segment.start.lsn, segment.end.lsn

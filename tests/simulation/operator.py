@@ -9,7 +9,7 @@ from typing import Final, final
 
 import trio
 
-from chronosdb.client.administration.cluster import Operating
+from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
 from tests.simulation.clients import Person
@@ -70,7 +70,7 @@ class Operator(Person):
             self.world.trace.say("refused:", error)
             raise
 
-    async def _set_replication(self, cluster: Operating) -> None:
+    async def _set_replication(self, cluster: ClusterAdmin) -> None:
         least = max(2, self.world.swarm.topic["min_insync"])
         await cluster.set_replication(TOPIC, self.random.randint(least, 3))
 
@@ -80,7 +80,7 @@ class Operator(Person):
         await db.create_topic(name, self.random.choice((1, 3)))
         await db.publish(name, b"first", message_id="first")
 
-    async def _drain(self, cluster: Operating, node: str) -> None:
+    async def _drain(self, cluster: ClusterAdmin, node: str) -> None:
         if self._drained is not None:
             await cluster.drain(self._drained, undo=True)
             self._drained = None
@@ -90,7 +90,7 @@ class Operator(Person):
 
     # ---- replacing a node --------------------------------------------------------------------
 
-    async def _replace(self, cluster: Operating) -> None:
+    async def _replace(self, cluster: ClusterAdmin) -> None:
         """A node goes, by its own will or with its disk, and another comes under another name."""
         if self._leaving is None and not self._replaced and self._drained is None:
             self._replaced = True
@@ -99,7 +99,7 @@ class Operator(Person):
         elif self._leaving is not None:
             await self._go_on_replacing(cluster)
 
-    async def _begin_replacing(self, cluster: Operating) -> None:
+    async def _begin_replacing(self, cluster: ClusterAdmin) -> None:
         self._leaving = keeper = self.random.choice(self._nemesis.keepers)
         keeper.leaves = True
         min_insync: int = self.world.swarm.topic["min_insync"]
@@ -130,7 +130,7 @@ class Operator(Person):
             if node != keeper.computer.name
         )
 
-    async def _go_on_replacing(self, cluster: Operating) -> None:
+    async def _go_on_replacing(self, cluster: ClusterAdmin) -> None:
         keeper = self._leaving
         assert keeper is not None
         name = keeper.computer.name
@@ -145,7 +145,7 @@ class Operator(Person):
                 await self._nemesis.dismiss(keeper)
             self._leaving = None
 
-    async def _tidied_up(self, cluster: Operating) -> bool:
+    async def _tidied_up(self, cluster: ClusterAdmin) -> bool:
         """Whether no node is on its way, in or out, and everybody may have everything."""
         try:
             if self._leaving is not None:

@@ -14,7 +14,7 @@ from typing import Final, final
 import trio
 
 from chronosdb.testing.machine import DATA_DIR
-from chronosdb.wal import DamagedRecord, LogDamaged, UnreadableRecord
+from chronosdb.wal import CorruptRecord, LogCorrupt, UnreadableRecord
 from tests.proof.checker import check
 from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
@@ -201,7 +201,7 @@ class _Complaints(logging.Handler):
         return [
             text
             for error, text in self._logged
-            if not (world.bad_disk and isinstance(error, LogDamaged | DamagedRecord))
+            if not (world.bad_disk and isinstance(error, LogCorrupt | CorruptRecord))
         ]
 
     def emit(self, record: logging.LogRecord) -> None:

@@ -7,10 +7,10 @@ from typing import Final, final
 
 import trio
 
-from chronosdb.node.peers.peers import Expelled
+from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.raft import RaftError
 from chronosdb.testing.random_source import Random
-from chronosdb.wal import DiskFull, LogDamaged, WalError
+from chronosdb.wal import DiskFull, LogCorrupt, WalError
 from tests.simulation.computer import Computer
 from tests.simulation.world import World
 
@@ -57,7 +57,7 @@ class Keeper:
                         self._judge_death(errors)
                         await self.computer.kill()
                         self.saw("stop", code=1)
-                        if any(isinstance(error, Expelled) for error in errors):
+                        if any(isinstance(error, RemovedFromCluster) for error in errors):
                             return
                         await self.start()
 
@@ -125,7 +125,7 @@ class Keeper:
                 self.computer.launch()
                 with trio.move_on_after(_PATIENCE_S if self._world.is_cluster else 3600):
                     await self.computer.settled()
-            except Expelled as error:
+            except RemovedFromCluster as error:
                 self._judge_death([error])
                 return
             except _EXCUSES as error:
@@ -186,9 +186,11 @@ class Keeper:
     def _judge_death(self, errors: Sequence[BaseException]) -> None:
         """A node ends by itself only for its disk, and never because what was durable is wrong."""
         for error in errors:
-            if self._is_for_want_of_space(error) or (self.leaves and isinstance(error, Expelled)):
+            if self._is_for_want_of_space(error) or (
+                self.leaves and isinstance(error, RemovedFromCluster)
+            ):
                 continue
-            if not self.excused or not isinstance(error, _EXCUSES) or isinstance(error, LogDamaged):
+            if not self.excused or not isinstance(error, _EXCUSES) or isinstance(error, LogCorrupt):
                 self._world.violation(f"{self.computer.name} died: {error!r} ({error.__cause__!r})")
 
     def _is_for_want_of_space(self, error: BaseException) -> bool:

@@ -7,10 +7,10 @@ from typing import Any, Final, final
 
 import trio
 
-from chronosdb.node.app.clustered import InCluster
+from chronosdb.node.app.clustered import ClusterMode
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.replication.replica import Copy
-from chronosdb.node.replication.replica_manager import CopyStatus
+from chronosdb.node.replication.replica import Replica
+from chronosdb.node.replication.replica_manager import ReplicaStatus
 from tests.simulation.computer import Computer
 from tests.simulation.world import World
 
@@ -25,7 +25,7 @@ class Tracer:
         self._world = world
         self._known: dict[tuple[str, PartitionId], dict[str, Any]] = {}
         #: Each copy that was seen last, and how many there were in its place.
-        self._seen: dict[tuple[str, PartitionId], tuple[Copy, int]] = {}
+        self._seen: dict[tuple[str, PartitionId], tuple[Replica, int]] = {}
 
     async def run(self) -> None:
         """Look until cancelled."""
@@ -48,22 +48,22 @@ class Tracer:
     def _number(self, computer: Computer, identity: PartitionId) -> str:
         """Of this copy: one that was given up has lost its files, and the next knows nothing of it."""
         assert computer.node is not None
-        assert isinstance(computer.node.member, InCluster)
-        copy = computer.node.member.copies._copies[identity.topic_id, identity.partition]
+        assert isinstance(computer.node.mode, ClusterMode)
+        copy = computer.node.mode.replica_manager._copies[identity.topic_id, identity.partition]
         last, number = self._seen.get((computer.name, identity), (None, 0))
         if copy is not last:
             number += 1
             self._seen[computer.name, identity] = copy, number
         # So does one that replaces a quarantined log.
-        return f"{number}.{computer.node.member.copies.mended.set_aside}"
+        return f"{number}.{computer.node.mode.replica_manager.repairs.quarantined}"
 
 
-def copies_of(computer: Computer) -> Iterator[tuple[PartitionId, CopyStatus, bool]]:
+def copies_of(computer: Computer) -> Iterator[tuple[PartitionId, ReplicaStatus, bool]]:
     """What the node says of each of its copies, and whether it serves it. Nothing while it is down."""
     node = computer.node
-    if not computer.serves or node is None or not isinstance(node.member, InCluster):
+    if not computer.serves or node is None or not isinstance(node.mode, ClusterMode):
         return
-    copies = node.member.copies
+    copies = node.mode.replica_manager
     for identity in copies.held():
         status = copies.status(identity)
         if status is not None:

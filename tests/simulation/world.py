@@ -99,9 +99,7 @@ class World:
     def metadata(self) -> list[Metadata]:
         """What each node that serves knows of the cluster."""
         nodes = [one.node for one in self.computers if one.serves]
-        return [
-            node.member.metadata for node in nodes if node is not None and node.member is not None
-        ]
+        return [node.mode.metadata for node in nodes if node is not None and node.mode is not None]
 
     def metadata_view(self) -> ClusterView | None:
         """The newest that any of them has."""

@@ -31,7 +31,7 @@ def node_may_die() -> suppress:
 
 @final
 @dataclass(slots=True)
-class Witness:
+class CheckingClient:
     """See above."""
 
     node: Broker

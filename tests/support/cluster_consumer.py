@@ -13,7 +13,7 @@ from tests.support.raw_client import Delivery, RawClient
 
 
 @final
-class Attached:
+class ClusterConsumer:
     """One member, with a raw client at each node."""
 
     def __init__(self, name: str, group: str, clients: dict[str, RawClient]) -> None:
@@ -67,10 +67,10 @@ async def attached(
     mode: str = "ordered",
     at: Sequence[str] | None = None,
     credit: int = 1000,
-) -> Attached:
+) -> ClusterConsumer:
     """A member that has subscribed at these nodes, or at all that run."""
     clients = {node.name: await node.connect() for node in nodes.running}
-    member = Attached(name, group, clients)
+    member = ClusterConsumer(name, group, clients)
     for node in clients if at is None else at:
         await member.attach(node, mode=mode, credit=credit)
     return member
@@ -78,7 +78,7 @@ async def attached(
 
 async def publish(nodes: Cluster, partition: int, *rows: Row, topic: str = "t") -> None:
     """Publish at the partition's leader."""
-    info = await nodes.led(topic)
+    info = await nodes.wait_for_leaders(topic)
     client = await nodes[info.leaders[partition]].connect()
     await client.publish(*rows, topic=topic, partition=partition)
     await client.close()

@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from chronosdb.client import Client, connect
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.node.app.clustered import InCluster
+from chronosdb.node.app.clustered import ClusterMode
 from chronosdb.node.configuration.config import Address
 from chronosdb.node.runtime.environment import Environment, Listeners
 from chronosdb.raft import ClusterView, TopicInfo
@@ -68,14 +68,14 @@ class Node(Machine):
         return replace(super().environment(), network=Interface(self.hosts, self.name))
 
     @property
-    def member(self) -> InCluster:
+    def mode(self) -> ClusterMode:
         assert self.node is not None
-        assert isinstance(self.node.member, InCluster)
-        return self.node.member
+        assert isinstance(self.node.mode, ClusterMode)
+        return self.node.mode
 
     @property
     def view(self) -> ClusterView:
-        return self.member.metadata.view
+        return self.mode.metadata.view
 
     async def connect(self) -> RawClient:
         """A raw client of this node, which has shaken hands."""
@@ -146,11 +146,11 @@ class Cluster:
             for node in self.running:
                 nursery.start_soon(node.stop)
 
-    async def chief(self) -> Node:
+    async def raft_leader(self) -> Node:
         """The node that leads the metadata, once all that run agree."""
         with trio.fail_after(60):
             while True:  # no event says so
-                leaders = {node.member.metadata.leader for node in self.running}
+                leaders = {node.mode.metadata.leader for node in self.running}
                 if len(leaders) == 1 and (name := leaders.pop()) in {n.name for n in self.running}:
                     return self.nodes[name]
                 await trio.sleep(0.05)
@@ -160,9 +160,9 @@ class Cluster:
         client = await self.any.connect()
         await client.create_topic(name, partitions, **settings)
         await client.close()
-        return await self.led(name)
+        return await self.wait_for_leaders(name)
 
-    async def led(self, name: str = "t") -> TopicInfo:
+    async def wait_for_leaders(self, name: str = "t") -> TopicInfo:
         """The topic, once every node that runs agrees on who leads it, and those run."""
         with trio.fail_after(60):
             while True:

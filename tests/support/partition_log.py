@@ -24,7 +24,7 @@ def open_log(disk: Disk, partition: PartitionId = FIRST) -> Log:
 
 @final
 @dataclass(slots=True)
-class LogStory:
+class LogSummary:
     """The records of a log, told in short."""
 
     #: Message id of each offset.
@@ -35,9 +35,9 @@ class LogStory:
     groups: list[tuple[str, int]] = field(default_factory=list)
 
 
-def read_log(disk: Disk, partition: PartitionId = FIRST) -> LogStory:
+def read_log(disk: Disk, partition: PartitionId = FIRST) -> LogSummary:
     """Reads all of it; offsets and positions must be dense (I6)."""
-    story = LogStory()
+    story = LogSummary()
     for record in open_log(disk, partition).scan():
         match record.kind:
             case Kind.PUBLISH:

@@ -83,7 +83,7 @@ class RawClient:
         #: What came for replays, in order.
         self.streamed: list[m.Replayed | m.ReplayEnd] = []
         #: Topics that other nodes lead now, as the node said without being asked.
-        self.led_anew: list[str] = []
+        self.leader_changes: list[str] = []
         #: Why the node hung up, when it said so.
         self.closing: str | None = None
 
@@ -141,22 +141,22 @@ class RawClient:
         return bool((await self.call(m.CreateTopic, name, partitions, settings)).created)
 
     async def publish(
-        self, *rows: Row, topic: str = "t", partition: int = 0, chosen_of: int = 0
+        self, *rows: Row, topic: str = "t", partition: int = 0, expected_count: int = 0
     ) -> m.Published:
         request = await self.publish_later(
-            *rows, topic=topic, partition=partition, chosen_of=chosen_of
+            *rows, topic=topic, partition=partition, expected_count=expected_count
         )
         reply = await self.reply(request)
         assert isinstance(reply, m.Published)
         return reply
 
     async def publish_later(
-        self, *rows: Row, topic: str = "t", partition: int = 0, chosen_of: int = 0
+        self, *rows: Row, topic: str = "t", partition: int = 0, expected_count: int = 0
     ) -> int:
         """As `publish`, without waiting; the request, whose `reply` is to be had later."""
         request = self.number()
         batch = memoryview(encode_batch(rows))
-        await self.post(m.Publish(request, topic, partition, batch, None, chosen_of))
+        await self.post(m.Publish(request, topic, partition, batch, None, expected_count))
         return request
 
     async def get(self, message_id: str, *, topic: str = "t", partition: int = 0) -> m.GetReply:
@@ -252,7 +252,7 @@ class RawClient:
             elif isinstance(message, m.Replayed | m.ReplayEnd):
                 self.streamed.append(message)
             elif isinstance(message, m.LeadersChanged):
-                self.led_anew.append(message.topic)
+                self.leader_changes.append(message.topic)
             elif isinstance(message, m.Closing):
                 self.closing = message.reason
             elif isinstance(message, m.Ping):

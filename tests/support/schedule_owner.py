@@ -43,7 +43,7 @@ def spec(
 
 
 @dataclass
-class Owner:
+class ScheduleOwner:
     """A client that owns schedules and consumes their events."""
 
     node: Broker
@@ -67,7 +67,7 @@ class Owner:
         assert isinstance(reply, m.ScheduleReply)
         return reply.schedule
 
-    async def comes(self, ms: int) -> list[Delivery]:
+    async def receive_for(self, ms: int) -> list[Delivery]:
         """What is delivered within this time, acked as it comes; none of it early."""
         found: list[Delivery] = []
         with trio.move_on_after(ms / 1000):
@@ -82,7 +82,7 @@ class Owner:
         """With credit for all that comes."""
         await self.client.subscribe(credit=100_000)
 
-    async def crash_and_return(self, away_ms: int) -> None:
+    async def crash_and_restart(self, away_ms: int) -> None:
         await self.node.crash()
         self.node.step_clock(away_ms)
         await self.node.start()
@@ -91,10 +91,10 @@ class Owner:
 
 
 @asynccontextmanager
-async def owner(clock: MockClock, **facts: Any) -> AsyncIterator[Owner]:
+async def owner(clock: MockClock, **facts: Any) -> AsyncIterator[ScheduleOwner]:
     """An owner who consumes topic "t"."""
     async with topic_broker(clock, **facts) as (node, client):
-        one = Owner(node, client)
+        one = ScheduleOwner(node, client)
         await one.subscribe()
         yield one
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from chronosdb.wal import DamagedRecord, LogDamaged, OsDisk, PartialRepair, UnreadableTail, layout
+from chronosdb.wal import CorruptRecord, LogCorrupt, OsDisk, PartialRepair, UnreadableTail, layout
 from tests.support.memory_disk import MemoryDisk
 from tests.wal.logs import DIRECTORY, SMALL, grow, one_event, open_log, records_of
 
@@ -32,7 +32,7 @@ class Replica:
         try:
             while lsn < self.log.end_lsn:
                 lsn = self.log.scrub(lsn, self.log.end_lsn)
-        except DamagedRecord as error:
+        except CorruptRecord as error:
             return error.lsn
         return None
 
@@ -98,7 +98,7 @@ def test_a_bad_sector_at_the_end_is_not_cut_off_as_a_torn_tail():
     replica = Replica()
     replica.disk.crash()
     replica.disk.break_sector(replica.newest, replica.end)
-    with pytest.raises(LogDamaged, match=f"{replica.newest}: bad sector at byte 12288"):
+    with pytest.raises(LogCorrupt, match=f"{replica.newest}: bad sector at byte 12288"):
         open_log(replica.disk, OPTIONS)
 
 

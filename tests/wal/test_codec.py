@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.wal import HEADER_BYTES, DamagedRecord, Draft, Point, Record
+from chronosdb.wal import HEADER_BYTES, CorruptRecord, Draft, Point, Record
 from chronosdb.wal.codec import BODY_BYTES_MAX, body_bytes, decode, encode_group
 
 U32 = st.integers(0, 2**32 - 1)
@@ -69,13 +69,13 @@ def test_any_flipped_bit_is_found() -> None:
     for bit in range(8 * len(good)):
         bad = bytearray(good)
         bad[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(DamagedRecord):
+        with pytest.raises(CorruptRecord):
             read_back(bytes(bad), POINT.lsn)
 
 
 def test_a_record_is_valid_only_in_its_own_place() -> None:
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, 100)
-    with pytest.raises(DamagedRecord, match="say they are of lsn 4096"):
+    with pytest.raises(CorruptRecord, match="say they are of lsn 4096"):
         read_back(b"".join(buffers), 8192)
 
 
@@ -83,32 +83,32 @@ def test_a_record_cut_anywhere_is_damaged() -> None:
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, 100)
     data = b"".join(buffers)
     for size in range(len(data)):
-        with pytest.raises(DamagedRecord):
+        with pytest.raises(CorruptRecord):
             read_back(data[:size], POINT.lsn)
 
 
 def test_zeros_are_not_a_record() -> None:
-    with pytest.raises(DamagedRecord, match="nothing is written here"):
+    with pytest.raises(CorruptRecord, match="nothing is written here"):
         body_bytes(bytes(HEADER_BYTES), 0, 1000)
 
 
 def test_a_length_beyond_the_format_is_refused_before_anything_is_read() -> None:
     header = bytearray(HEADER_BYTES)
     header[4:8] = (HEADER_BYTES + BODY_BYTES_MAX + 1).to_bytes(4, "little")
-    with pytest.raises(DamagedRecord, match="impossible"):
+    with pytest.raises(CorruptRecord, match="impossible"):
         body_bytes(bytes(header), 0, 1 << 40)
 
 
 def test_a_short_body_is_damage() -> None:
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, 100)
     data = b"".join(buffers)
-    with pytest.raises(DamagedRecord, match="ends inside its body"):
+    with pytest.raises(CorruptRecord, match="ends inside its body"):
         decode(data[:HEADER_BYTES], data[HEADER_BYTES:-1], POINT.lsn)
 
 
 def test_a_record_that_claims_to_know_its_own_future_is_refused() -> None:
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, POINT.lsn + 1)
-    with pytest.raises(DamagedRecord, match="not of this format"):
+    with pytest.raises(CorruptRecord, match="not of this format"):
         read_back(b"".join(buffers), POINT.lsn)
 
 

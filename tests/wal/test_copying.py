@@ -10,7 +10,7 @@ import pytest
 
 from chronosdb.wal import (
     BadCopy,
-    DamagedRecord,
+    CorruptRecord,
     DiskFull,
     Draft,
     Log,
@@ -103,7 +103,7 @@ def test_damage_is_never_given_away(disk: MemoryDisk) -> None:
     assert log.raw(0, 1 << 20) == log.raw(0, 1 << 20, bad)
     assert len(log.raw(0, 1 << 20)) == bad
     for lsn in (bad, bad + 5):
-        with pytest.raises(DamagedRecord):
+        with pytest.raises(CorruptRecord):
             log.raw(lsn, 1 << 20)
     assert len(log.raw(records[5].lsn, 1 << 20)) == log.end_lsn - records[5].lsn
 
@@ -130,7 +130,7 @@ def test_a_point_is_known_before_every_record_and_at_the_end(leader: Log) -> Non
 def test_there_is_no_point_inside_a_record_or_outside_the_log(leader: Log) -> None:
     for record in records_of(leader):
         for lsn in (record.lsn + 1, record.next_lsn - 1):
-            with pytest.raises(DamagedRecord):
+            with pytest.raises(CorruptRecord):
                 leader.point(lsn)
     for lsn in (-1, leader.end_lsn + 1):
         with pytest.raises(OutOfRange):

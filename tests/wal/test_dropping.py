@@ -12,7 +12,7 @@ import pytest
 from chronosdb.wal import (
     DiskFull,
     Log,
-    LogDamaged,
+    LogCorrupt,
     LogFailed,
     OsDisk,
     OutOfRange,
@@ -322,7 +322,7 @@ def test_a_log_that_lost_its_first_segment_by_accident_is_damaged(
     for suffix in ("log", "idx"):
         disk.unlink(f"{DIRECTORY}/{first:020d}.{suffix}")
     why = "the log begins here, but its first segment is missing"
-    with pytest.raises(LogDamaged, match=why):
+    with pytest.raises(LogCorrupt, match=why):
         open_log(disk)
     assert why in str(verify(disk, DIRECTORY))
 
@@ -335,7 +335,7 @@ def test_what_testifies_for_the_beginning_is_missed(disk: MemoryDisk, log: Log, 
     else:
         disk.unlink(f"{DIRECTORY}/{0:020d}.log")
         disk.unlink(f"{DIRECTORY}/{0:020d}.idx")
-    with pytest.raises(LogDamaged, match=f"{0:020d}.log: the log begins here"):
+    with pytest.raises(LogCorrupt, match=f"{0:020d}.log: the log begins here"):
         open_log(disk)
 
 
@@ -347,6 +347,6 @@ def test_a_log_of_which_only_the_mark_is_left_is_not_taken_for_a_new_one(
     for suffix in (".log", ".idx"):
         for lsn in names(disk, suffix):
             disk.unlink(f"{DIRECTORY}/{lsn:020d}{suffix}")
-    with pytest.raises(LogDamaged, match="the log begins here"):
+    with pytest.raises(LogCorrupt, match="the log begins here"):
         open_log(disk)
     assert not verify(disk, DIRECTORY).ok

@@ -69,7 +69,7 @@ def test_running_out_of_descriptors_is_not_corruption(monkeypatch):
     disk = MemoryDisk()
     log = open_log(disk)
     first, *_ = grow(log, groups=30)
-    log.rest()
+    log.release_files()
     monkeypatch.setattr(disk, "open", no_descriptor)
     with pytest.raises(OutOfFiles, match="ulimit -n"):
         log.read(0)

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.wal import KeyValue, LevelKV, MemoryKV, ViewsDamaged, ViewsUnavailable
+from chronosdb.wal import KeyValue, LevelKV, MemoryKV, ViewsCorrupt, ViewsUnavailable
 from chronosdb.wal.kv import after_prefix
 from chronosdb.wal.level_kv import plyvel
 
@@ -191,9 +191,9 @@ def test_damage_inside_a_table_is_an_error_and_never_wrong_bytes(tmp_path: Path)
         data[len(data) // 3] ^= 0xFF
         table.write_bytes(data)
     kv = LevelKV.open_or_rebuild(str(path))
-    with pytest.raises(ViewsDamaged, match="rebuilds them from the logs"):
+    with pytest.raises(ViewsCorrupt, match="rebuilds them from the logs"):
         list(kv.scan())
-    with pytest.raises(ViewsDamaged):
+    with pytest.raises(ViewsCorrupt):
         kv.get_many(b"%06d" % n for n in range(20_000))
     kv.close()
 
@@ -229,8 +229,8 @@ def test_a_corrupt_last_block_is_raised_and_reported(tmp_path, rows, operation):
     table.write_bytes(b"vvvw".join(table.read_bytes().rsplit(b"vvvv", 1)))
     reported = []
     with closing(LevelKV.open_or_rebuild(str(tmp_path))) as kv:
-        kv.on_damage(reported.append)
-        with pytest.raises(ViewsDamaged, match="checksum") as raised:
+        kv.on_corruption(reported.append)
+        with pytest.raises(ViewsCorrupt, match="checksum") as raised:
             operation(kv.namespaced(b"ns"))
     assert reported == [raised.value]
 
@@ -249,7 +249,7 @@ def test_a_view_in_use_is_not_destroyed(tmp_path: Path) -> None:
     kv.write([(b"a", b"1")])
     with pytest.raises(ViewsUnavailable):
         LevelKV.open_or_rebuild(path)
-    with pytest.raises(ViewsDamaged):
+    with pytest.raises(ViewsCorrupt):
         LevelKV.destroy(path)
     assert kv.get(b"a") == b"1"
     kv.write([(b"b", b"2")])
@@ -341,5 +341,5 @@ def test_no_error_of_plyvel_leaves_the_adapter() -> None:
             raise plyvel.IOError("gone")
 
     kv = LevelKV(Broken(), owner=False, rebuilt=False)
-    with pytest.raises(ViewsDamaged, match="cannot read the views: gone"):
+    with pytest.raises(ViewsCorrupt, match="cannot read the views: gone"):
         kv.get(b"a")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from chronosdb.wal import DamagedRecord, Log, OutOfRange, Record, UnreadableRecord
+from chronosdb.wal import CorruptRecord, Log, OutOfRange, Record, UnreadableRecord
 from chronosdb.wal.segment_reader import SegmentReader
 from tests.support.memory_disk import MemoryDisk, MemoryFile
 from tests.wal.logs import DIRECTORY, grow, open_log, records_of
@@ -77,7 +77,7 @@ def test_a_failed_read_names_the_record_and_its_cause(
 
 
 def test_who_handles_damage_handles_this_too() -> None:
-    assert issubclass(UnreadableRecord, DamagedRecord)
+    assert issubclass(UnreadableRecord, CorruptRecord)
 
 
 def test_all_other_records_can_still_be_read(monkeypatch: pytest.MonkeyPatch, log: Log) -> None:

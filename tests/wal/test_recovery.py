@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from chronosdb.wal import Log, LogDamaged, Recovery
-from chronosdb.wal.recovery import VERDICTS, Behind, Ending, Verdict
+from chronosdb.wal import Log, LogCorrupt, Recovery
+from chronosdb.wal.recovery import VERDICTS, Ending, TailContent, Verdict
 from tests.support.memory_disk import MemoryDisk
 from tests.wal.logs import DIRECTORY, grow, one_event, open_log, records_of
 
@@ -15,30 +15,32 @@ PATH = f"{DIRECTORY}/{0:020d}.log"
 
 
 def test_the_table_has_exactly_one_row_for_every_case() -> None:
-    assert set(VERDICTS) == set(product((False, True), Behind))
+    assert set(VERDICTS) == set(product((False, True), TailContent))
 
 
-@pytest.mark.parametrize("behind", list(Behind))
-def test_what_is_known_to_have_been_durable_is_never_cut(behind: Behind) -> None:
+@pytest.mark.parametrize("behind", list(TailContent))
+def test_what_is_known_to_have_been_durable_is_never_cut(behind: TailContent) -> None:
     assert VERDICTS[True, behind] is Verdict.DAMAGED
 
 
 @pytest.mark.parametrize(
     ("behind", "verdict"),
     [
-        (Behind.NOTHING, Verdict.CLEAN),
-        (Behind.RUBBISH, Verdict.TORN),
-        (Behind.UNSYNCED, Verdict.TORN),
-        (Behind.WITNESS, Verdict.DAMAGED),
-        (Behind.MISFIT, Verdict.DAMAGED),
+        (TailContent.NOTHING, Verdict.CLEAN),
+        (TailContent.RUBBISH, Verdict.TORN),
+        (TailContent.UNSYNCED, Verdict.TORN),
+        (TailContent.WITNESS, Verdict.DAMAGED),
+        (TailContent.MISFIT, Verdict.DAMAGED),
     ],
 )
-def test_without_that_knowledge_what_lies_behind_decides(behind: Behind, verdict: Verdict) -> None:
+def test_without_that_knowledge_what_lies_behind_decides(
+    behind: TailContent, verdict: Verdict
+) -> None:
     assert VERDICTS[False, behind] is verdict
 
 
 def test_durable_up_to_the_end_is_not_durable_beyond_it() -> None:
-    ending = Ending(100, Behind.NOTHING, 100, "the file ends")
+    ending = Ending(100, TailContent.NOTHING, 100, "the file ends")
     assert ending.verdict(100) is Verdict.CLEAN
     assert ending.damage(100) is None
     assert ending.verdict(101) is Verdict.DAMAGED
@@ -120,9 +122,9 @@ def test_damaged_because_a_later_group_testifies(disk: MemoryDisk, log: Log) -> 
     disk.crash()
     disk.damage(PATH, 64 + records[1].lsn + 70, b"\xff")
     before = disk.read_file(PATH)
-    with pytest.raises(LogDamaged, match="at lsn 84: its checksum does not match") as caught:
+    with pytest.raises(LogCorrupt, match="at lsn 84: its checksum does not match") as caught:
         open_log(disk)
-    assert Behind.WITNESS.value in caught.value.recovery.damage[0]
+    assert TailContent.WITNESS.value in caught.value.recovery.damage[0]
     assert disk.read_file(PATH) == before
 
 
@@ -131,7 +133,7 @@ def test_damaged_even_if_the_bad_record_reads_as_empty_space(disk: MemoryDisk, l
     records = records_of(log)
     disk.crash()
     disk.damage(PATH, 64 + records[1].lsn, bytes(84))
-    with pytest.raises(LogDamaged, match="nothing is written here"):
+    with pytest.raises(LogCorrupt, match="nothing is written here"):
         open_log(disk)
 
 
@@ -140,7 +142,7 @@ def test_damaged_because_the_caller_knows(disk: MemoryDisk, log: Log) -> None:
     last = records_of(log)[-1]
     disk.crash()
     disk.damage(PATH, 64 + last.lsn + 70, b"\xff")
-    with pytest.raises(LogDamaged, match=f"durable up to lsn {last.next_lsn}"):
+    with pytest.raises(LogCorrupt, match=f"durable up to lsn {last.next_lsn}"):
         open_log(disk, durable_lsn=last.next_lsn)
     assert open_log(disk).end_lsn == last.lsn
 
@@ -150,7 +152,7 @@ def test_damaged_because_the_last_close_said_so(disk: MemoryDisk, log: Log) -> N
     last = records_of(log)[-1]
     log.close()
     disk.damage(PATH, 64 + last.lsn + 70, b"\xff")
-    with pytest.raises(LogDamaged, match=f"durable up to lsn {last.next_lsn}"):
+    with pytest.raises(LogCorrupt, match=f"durable up to lsn {last.next_lsn}"):
         open_log(disk)
 
 
@@ -158,7 +160,7 @@ def test_damaged_because_the_file_became_shorter(disk: MemoryDisk, log: Log) -> 
     end = log.end_lsn
     log.close()
     disk.resize(PATH, 64 + end - 1)
-    with pytest.raises(LogDamaged, match="only 83 bytes are left"):
+    with pytest.raises(LogCorrupt, match="only 83 bytes are left"):
         open_log(disk)
 
 
@@ -177,7 +179,7 @@ def test_damaged_because_a_whole_record_does_not_continue_the_log(
     assert len(wrong) == records[1].next_lsn - records[1].lsn
     assert wrong != image[64 + 84 : 64 + 168]
     disk.damage(PATH, 64 + 84, wrong)
-    with pytest.raises(LogDamaged, match="its offset is 5, but the record before ends at"):
+    with pytest.raises(LogCorrupt, match="its offset is 5, but the record before ends at"):
         open_log(disk)
 
 

@@ -11,9 +11,9 @@ import pytest
 
 from chronosdb.wal import (
     BadCopy,
-    DamagedRecord,
+    CorruptRecord,
     LogClosed,
-    LogDamaged,
+    LogCorrupt,
     LogFailed,
     OutOfRange,
     Record,
@@ -71,7 +71,7 @@ def test_a_damaged_record_reads_again_wherever_it_lies(copies: Copies) -> None:
     for record in edges:
         for at in (0, 4, 10, 70):
             copies.damage(record, at)
-            with pytest.raises(DamagedRecord):
+            with pytest.raises(CorruptRecord):
                 copies.log.read(record.lsn)
             copies.log.repair(record.lsn, copies.raw(record))
             assert copies.log.read(record.lsn) == record
@@ -171,11 +171,11 @@ def test_a_log_remembers_the_last_damage_that_was_met(copies: Copies) -> None:
         lambda: list(log.scan()),
         lambda: log.at_offset(record.offset),
     ):
-        with pytest.raises(DamagedRecord):
+        with pytest.raises(CorruptRecord):
             meet()
         assert log.damage is not None
         assert log.damage.lsn == record.lsn
-        log.forget_damage()
+        log.clear_corruption()
     assert log.repair(record.lsn, copies.raw(record)) is True
     assert log.repair(record.lsn, copies.raw(record)) is False
     assert records_of(log) == copies.records
@@ -189,14 +189,14 @@ def test_what_lies_around_damage_can_be_known(copies: Copies) -> None:
     for record in (inside[4], inside[5]):
         copies.damage(record)
     assert log.epoch_before(inside[4].lsn) == inside[3].epoch
-    assert list(log.sound_behind(inside[4].lsn)) == inside[6:]
-    with pytest.raises(DamagedRecord):
+    assert list(log.valid_records_after(inside[4].lsn)) == inside[6:]
+    with pytest.raises(CorruptRecord):
         log.epoch_before(inside[5].lsn)
     assert log.epoch_before(0) == 0
     with pytest.raises(OutOfRange):
         log.epoch_before(log.end_lsn + 1)
     with pytest.raises(OutOfRange):
-        list(log.sound_behind(log.end_lsn + 4096))
+        list(log.valid_records_after(log.end_lsn + 4096))
 
 
 def test_nothing_is_written_into_the_middle_of_a_record(copies: Copies) -> None:
@@ -248,7 +248,7 @@ def test_a_log_too_damaged_to_be_opened_for_writing_is_repaired_place_by_place(
     copies.log.close()
     repaired = []
     while True:
-        with suppress(LogDamaged):
+        with suppress(LogCorrupt):
             log = open_log(copies.disk)
             break
         reader = open_log(copies.disk, writable=False)

@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from chronosdb.wal import DamagedRecord, Draft, Log, LogFailed, LogOptions, Point, Record, verify
+from chronosdb.wal import CorruptRecord, Draft, Log, LogFailed, LogOptions, Point, Record, verify
 from chronosdb.wal.codec import encode_group
 from tests.support.memory_disk import MemoryDisk
 from tests.wal.logs import DIRECTORY, open_log
@@ -102,7 +102,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             self.disk.cut_power_at(after)
         try:
             act()
-        except (LogFailed, DamagedRecord):
+        except (LogFailed, CorruptRecord):
             self.recover(self.model, coming, seed=after)
         else:
             self.disk.cut_power_at(NEVER)

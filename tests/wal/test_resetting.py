@@ -12,7 +12,7 @@ from chronosdb.wal import (
     DiskFull,
     Log,
     LogClosed,
-    LogDamaged,
+    LogCorrupt,
     LogFailed,
     LogMissing,
     OutOfRange,
@@ -213,7 +213,7 @@ def test_a_reset_whose_file_is_damaged_destroys_nothing(disk: MemoryDisk) -> Non
     name = begun(disk, STARTS[-1])
     disk.damage(f"{DIRECTORY}/{name}", 33, b"\xff")
     before = disk.listdir(DIRECTORY)
-    with pytest.raises(LogDamaged, match=rf"{name}: the checksum"):
+    with pytest.raises(LogCorrupt, match=rf"{name}: the checksum"):
         open_log(disk)
     assert disk.listdir(DIRECTORY) == before
 
@@ -225,7 +225,7 @@ def test_a_reset_of_another_log_or_place_destroys_nothing(disk: MemoryDisk) -> N
         Log.open(disk, DIRECTORY, SMALL, log_id=bytes(16))
     assert disk.listdir(DIRECTORY) == before
     disk.rename(f"{DIRECTORY}/{name}", f"{DIRECTORY}/{5:020d}.reset")
-    with pytest.raises(LogDamaged, match="says that it begins at 1000000000"):
+    with pytest.raises(LogCorrupt, match="says that it begins at 1000000000"):
         open_log(disk)
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.wal import DamagedRecord, Draft, Point, Record
+from chronosdb.wal import CorruptRecord, Draft, Point, Record
 from chronosdb.wal.codec import encode_group
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import Gap, SegmentReader, candidates
@@ -41,14 +41,14 @@ def test_a_scan_stops_at_the_first_bad_record() -> None:
     data[SEGMENT_HEADER_BYTES + records[2].lsn + 70] ^= 1
     scan = reader_of(data, 0).scan(0, end_of(data, 0), CHUNK)
     assert [next(scan), next(scan)] == records[:2]
-    with pytest.raises(DamagedRecord) as caught:
+    with pytest.raises(CorruptRecord) as caught:
         next(scan)
     assert caught.value.lsn == records[2].lsn
 
 
 def test_a_record_must_end_before_the_stop() -> None:
     data, [record] = image(0, [50])
-    with pytest.raises(DamagedRecord, match="only 113 bytes are left"):
+    with pytest.raises(CorruptRecord, match="only 113 bytes are left"):
         reader_of(data, 0).read(0, record.next_lsn - 1, CHUNK)
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from chronosdb.wal import DamagedRecord, LogDamaged, Record, WalError, WrongLog, verify
+from chronosdb.wal import CorruptRecord, LogCorrupt, Record, WalError, WrongLog, verify
 from chronosdb.wal.codec import encode_group
 from chronosdb.wal.segment import SegmentHeader
 from tests.support.memory_disk import MemoryDisk
@@ -71,7 +71,7 @@ def test_a_byte_that_is_wrong_anywhere_in_a_closed_log_is_reported() -> None:
     for at in range(len(before)):
         bad = disk.copy()
         bad.damage(PATH, at, _flipped(bad, at))
-        with pytest.raises((LogDamaged, WrongLog)):
+        with pytest.raises((LogCorrupt, WrongLog)):
             open_log(bad)
         assert not verify(bad, DIRECTORY).ok
         bad.damage(PATH, at, before[at : at + 1])
@@ -89,7 +89,7 @@ def test_a_byte_that_is_wrong_in_a_sealed_segment_is_found_when_it_is_read() -> 
         bad.damage(PATH, at, _flipped(bad, at))
         again = open_log(bad)
         right: list[Record] = []
-        with pytest.raises(DamagedRecord) as caught:
+        with pytest.raises(CorruptRecord) as caught:
             right.extend(again.scan())
         assert right == records[: len(right)]
         assert caught.value.lsn == records[len(right)].lsn
@@ -111,7 +111,7 @@ def test_lookups_in_a_damaged_sealed_segment_give_the_right_record_or_an_error()
                     assert again.at_offset(record.offset).lsn == record.lsn
                 assert again.at_time(record.ts_ms).lsn == record.lsn
                 assert again.read(record.lsn) == record
-            except DamagedRecord:
+            except CorruptRecord:
                 continue
 
 
@@ -126,22 +126,22 @@ def test_a_sealed_segment_that_is_short_or_gone_or_too_long_is_reported() -> Non
 
     short = disk.copy()
     short.resize(middle, short.size(middle) - 1)
-    with pytest.raises(LogDamaged, match="but the next segment begins at"):
+    with pytest.raises(LogCorrupt, match="but the next segment begins at"):
         open_log(short)
 
     gone = disk.copy()
     gone.unlink(middle)
-    with pytest.raises(LogDamaged, match="the segment of this index is missing"):
+    with pytest.raises(LogCorrupt, match="the segment of this index is missing"):
         open_log(gone)
     gone.unlink(middle.replace(".log", ".idx"))
-    with pytest.raises(LogDamaged, match="but the next segment begins at"):
+    with pytest.raises(LogCorrupt, match="but the next segment begins at"):
         open_log(gone)
 
     longer = disk.copy()
     longer.resize(middle, longer.size(middle) + 10)
     open_log(longer, writable=False)
     longer.damage(middle, longer.size(middle) - 1, b"x")
-    with pytest.raises(LogDamaged, match="has bytes up to lsn"):
+    with pytest.raises(LogCorrupt, match="has bytes up to lsn"):
         open_log(longer)
 
 
@@ -155,7 +155,7 @@ def test_whole_records_that_do_not_continue_each_other_are_found_when_they_are_r
     disk.damage(PATH, 64 + records[4].lsn, b"".join(stale))
     scan = open_log(disk).scan()
     assert [next(scan) for _ in range(4)] == records[:4]
-    with pytest.raises(DamagedRecord, match="its offset is 999"):
+    with pytest.raises(CorruptRecord, match="its offset is 999"):
         next(scan)
 
 
@@ -171,14 +171,14 @@ def test_segments_that_do_not_continue_each_other_are_found_when_they_are_read()
     scan = open_log(disk).scan()
     before = [record for record in records if record.lsn < header.start.lsn]
     assert [next(scan) for _ in before] == before
-    with pytest.raises(DamagedRecord, match="does not continue the one before it"):
+    with pytest.raises(CorruptRecord, match="does not continue the one before it"):
         next(scan)
 
 
 def test_a_log_whose_segments_are_all_gone_is_not_taken_for_a_new_one() -> None:
     disk = MemoryDisk()
     disk.mkdir(DIRECTORY)
-    with pytest.raises(LogDamaged, match="durable up to lsn 84, but is gone"):
+    with pytest.raises(LogCorrupt, match="durable up to lsn 84, but is gone"):
         open_log(disk, durable_lsn=84)
     assert disk.listdir(DIRECTORY) == []
     grow(log := open_log(disk), groups=1)

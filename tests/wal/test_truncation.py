@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from chronosdb.wal import (
-    DamagedRecord,
+    CorruptRecord,
     DiskFull,
     Draft,
     Log,
     LogClosed,
-    LogDamaged,
+    LogCorrupt,
     LogFailed,
     OsDisk,
     OutOfRange,
@@ -186,7 +186,7 @@ def test_damage_above_the_cut_does_not_hinder_it(disk: MemoryDisk, log: Log) -> 
 @pytest.mark.parametrize("away", [-1, 1, 50])
 def test_only_where_a_record_begins_a_log_is_cut(disk: MemoryDisk, log: Log, away: int) -> None:
     records, calls = records_of(log), len(disk.calls)
-    with pytest.raises(DamagedRecord):
+    with pytest.raises(CorruptRecord):
         log.truncate(records[10].lsn + away)
     for lsn in (-84, log.end_lsn + 84):
         with pytest.raises(OutOfRange):
@@ -248,7 +248,7 @@ def test_a_crash_at_any_call_leaves_the_old_end_or_the_cut(lsn: int, trouble: st
             log.truncate(lsn)
             # One failed read of what is only a shortcut does not matter.
             assert log.end_lsn == lsn
-        except (LogFailed, DamagedRecord):
+        except (LogFailed, CorruptRecord):
             if trouble != "dies":
                 disk.crash(Random(n) if trouble == "torn" else None)
             assert verify(disk, DIRECTORY).ok
@@ -341,7 +341,7 @@ def test_a_cut_below_what_somebody_knows_to_be_durable_is_damage(disk: MemoryDis
     log, _ = life(disk, lsn := 84 * 30)
     log.truncate(lsn)
     open_log(disk, durable_lsn=lsn)
-    with pytest.raises(LogDamaged, match="it was durable up to lsn 2604"):
+    with pytest.raises(LogCorrupt, match="it was durable up to lsn 2604"):
         open_log(disk, durable_lsn=lsn + 84)
 
 

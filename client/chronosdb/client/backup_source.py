@@ -8,9 +8,9 @@ from typing import Final, TypeVar
 import anyio
 
 from chronosdb.client.client import Client
-from chronosdb.client.network.connection import Ask
+from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.network.pool import REACH_S
+from chronosdb.client.network.pool import CONNECT_TIMEOUT_S
 from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, ProtocolError
@@ -69,7 +69,7 @@ class BackupSource:
             if len(data) >= page.total:
                 return data
 
-    async def _call(self, log: m.LogName, ask: Ask, expected: type[R]) -> R:
+    async def _call(self, log: m.LogName, ask: RequestFactory, expected: type[R]) -> R:
         try:
             return await self._cluster.call(ask, expected, Partition(log.topic, log.partition))
         except ChronosError as error:
@@ -78,7 +78,7 @@ class BackupSource:
 
     async def _check_version(self, partition: Partition) -> None:
         leader = None
-        with suppress(ChronosError), anyio.move_on_after(REACH_S):
+        with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
             leader = (await self._cluster.connection(partition)).welcome
         if leader is not None and leader.feature_level < _LEVEL:
             raise Conflict(

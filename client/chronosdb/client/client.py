@@ -11,7 +11,7 @@ from itertools import count
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.administration.cluster import Operating
+from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.arguments import (
@@ -27,7 +27,7 @@ from chronosdb.client.arguments import (
     check_start,
     due_time,
 )
-from chronosdb.client.consuming.attachment import Terms
+from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.subscription import Subscription
@@ -36,18 +36,18 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import (
     ChangeResult,
-    Wanted,
+    PendingFilter,
     cancel_where,
     change_event,
     count_pending,
     list_pending,
 )
-from chronosdb.client.publishing.auto_batching import Destination, Gathering
+from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.publisher import partition_finder, partition_of, publish_events
-from chronosdb.client.replay.options import check_follow, check_speed, replay_terms
+from chronosdb.client.replay.options import check_follow, check_speed, replay_options
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams
@@ -73,8 +73,8 @@ class Client:
         self._tasks = tasks
         self._seams = seams
         self._topics = Topics(cluster)
-        self._ids = IdMaker(seams)
-        self._gathering = Gathering(cluster, tasks, self._ids)
+        self._ids = IdGenerator(seams)
+        self._batcher = AutoBatcher(cluster, tasks, self._ids)
         self._subscriptions = count(1)
         self._streams = count(1)
 
@@ -202,7 +202,7 @@ class Client:
         partitions = await self._topics.partitions(topic)
         to = Destination(Partition(topic, partition_of(event, partitions)), partitions, disks)
         try:
-            return await self._gathering.publish(to, event)
+            return await self._batcher.publish(to, event)
         except NotFound as error:
             await self._topics.renew(topic, error)
         # Its partition was chosen of another number: once more, under the same id.
@@ -381,8 +381,8 @@ class Client:
         start: dt.datetime | int | None,
         end: dt.datetime | int | None,
         key: bytes | None,
-    ) -> Wanted:
-        return Wanted(
+    ) -> PendingFilter:
+        return PendingFilter(
             check_name("topic", topic),
             MIN_TIME_MS if start is None else epoch_ms(start),
             MAX_TIME_MS + 1 if end is None else epoch_ms(end),
@@ -429,7 +429,7 @@ class Client:
             InvalidArgument: a value that is not allowed; by="scheduled" cannot follow.
             TypeError: a naive datetime; a datetime by "offset".
         """
-        terms = replay_terms(topic, by=by, start=start, end=end, key=key, partition=partition)
+        terms = replay_options(topic, by=by, start=start, end=end, key=key, partition=partition)
         return Replay(
             self._cluster,
             self._topics,
@@ -463,7 +463,7 @@ class Client:
             InvalidArgument: a value that is not allowed.
             NotFound: no such topic.
         """
-        terms = Terms(
+        terms = SubscriptionOptions(
             check_name("topic", topic),
             check_name("group", group),
             check_mode(mode),
@@ -492,9 +492,9 @@ class Client:
         return Schedules(self._cluster)
 
     @property
-    def cluster(self) -> Operating:
+    def cluster(self) -> ClusterAdmin:
         """The nodes, and where copies of partitions are."""
-        return Operating(self._cluster)
+        return ClusterAdmin(self._cluster)
 
     async def stats(self) -> NodeStats:
         """How the node and each of its topics do: the numbers behind `chronos top`."""

@@ -14,8 +14,8 @@ from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.dialer import Dialer
-from chronosdb.client.network.known_addresses import Contacts
-from chronosdb.client.network.pool import Nodes
+from chronosdb.client.network.known_addresses import KnownAddresses
+from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff
@@ -60,10 +60,12 @@ async def connect(
         None if token is None else check_text("token", token, MAX_TOKEN_CHARS),
     )
     resolve = resolve_host if stream_factory is open_tcp else None
-    dialer = Dialer(Contacts(parse_addresses(addresses)), hello, stream_factory, seams, resolve)
+    dialer = Dialer(
+        KnownAddresses(parse_addresses(addresses)), hello, stream_factory, seams, resolve
+    )
     connection = await _first_connection(dialer, retry)
     async with background_tasks() as tasks:
-        nodes = Nodes(dialer, retry, connection, tasks)
+        nodes = ConnectionPool(dialer, retry, connection, tasks)
         tasks.start_soon(nodes.run)
         try:
             yield Client(Cluster(nodes, retry, tasks), tasks, seams)

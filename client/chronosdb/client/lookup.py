@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import Ask
+from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.wire import messages as m
@@ -40,6 +40,6 @@ async def _find_in(
     return None
 
 
-def _get(partition: Partition, partitions: int, message_id: bytes) -> Ask:
+def _get(partition: Partition, partitions: int, message_id: bytes) -> RequestFactory:
     topic, number = partition
     return lambda request: m.Get(request, topic, number, message_id, partitions)

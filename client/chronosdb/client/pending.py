@@ -11,7 +11,7 @@ from chronosdb.client.checked_column import checked_column
 from chronosdb.client.lookup import IN_FLIGHT
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import Ask
+from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, text_id
 from chronosdb.wire import EventBatch, partition_for
@@ -38,7 +38,7 @@ class ChangeResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class PendingFilter:
     """Which pending events of a topic: due in [start_ms, end_ms), with `key` if one is given."""
 
     topic: str
@@ -52,7 +52,7 @@ class Wanted:
 
 
 async def list_pending(
-    cluster: Cluster, wanted: Wanted, partitions: int
+    cluster: Cluster, wanted: PendingFilter, partitions: int
 ) -> AsyncIterator[StoredEvent]:
     """Every pending event wanted, in (schedule_ts, partition, offset) order.
 
@@ -69,7 +69,7 @@ async def list_pending(
         await _push(heap, number, cursors[number])
 
 
-async def count_pending(cluster: Cluster, wanted: Wanted, partitions: int) -> int:
+async def count_pending(cluster: Cluster, wanted: PendingFilter, partitions: int) -> int:
     """How many there are."""
     asks = (
         (Partition(wanted.topic, index), _count(wanted, index), 1)
@@ -78,7 +78,9 @@ async def count_pending(cluster: Cluster, wanted: Wanted, partitions: int) -> in
     return sum(reply.count for reply in await cluster.call_all(asks, m.Counted, IN_FLIGHT))
 
 
-async def cancel_where(cluster: Cluster, wanted: Wanted, partitions: int, *, dry_run: bool) -> int:
+async def cancel_where(
+    cluster: Cluster, wanted: PendingFilter, partitions: int, *, dry_run: bool
+) -> int:
     """Cancel all of them, page by page; how many it were, or would be."""
     total = 0
     for index in wanted.partitions(partitions):
@@ -122,7 +124,9 @@ async def change_event(
 class _Cursor:
     """The rows of one of so many partitions, page by page."""
 
-    def __init__(self, cluster: Cluster, wanted: Wanted, partition: int, partitions: int) -> None:
+    def __init__(
+        self, cluster: Cluster, wanted: PendingFilter, partition: int, partitions: int
+    ) -> None:
         self._cluster = cluster
         self._wanted = wanted
         self._partition = partition
@@ -188,14 +192,14 @@ def _events(partition: int, page: m.PendingPage) -> list[StoredEvent]:
     ]
 
 
-def _count(wanted: Wanted, partition: int) -> Ask:
+def _count(wanted: PendingFilter, partition: int) -> RequestFactory:
     return lambda request: m.CountPending(
         request, wanted.topic, partition, wanted.start_ms, wanted.end_ms, wanted.key
     )
 
 
 def _cancel_where(
-    wanted: Wanted, partition: int, after: Place | None, *, dry_run: bool
+    wanted: PendingFilter, partition: int, after: Place | None, *, dry_run: bool
 ) -> Callable[[int], m.CancelWhere]:
     return lambda request: m.CancelWhere(
         request,
@@ -210,7 +214,9 @@ def _cancel_where(
     )
 
 
-def _change(partition: Partition, partitions: int, message_id: bytes, due_ms: int | None) -> Ask:
+def _change(
+    partition: Partition, partitions: int, message_id: bytes, due_ms: int | None
+) -> RequestFactory:
     topic, number = partition
     return lambda request: m.Change(request, topic, number, message_id, due_ms, partitions)
 

@@ -19,13 +19,13 @@ import click
 import trio
 
 from chronosdb.client.runtime.standard_streams import open_closed_streams
-from chronosdb.node.app.node import Node, Started
+from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, ConfigError, node_command
-from chronosdb.node.datadir.worker_identity import has_stamp
+from chronosdb.node.datadir.worker_identity import has_workers_identity
 from chronosdb.node.partition.views.state import UnknownRecord
-from chronosdb.node.peers.peers import Expelled
+from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.runtime import gc_tuning, open_files
-from chronosdb.node.runtime.threads import take_turns_quickly
+from chronosdb.node.runtime.threads import shorten_switch_interval
 from chronosdb.node.workers.process import WorkerFailed
 from chronosdb.node.workers.supervisor import Ready, Supervisor
 from chronosdb.raft import RaftError
@@ -41,7 +41,7 @@ _EXPLAINED = (
     WalError,
     RaftError,
     ConfigError,
-    Expelled,
+    RemovedFromCluster,
     UnknownRecord,
     WorkerFailed,
     OSError,
@@ -58,10 +58,10 @@ def run(config: Config) -> None:
     """Run a node, or the workers that are one, until told to stop."""
 
     def service() -> Service:
-        several = config.workers > 1 or has_stamp(OsDisk(), config.data_dir)
+        several = config.workers > 1 or has_workers_identity(OsDisk(), config.data_dir)
         return Supervisor(config) if several else Node(config)
 
-    live(config, service, _Announcement())
+    run_service(config, service, _Announcement())
 
 
 class Service(Protocol):
@@ -76,7 +76,7 @@ class Service(Protocol):
         ...
 
 
-def live(
+def run_service(
     config: Config,
     make: Callable[[], Service],
     announcement: trio.TaskStatus[Any],
@@ -90,7 +90,7 @@ def live(
     faulthandler.enable()  # a crash in C would end the process without a word
     open_files.raise_limit()
     gc_tuning.collect_rarely()
-    take_turns_quickly()
+    shorten_switch_interval()
     try:
         with _signals_noted() as early:
             trio.run(_run, make, announcement, early)
@@ -151,10 +151,10 @@ async def _stop_on_signal(
 class _Announcement:
     """One line for people and scripts: where the node is, once it serves."""
 
-    def started(self, value: Started | Ready | None = None) -> None:
+    def started(self, value: StartedNode | Ready | None = None) -> None:
         """See `trio.TaskStatus.started`."""
         assert value is not None
-        gc_tuning.keep_what_there_is()
+        gc_tuning.freeze_heap()
         click.echo(f"chronos-node {value.name} ready on {value.address}")
 
 

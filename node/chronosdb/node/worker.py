@@ -14,30 +14,30 @@ import sys
 
 import msgspec
 
-from chronosdb.node.app.node import Node, Started
+from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, node_command
-from chronosdb.node.main import live
+from chronosdb.node.main import run_service
 from chronosdb.node.runtime import gc_tuning
-from chronosdb.node.workers.ready_message import Serving
+from chronosdb.node.workers.ready_message import ReadyMessage
 
 
 class _Announcement:
-    def started(self, value: Started | None = None) -> None:
+    def started(self, value: StartedNode | None = None) -> None:
         """See `trio.TaskStatus.started`."""
         assert value is not None
-        gc_tuning.keep_what_there_is()
-        line = msgspec.json.encode(Serving(value.address, value.http))
+        gc_tuning.freeze_heap()
+        line = msgspec.json.encode(ReadyMessage(value.address, value.http))
         sys.stdout.buffer.write(line + b"\n")
         sys.stdout.buffer.flush()
 
 
 def main() -> None:
     """Entry point of a worker."""
-    end_with(sys.stdin.fileno())
+    exit_on_pipe_close(sys.stdin.fileno())
     node_command(_run)()
 
 
-def end_with(pipe: int) -> None:
+def exit_on_pipe_close(pipe: int) -> None:
     """Let the kernel end this process as soon as nobody holds the other end of a pipe any more.
 
     At once, and not in order: what was acknowledged is on disk, and whoever starts the next
@@ -55,7 +55,7 @@ def end_with(pipe: int) -> None:
 
 
 def _run(config: Config) -> None:
-    live(config, lambda: Node(config), _Announcement(), speaker=config.node_id)
+    run_service(config, lambda: Node(config), _Announcement(), speaker=config.node_id)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from chronosdb.client import Client, Seams, connect
 from chronosdb.testing.clock import LeapingClock, WallClock
-from chronosdb.testing.deliveries import Delivered, Witness
+from chronosdb.testing.deliveries import Delivered, DeliveryRecorder
 from chronosdb.testing.machine import Machine
 from chronosdb.wire import epoch_ms
 
@@ -184,8 +184,8 @@ class Broker:
         self._clock = LeapingClock(wall)
         return self._clock
 
-    def _make_witness(self) -> Witness:
-        return Witness(lambda: max(self.now_ms, self._latest_ms), self.deliveries.append)
+    def _make_witness(self) -> DeliveryRecorder:
+        return DeliveryRecorder(lambda: max(self.now_ms, self._latest_ms), self.deliveries.append)
 
     async def _leap_to(self, when_ms: int) -> None:
         if when_ms - self.now_ms > _SILENCE_MS:

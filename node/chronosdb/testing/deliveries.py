@@ -37,7 +37,7 @@ class Delivered:
 
 
 @final
-class Witness:
+class DeliveryRecorder:
     """Reads along on one connection."""
 
     def __init__(self, now_ms: Callable[[], int], saw: Callable[[Delivered], None]) -> None:

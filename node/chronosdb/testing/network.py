@@ -14,7 +14,7 @@ import trio
 
 from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.runtime.streams import Stream
-from chronosdb.testing.deliveries import Witness
+from chronosdb.testing.deliveries import DeliveryRecorder
 
 #: What lies between a sender and a receiver at most, one way.
 BUFFER_BYTES = 64 * 1024
@@ -147,7 +147,7 @@ class MemoryNetwork:
 
     def __init__(self) -> None:
         #: Makes the witness of a connection, if there is to be one.
-        self.make_witness: Callable[[], Witness] | None = None
+        self.make_witness: Callable[[], DeliveryRecorder] | None = None
         self._listener: MemoryListener | None = None
 
     async def listen(self, host: str, port: int) -> Listeners:

@@ -20,7 +20,6 @@ from chronosdb.raft.machine.commands import (
     AdmitNode,
     AdvanceSchedules,
     AlterPartitions,
-    BeginLife,
     BumpEpochs,
     ChangeVoters,
     Command,
@@ -38,6 +37,7 @@ from chronosdb.raft.machine.commands import (
     PutClusterSettings,
     PutGroup,
     PutSchedule,
+    RegisterIncarnation,
     RegisterNode,
     RemoveNode,
     Request,
@@ -62,7 +62,7 @@ from chronosdb.raft.machine.settings import (
     settings_problem,
 )
 from chronosdb.raft.machine.view import (
-    NOBODY,
+    NO_LEADER,
     ClusterView,
     GroupInfo,
     NodeInfo,
@@ -74,12 +74,17 @@ from chronosdb.raft.options import Options
 from chronosdb.raft.outcomes import OnResult, Outcome
 from chronosdb.raft.replica import Replica
 
+# Former names, kept for compatibility.
+BeginLife = RegisterIncarnation
+NOBODY = NO_LEADER
+
 __all__ = [
     "CLUSTER_SETTINGS",
     "GROUP_SETTINGS",
     "LATEST_LEVEL",
     "LEVEL_SETTING",
     "NOBODY",
+    "NO_LEADER",
     "TOPIC_SETTINGS",
     "AdmitNode",
     "AdvanceSchedules",
@@ -120,6 +125,7 @@ __all__ = [
     "RaftError",
     "Random",
     "RefusedError",
+    "RegisterIncarnation",
     "RegisterNode",
     "RemoveNode",
     "Replica",

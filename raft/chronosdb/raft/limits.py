@@ -17,7 +17,7 @@ ADDRESS_CHARS_MAX = 255
 VOTERS_MAX = 7
 REPLICAS_MAX = 7
 #: While a partition moves: those that stay or go, and those that come.
-COPIES_MAX = 2 * REPLICAS_MAX
+REPLICAS_TOTAL_MAX = 2 * REPLICAS_MAX
 #: Partitions that one command may change: it then fits COMMAND_BYTES_MAX, unless nodes have long names.
 PARTITION_CHANGES_MAX = 64
 #: Of an ordered group, as far as they own partitions; and what each is called.
@@ -26,7 +26,7 @@ MEMBER_CHARS_MAX = 128
 #: All owners of all groups together, a name for each partition, are in every snapshot.
 OWNERS_BYTES_TOTAL_MAX = 64 * 1024 * 1024
 #: What tells one data directory of a node from another of the same name.
-BIRTH_CHARS_MAX = 32
+DIRECTORY_ID_CHARS_MAX = 32
 SCHEDULES_MAX = 10_000
 #: An event's id is the schedule's name, its generation and a time, and must not pass 128 bytes.
 SCHEDULE_NAME_CHARS_MAX = 80
@@ -45,7 +45,7 @@ INTEGER_MAX = 2**53 - 1
 #: A client here is one life of a node, which submits for all its users.
 SESSIONS_MAX = 256
 #: Answers remembered per client, hence the commands one client may have in flight.
-ANSWERS_PER_SESSION_MAX = 256
+RESULTS_PER_SESSION_MAX = 256
 
 #: Each command is held in memory, on every disk and in every message: keep them small.
 COMMAND_BYTES_MAX = 64 * 1024

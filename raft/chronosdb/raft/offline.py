@@ -73,10 +73,10 @@ def install_view(
     store = Store.open(storage, directory)
     with closing(store.journal) as journal:
         index = max(view.version, journal.last_index) + _INDEX_GAP
-        term = store.ballot.term + 1
+        term = store.hard_state.term + 1
         older, newest = Entry(_EMPTY_ENTRY, index - 1, term), Entry(_EMPTY_ENTRY, index, term)
         # As in a new cluster, the first leader records the voters.
         state = ClusterState.from_view(replace(view, version=index, voters=(), voters_base=0))
-        store.ballot.record(term, None)
+        store.hard_state.record(term, None)
         store.snapshots.save(Snapshot(state.to_plain(), newest, older, tuple(sorted(voters))))
         journal.align(older, newest)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from chronosdb.raft.limits import ANSWERS_PER_SESSION_MAX, ENTRY_BYTES_MAX
+from chronosdb.raft.limits import ENTRY_BYTES_MAX, RESULTS_PER_SESSION_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +25,7 @@ class Options:
     #: Bytes of entries in one message; a command always fits whole.
     batch_bytes: int = 1024 * 1024
     #: Commands submitted and not yet answered; more are refused.
-    in_flight_max: int = ANSWERS_PER_SESSION_MAX
+    in_flight_max: int = RESULTS_PER_SESSION_MAX
 
     def __post_init__(self) -> None:
         assert 0 < 3 * self.heartbeat_s < self.election_min_s < self.election_max_s, self
@@ -35,4 +35,4 @@ class Options:
         # The library splits a longer entry over messages, and gets that wrong.
         assert self.batch_bytes > ENTRY_BYTES_MAX, self
         # Or a retry after a change of leaders could find its answer forgotten already.
-        assert 1 <= self.in_flight_max <= ANSWERS_PER_SESSION_MAX, self
+        assert 1 <= self.in_flight_max <= RESULTS_PER_SESSION_MAX, self

@@ -102,9 +102,9 @@ class Replica:
         return self._core.leader
 
     @property
-    def hears_leader(self) -> bool:
+    def has_leader_contact(self) -> bool:
         """Whether it leads, or was spoken to by a leader lately. One that starts waits for that first."""
-        return self._core.hears_leader
+        return self._core.has_leader_contact
 
     @property
     def ready(self) -> bool:
@@ -122,7 +122,7 @@ class Replica:
         return self._core.voters.index
 
     @property
-    def is_alone(self) -> bool:
+    def is_standalone(self) -> bool:
         """Whether it may sleep until it is asked for something: nobody else votes."""
         return self._core.voters.names == (self._node_id,)
 
@@ -146,7 +146,7 @@ class Replica:
         self._raise_if_stopped()
         self._stirred = True
         blob = encode(request)
-        outcome = self._state.answer_to(request) or self._refusal(request, len(blob))
+        outcome = self._state.result_of(request) or self._refusal(request, len(blob))
         if outcome is None:
             self._core.propose(blob, self._outcomes.expect(on_result))
         else:

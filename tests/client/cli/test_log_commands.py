@@ -29,7 +29,7 @@ def write_log(directory: Path) -> Path:
     rows = [Row(b"id-%d" % n, 1000 + n, b"", b"", b"payload-%d" % n) for n in range(4)]
     for batch in (rows[:3], rows[3:]):
         log.append([records.publish(EventBatch(encode_batch(batch)), 500, 1)])
-    log.append([records.epoch_begins("n1", 1002, 2)])
+    log.append([records.epoch_start("n1", 1002, 2)])
     log.sync()
     log.close()
     return directory
@@ -101,8 +101,8 @@ def test_a_log_may_lose_its_oldest_segments_while_it_is_verified(
     options = LogOptions(segment_bytes=1024, max_record_bytes=512)
     log = Log.open(OsDisk(), str(tmp_path), options, log_id=LOG_ID)
     for n in range(20):
-        log.append([records.epoch_begins("n1", 1000 + n, 2 + n)])
-        log.append([records.epoch_begins("n" * 200, 1000 + n, 2 + n)])
+        log.append([records.epoch_start("n1", 1000 + n, 2 + n)])
+        log.append([records.epoch_start("n" * 200, 1000 + n, 2 + n)])
     later = log.segments()[-2]
     open_file = OsDisk.open
 

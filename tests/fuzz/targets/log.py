@@ -12,7 +12,7 @@ from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import Draft, Log, LogOptions, VerifyReport, WalError, verify
 from chronosdb.wal.codec import encode_group
 from chronosdb.wal.crc import crc32c
-from chronosdb.wal.errors import DamagedRecord, OutOfRange
+from chronosdb.wal.errors import CorruptRecord, OutOfRange
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.layout import segment_path, sidecar_path
 from chronosdb.wal.record import Point, Record
@@ -130,7 +130,7 @@ def _find_all(log: Log) -> None:
         for asked in {0, 1, most // 2, most - 1, most, most + 1}:
             try:
                 find(asked)
-            except (DamagedRecord, OutOfRange):
+            except (CorruptRecord, OutOfRange):
                 continue
 
 
@@ -153,11 +153,11 @@ def _goes_on(disk: MemoryDisk, end_lsn: int) -> None:
 
 def _mend(data: bytes, random: Random) -> bytes:
     """Right checksums, most of the time, over whatever the fields now say."""
-    files = [file if random.random() < 0.1 else _mended(file, random) for file in _unpacked(data)]
+    files = [file if random.random() < 0.1 else _repairs(file, random) for file in _unpacked(data)]
     return b"".join(file.packed() for file in files)
 
 
-def _mended(file: _File, random: Random) -> _File:
+def _repairs(file: _File, random: Random) -> _File:
     if file.sidecar:
         return _File(True, file.base_lsn, _sealed_sidecar(file.data))
     data = bytearray(file.data)

@@ -15,7 +15,7 @@ import msgpack
 from chronosdb.raft.consensus import messages
 from chronosdb.raft.consensus.codec import dumps, loads
 from chronosdb.raft.disk.hard_state import MAGIC as BALLOT
-from chronosdb.raft.disk.hard_state import Ballot
+from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry, journal_image
 from chronosdb.raft.disk.sealed import seal
@@ -41,7 +41,7 @@ COMMANDS: tuple[c.Command, ...] = (
     c.AdvanceSchedules({"nightly/5": 7}),
     c.DeleteSchedule("nightly"),
     c.PutAssignment("orders", "billing", 0, ("a", "b"), (1, -1)),
-    c.BeginLife("n1", "127.0.0.1:9000", 2),
+    c.RegisterIncarnation("n1", "127.0.0.1:9000", 2),
     c.AdmitNode("n2", "127.0.0.1:9002", "rack"),
     c.EnrollNode("n1", "127.0.0.1:9001", "birth"),
     c.SetNodeState("n1", 1, "draining"),
@@ -153,8 +153,8 @@ def _sealed(data: bytes) -> Feature:
     storage.write_file_atomic("file", data)
     try:
         if data.startswith(BALLOT):
-            ballot = Ballot.open(storage, "file")
-            return "ballot", type(ballot.voted_for).__name__
+            hard_state = HardState.open(storage, "file")
+            return "ballot", type(hard_state.voted_for).__name__
         snapshot = decode_snapshot(data, "file")
     except StorageDamagedError as error:
         return complaint(error)
@@ -169,8 +169,8 @@ def _journal_seeds() -> list[bytes]:
 
 def _sealed_seeds() -> list[bytes]:
     snapshot = Snapshot(_state().to_plain(), Entry(b"b", 6, 2), Entry(b"a", 5, 2), ("n1",))
-    ballot = seal(BALLOT, 1, msgpack.packb([7, "n1"]))
-    return [encode_snapshot(snapshot), ballot, seal(BALLOT, 1, msgpack.packb([0, None]))]
+    hard_state = seal(BALLOT, 1, msgpack.packb([7, "n1"]))
+    return [encode_snapshot(snapshot), hard_state, seal(BALLOT, 1, msgpack.packb([0, None]))]
 
 
 def _mend_sealed(data: bytes, random: Random) -> bytes:
@@ -181,21 +181,21 @@ def _mend_sealed(data: bytes, random: Random) -> bytes:
 
 def _mend_journal(data: bytes, random: Random) -> bytes:
     """Right checksums for the header, and for each record where it is."""
-    mended = bytearray(data)
-    if len(mended) < 24:
+    repairs = bytearray(data)
+    if len(repairs) < 24:
         return data
-    mended[8:12] = struct.pack("<I", crc32(mended[12:24]))
+    repairs[8:12] = struct.pack("<I", crc32(repairs[12:24]))
     at = 24
-    while at + 36 <= len(mended):
-        (length,) = struct.unpack_from("<I", mended, at + 8)
+    while at + 36 <= len(repairs):
+        (length,) = struct.unpack_from("<I", repairs, at + 8)
         end = at + 36 + length
-        if end > len(mended):
+        if end > len(repairs):
             break
         if random.random() < 0.9:
-            crc = crc32(mended[at + 8 : end], at & 0xFFFF_FFFF)
-            mended[at + 4 : at + 8] = struct.pack("<I", crc)
+            crc = crc32(repairs[at + 8 : end], at & 0xFFFF_FFFF)
+            repairs[at + 4 : at + 8] = struct.pack("<I", crc)
         at = end
-    return bytes(mended)
+    return bytes(repairs)
 
 
 TARGETS = (

@@ -16,7 +16,7 @@ from chronosdb.node.metadata.raft_channel import RaftChannel
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.frames import BadFrame, Channel
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication import messages as r
 from chronosdb.raft import Message, Result, Status
 from chronosdb.raft.consensus.messages import check
@@ -77,7 +77,7 @@ async def _echo(_peer: str, body: bytes) -> bytes:
 def _call(data: bytes) -> Feature:
     """A question has one answer, with its number; an answer nobody waits for changes nothing."""
     line = _Line()
-    calls = Calls(cast("Peers", line), Random(1))
+    calls = RpcEndpoint(cast("Peers", line), Random(1))
     calls.serve("echo", _echo)
     calls._nursery = cast("Any", line)
     try:
@@ -131,25 +131,25 @@ def _raft(data: bytes) -> Feature:
 
 #: Bodies of calls about copies: an input's first byte says which is expected.
 _BODIES: tuple[msgspec.Struct, ...] = (
-    r.Begin([r.BeginItem(1, 0, 7)]),
-    r.Begun([r.BeginAnswer(r.Status.OK, 7, 1, 4096, 8192, [(6, 4096), (7, 8000)])]),
-    r.Append([r.AppendItem(1, 0, 7, 1, 8192, 8000, 4096, None, True, b"raw")]),
-    r.Append(
+    r.BeginRequest([r.BeginItem(1, 0, 7)]),
+    r.BeginResponse([r.BeginResult(r.Status.OK, 7, 1, 4096, 8192, [(6, 4096), (7, 8000)])]),
+    r.AppendRequest([r.AppendItem(1, 0, 7, 1, 8192, 8000, 4096, None, True, b"raw")]),
+    r.AppendRequest(
         [r.AppendItem(1, 0, 7, 1, 9, 9, 9, r.PlainPoint(9, 1, 1, 1_900_000_000_000), False, b"")]
     ),
-    r.Appended([r.AppendAnswer(r.Status.STALE, 8), r.AppendAnswer(r.Status.OK, 7, 8192)]),
-    r.Fence([(1, 0, 8), (1, 1, 3)]),
-    r.Fenced([(1, 0, 7, 8192)]),
-    r.Handover(1, 0, 7, "n2"),
-    h.Heartbeat(3, "n1", h.Reading(-5, 2), 40, False, [(1, 0, 7)]),
+    r.AppendResponse([r.AppendResult(r.Status.STALE, 8), r.AppendResult(r.Status.OK, 7, 8192)]),
+    r.FenceRequest([(1, 0, 8), (1, 1, 3)]),
+    r.FenceResponse([(1, 0, 7, 8192)]),
+    r.TransferRequest(1, 0, 7, "n2"),
+    h.Heartbeat(3, "n1", h.ClockReading(-5, 2), 40, False, [(1, 0, 7)]),
     h.Heartbeat(3, "", None, 0, True, []),
-    h.Granted(1000, 1_900_000_000_000, ""),
+    h.HeartbeatResponse(1000, 1_900_000_000_000, ""),
 )
 
 
 def _body(data: bytes) -> Feature:
     """Refused by the one error that says so, or what it says can be said again."""
-    kind = type(_BODIES[data[0] % len(_BODIES)]) if data else r.Fence
+    kind = type(_BODIES[data[0] % len(_BODIES)]) if data else r.FenceRequest
     try:
         message = r.decode(data[1:], kind)
     except r.BadMessage as error:
@@ -170,7 +170,7 @@ def _body_seeds() -> Iterator[bytes]:
 
 def _asked(data: bytes) -> Feature:
     """What one node asks another for a client, and what it answers: refused, or the same again."""
-    decode = f.decode_answer if data[:1] == b"\1" else f.decode_question
+    decode = f.decode_response if data[:1] == b"\1" else f.decode_request
     try:
         message = decode("n1", data[1:])
     except ProtocolError as error:
@@ -181,16 +181,16 @@ def _asked(data: bytes) -> Feature:
 
 
 def _asked_seeds() -> Iterator[bytes]:
-    asked = set(get_args(f.Asked))
-    answered = set(get_args(f.Answered))
+    asked = set(get_args(f.PeerRequest))
+    answered = set(get_args(f.PeerResponse))
     for one in FROM_CLIENT:
         if type(one) in asked:
-            yield b"\0" + f.encode(f.Question(1000, cast("Any", one)))
+            yield b"\0" + f.encode(f.RequestEnvelope(1000, cast("Any", one)))
     for reply in FROM_SERVER:
         if type(reply) in answered:
             yield b"\1" + f.encode(reply)
-    for own in (f.ListGroupParts("orders"), f.ClaimGroup("orders", "billing", "t", 1000, True)):
-        yield b"\0" + f.encode(f.Question(1000, own))
+    for own in (f.ListGroupParts("orders"), f.LockGroup("orders", "billing", "t", 1000, True)):
+        yield b"\0" + f.encode(f.RequestEnvelope(1000, own))
     yield b"\1" + f.encode(f.GroupParts([0, 1], [f.GroupPart("billing", ["a"], 5)]))
 
 

@@ -18,28 +18,28 @@ from chronosdb.node.peers.frames import (
     framed,
 )
 from chronosdb.node.peers.handshake import (
-    Answering,
-    Dialling,
+    InboundHandshake,
+    LocalNode,
+    OutboundHandshake,
     Proof,
     Refused,
-    Self,
     Verdict,
     _mac,
     _transcript,
 )
-from chronosdb.node.peers.membership import Member, Roster
+from chronosdb.node.peers.membership import PeerInfo, PeerList
 from tests.fuzz.target import Feature, Target, complaint
 from tests.fuzz.targets.peer_calls import DEEP
 from tests.fuzz.targets.wire import mend_message
 
 _SECRET = b"the secret of the fuzzer"
-_DIALLER, _ACCEPTOR = (Self("c1", name, f"birth of {name}", _SECRET) for name in ("n1", "n2"))
+_DIALLER, _ACCEPTOR = (LocalNode("c1", name, f"birth of {name}", _SECRET) for name in ("n1", "n2"))
 _NONCES = bytes(32), b"\1" * 32
-_ROSTER = Roster(
+_ROSTER = PeerList(
     {
-        "n1": Member("n1:1", _DIALLER.birth),
-        "n2": Member("n2:1", _ACCEPTOR.birth),
-        "gone": Member("gone:1", removed=True),
+        "n1": PeerInfo("n1:1", _DIALLER.birth),
+        "n2": PeerInfo("n2:1", _ACCEPTOR.birth),
+        "gone": PeerInfo("gone:1", removed=True),
     }
 )
 _KEY = b"\2" * 32
@@ -70,7 +70,7 @@ def _handshake(data: bytes) -> Feature:
 
 def _as_acceptor(frames: list[bytes]) -> Feature:
     """Whoever is let in has proved it; whoever is not can read why."""
-    answering = Answering(_ACCEPTOR, _ROSTER, _NONCES[1])
+    answering = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1])
     try:
         challenge = answering.challenge(frames[0]) if frames else b""
         if len(frames) < 2:
@@ -91,7 +91,7 @@ def _as_acceptor(frames: list[bytes]) -> Feature:
 def _as_told(refused: Refused) -> Feature:
     """The answer that goes with a refusal fits its frame, and a dialler can read it."""
     told = framed(refused.answer)[4:]
-    hearing = Dialling(_DIALLER, "n2", _ROSTER, _NONCES[0])
+    hearing = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0])
     read = hearing.conclude if refused.proven else hearing.prove
     with pytest.raises(Refused) as heard:
         read(told)
@@ -102,7 +102,7 @@ def _as_told(refused: Refused) -> Feature:
 
 def _as_dialler(frames: list[bytes]) -> Feature:
     """Frames are the acceptor's answers to a hello that is always the same."""
-    dialling = Dialling(_DIALLER, "n2", _ROSTER, _NONCES[0])
+    dialling = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0])
     try:
         proof = dialling.prove(frames[0]) if frames else b""
         if len(frames) < 2:
@@ -119,13 +119,13 @@ def _as_dialler(frames: list[bytes]) -> Feature:
 
 
 def _handshake_seeds() -> Iterator[bytes]:
-    for name, me in (("n2", _DIALLER), ("n2", Self("c1", "gone", "", _SECRET)),
-                     ("n3", _DIALLER), ("n2", Self("c2", "n1", "", b"")),
-                     ("n2", Self("c1", "\N{OLD HUNGARIAN CAPITAL LETTER A}" * 220, "", _SECRET))):  # fmt: skip
-        dialling = Dialling(me, name, _ROSTER, _NONCES[0])
+    for name, me in (("n2", _DIALLER), ("n2", LocalNode("c1", "gone", "", _SECRET)),
+                     ("n3", _DIALLER), ("n2", LocalNode("c2", "n1", "", b"")),
+                     ("n2", LocalNode("c1", "\N{OLD HUNGARIAN CAPITAL LETTER A}" * 220, "", _SECRET))):  # fmt: skip
+        dialling = OutboundHandshake(me, name, _ROSTER, _NONCES[0])
         yield b"\0" + _with_proof(framed(dialling.hello))
-    answering = Answering(_ACCEPTOR, _ROSTER, _NONCES[1])
-    hello = Dialling(_DIALLER, "n2", _ROSTER, _NONCES[0]).hello
+    answering = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1])
+    hello = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0]).hello
     challenge = framed(answering.challenge(hello))
     for refusal in ("", "removed", "no such refusal"):
         yield b"\1" + _with_verdict(challenge, refusal, "why")
@@ -135,7 +135,7 @@ def _handshake_seeds() -> Iterator[bytes]:
 def _with_proof(hello: bytes) -> bytes:
     """A hello, and the proof that goes with it."""
     try:
-        challenge = Answering(_ACCEPTOR, _ROSTER, _NONCES[1]).challenge(hello[4:])
+        challenge = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1]).challenge(hello[4:])
     except (BadFrame, Refused):
         challenge = b""
     mac = _mac(_SECRET, "dialler", _transcript(hello[4:], challenge))
@@ -144,7 +144,7 @@ def _with_proof(hello: bytes) -> bytes:
 
 def _with_verdict(challenge: bytes, refusal: str, text: str) -> bytes:
     """A challenge, and a verdict that is proven."""
-    hello = Dialling(_DIALLER, "n2", _ROSTER, _NONCES[0]).hello
+    hello = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0]).hello
     said = f"{refusal}:{text}" if refusal else ":"
     mac = _mac(_SECRET, "acceptor", _transcript(hello, challenge[4:]) + said.encode())
     verdict = [Verdict.__struct_config__.tag, *said.split(":", 1), mac]
@@ -191,14 +191,14 @@ def _sealed_seeds() -> Iterator[bytes]:
 
 def _mend_sealed(data: bytes, random: Random) -> bytes:
     """Right lengths and codes for all frames but, now and then, one."""
-    sealer, mended, at = Sealer(_KEY), b"", 0
+    sealer, repairs, at = Sealer(_KEY), b"", 0
     while at + 21 < len(data):
         length = min(int.from_bytes(data[at : at + 4], "big"), len(data) - at - 4)
         body = data[at + 5 : max(at + 4 + length - 16, at + 5)]
         frame = sealer.seal(data[at + 4], body)
-        mended += frame if random.random() < 0.9 else data[at : at + len(frame)]
+        repairs += frame if random.random() < 0.9 else data[at : at + len(frame)]
         at += 4 + max(length, 17)
-    return mended + data[at:]
+    return repairs + data[at:]
 
 
 TARGETS = (

@@ -20,7 +20,7 @@ from chronosdb.client.cli.values import (
 )
 from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.publishing.columns import columns_of
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.configuration.config import load_config, render_config
 from chronosdb.node.configuration.settings import ConfigError
@@ -43,7 +43,7 @@ from tests.fuzz.target import Feature, Target, complaint
 from tests.fuzz.targets.wire import mend_message
 
 NOW_MS = 1_900_000_000_000
-_NEW_IDS = IdMaker(Seams(now_ms=lambda: NOW_MS, random_bytes=bytes, unit=float))
+_NEW_IDS = IdGenerator(Seams(now_ms=lambda: NOW_MS, random_bytes=bytes, unit=float))
 
 
 def _text(data: bytes) -> str:

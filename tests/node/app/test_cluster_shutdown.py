@@ -30,8 +30,8 @@ async def test_a_node_may_stop_while_it_opens_copies(clock: MockClock) -> None:
             node.threads.delay_s = float
             await node.start()
         await client.close()
-        await three.led()
-        assert len(node.member.copies.held()) == 8
+        await three.wait_for_leaders()
+        assert len(node.mode.replica_manager.held()) == 8
 
 
 @pytest.mark.slow
@@ -48,4 +48,4 @@ async def test_a_node_may_give_up_its_start_while_it_opens_copies(clock: MockClo
             await node.stop()
             node.threads.delay_s = float
         await node.start()
-        assert len(node.member.copies.held()) == 8
+        assert len(node.mode.replica_manager.held()) == 8

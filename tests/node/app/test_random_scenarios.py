@@ -14,7 +14,7 @@ import pytest
 from trio.testing import MockClock
 
 from chronosdb.wire.errors import ChronosError
-from tests.support.checking_client import Witness
+from tests.support.checking_client import CheckingClient
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.raw_client import event
 
@@ -23,7 +23,7 @@ STEPS = 60
 HORIZON_MS = 30_000
 
 
-async def publish(node: Broker, witness: Witness, rng: Random) -> None:
+async def publish(node: Broker, witness: CheckingClient, rng: Random) -> None:
     """New events, due at once or within half a minute, and some that were sent before."""
     rows = [
         event(
@@ -39,7 +39,7 @@ async def publish(node: Broker, witness: Witness, rng: Random) -> None:
     await witness.publish(*rows)
 
 
-async def consume(_: Broker, witness: Witness, rng: Random) -> None:
+async def consume(_: Broker, witness: CheckingClient, rng: Random) -> None:
     """Some of what arrives is acked, some given back, some left to time out."""
     got = await witness.receive(rng.choice([1, 100, 2000]))
     await witness.ack([d for d in got if rng.random() < 0.6])
@@ -48,7 +48,7 @@ async def consume(_: Broker, witness: Witness, rng: Random) -> None:
             await witness.nack(delivery, rng.randrange(3000))
 
 
-async def crash(node: Broker, witness: Witness, rng: Random) -> None:
+async def crash(node: Broker, witness: CheckingClient, rng: Random) -> None:
     """The power fails, once or twice in a row, sometimes in the middle of a write."""
     if rng.random() < 0.5:
         node.disk.cut_power_at(rng.randint(1, 6))
@@ -61,7 +61,7 @@ async def crash(node: Broker, witness: Witness, rng: Random) -> None:
     await witness.connect()
 
 
-async def restart(node: Broker, witness: Witness, rng: Random) -> None:
+async def restart(node: Broker, witness: CheckingClient, rng: Random) -> None:
     """An orderly stop; sometimes the views are thrown away."""
     await node.stop()
     if rng.random() < 0.3:
@@ -70,12 +70,12 @@ async def restart(node: Broker, witness: Witness, rng: Random) -> None:
     await witness.connect()
 
 
-async def set_clock(node: Broker, _: Witness, rng: Random) -> None:
+async def set_clock(node: Broker, _: CheckingClient, rng: Random) -> None:
     """A step of the wall clock, either way."""
     node.step_clock(rng.choice([-20_000, -100, 100, 20_000]))
 
 
-async def rejoin(_: Broker, witness: Witness, __: Random) -> None:
+async def rejoin(_: Broker, witness: CheckingClient, __: Random) -> None:
     """The consumer hangs up and comes back."""
     await witness.connect()
 
@@ -97,7 +97,7 @@ async def test_random_lives_break_no_promise(clock: MockClock, seed: int) -> Non
         ack_timeout_ms=2000,
         backoff_ms=100,
     ) as node:
-        witness = Witness(node)
+        witness = CheckingClient(node)
         await witness.connect()
         slowness = rng.choice([0, 0.001, 0.02])
         node.threads.delay_s = lambda: rng.random() * slowness

@@ -150,7 +150,7 @@ async def refusal(node):
     with suppress(NodeDied):
         await node.start(TIMEOUT_S)
     assert not node.running
-    return node.said()
+    return node.log_text()
 
 
 async def backup_and_restore(home, source, target, *, faults=True):

@@ -11,7 +11,7 @@ from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.recover import Condition, plan_recovery, recover
 from chronosdb.node.configuration.config import Address, ConfigError
 from chronosdb.node.datadir.markers import RECOVERING
-from chronosdb.node.peers.peers import Expelled
+from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wal import Locked
 from tests.node.backup.support import START_MS, Vault, drain, pending, publish, source
@@ -31,7 +31,7 @@ async def join(nodes, db, name):
     first = nodes.any
     settings = first.settings | {
         "node_id": name,
-        "cluster_name": first.member.cluster_id,
+        "cluster_name": first.mode.cluster_id,
         "listen": Address(name, 9000),
         "peer_listen": Address(name, 9001),
         "initial_cluster": (),
@@ -88,7 +88,7 @@ async def test_a_restored_cluster_is_replicated_from_its_first_start(autojump_cl
         for node in nodes.nodes.values():
             vault.restore(node)
         await nodes.start()
-        await nodes[(await nodes.led()).leaders[0]].kill()
+        await nodes[(await nodes.wait_for_leaders()).leaders[0]].kill()
         async with nodes.library() as db:
             await db.create_topic("t", 4)
             assert await pending(db) == expected
@@ -137,7 +137,7 @@ async def test_a_recovered_node_serves_expels_old_members_and_grows_again(autoju
         for name in plan.removed:
             nodes[name].launch()
         for name in plan.removed:
-            assert isinstance((await nodes[name].failure())[0], Expelled)
+            assert isinstance((await nodes[name].failure())[0], RemovedFromCluster)
         async with nodes.library() as db:
             assert await drain(db) == []
             await publish(db, "new", topic="single")

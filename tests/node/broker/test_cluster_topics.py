@@ -8,8 +8,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.replication.replica_manager import Copies
-from chronosdb.raft import NOBODY, NodeState, TopicInfo
+from chronosdb.node.replication.replica_manager import ReplicaManager
+from chronosdb.raft import NO_LEADER, NodeState, TopicInfo
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound, NotLeader
@@ -121,12 +121,12 @@ async def test_clients_that_deal_with_a_topic_hear_that_others_lead_it(clock: Mo
         await listener.call(m.DescribeTopic, "t")
         await stranger.call(m.DescribeTopic, "quiet")
         await nodes[lost].kill()
-        after = await nodes.led("t")
+        after = await nodes.wait_for_leaders("t")
         for client in (listener, stranger):
             await client.call(m.ListTopics)  # what was sent before has arrived, too
-        assert "t" in listener.led_anew
-        assert set(listener.led_anew) == {"t"}
-        assert "t" not in stranger.led_anew
+        assert "t" in listener.leader_changes
+        assert set(listener.leader_changes) == {"t"}
+        assert "t" not in stranger.leader_changes
         reply = await listener.call(m.DescribeTopic, "t")
         assert reply.topic.leaders == [f"{after.leaders[0]}:9000"]
 
@@ -168,11 +168,11 @@ async def test_fewer_copies_free_the_disks_of_those_that_go(clock: MockClock) ->
         await client.call(m.SetReplication, "t", 1)
         with trio.fail_after(60):
             while len(nodes.any.view.topics["t"].replicas[0]) > 1:
-                await nodes.any.member.metadata.changed.wait()
+                await nodes.any.mode.metadata.changed.wait()
         [keeper] = nodes.any.view.topics["t"].replicas[0]
         for node in nodes.running:
             await until_folders(node, ["1-0"] if node.name == keeper else [])
-        await nodes.led("t")
+        await nodes.wait_for_leaders("t")
         reader = await nodes[keeper].connect()
         assert (await reader.get("b")).state in {"pending", "fired"}
 
@@ -206,19 +206,19 @@ async def test_a_node_counts_once_its_copies_are_open(
         info = await nodes.topic(partitions=2)
         node = nodes[info.leaders[0]]
         await node.kill()
-        opens, hold = trio.Event(), Copies.hold
+        opens, hold = trio.Event(), ReplicaManager.hold
 
         async def hold_later(*args: Any) -> None:
             await opens.wait()
             await hold(*args)
 
-        monkeypatch.setattr(Copies, "hold", hold_later)
+        monkeypatch.setattr(ReplicaManager, "hold", hold_later)
         node.launch()
         await trio.sleep(10)
         seen = nodes.any.view
         assert seen.nodes[node.name].state is NodeState.FENCED
-        assert not {node.name, NOBODY} & {*seen.topics["t"].leaders}
+        assert not {node.name, NO_LEADER} & {*seen.topics["t"].leaders}
         opens.set()
         await node.settled()
-        assert node.member.may_lead()
+        assert node.mode.may_lead()
         assert nodes.any.view.nodes[node.name].state is NodeState.ALIVE

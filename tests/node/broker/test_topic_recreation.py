@@ -112,9 +112,9 @@ async def test_what_was_routed_by_another_number_is_refused_before_it_is_stored(
             with pytest.raises(NotFound, match="has 2 partitions, not 5"):
                 await client.call(m.Change, "t", partition, b"a", None, 5)
             with pytest.raises(NotFound, match="has 2 partitions, not 5"):
-                await client.publish(event("a"), partition=partition, chosen_of=5)
+                await client.publish(event("a"), partition=partition, expected_count=5)
         assert (await client.get("a")).state == ""
-        await client.publish(event("a"), chosen_of=2)
+        await client.publish(event("a"), expected_count=2)
         await client.publish(event("b"))
 
 

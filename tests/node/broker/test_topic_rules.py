@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from chronosdb.node.broker.topic_rules import check_alone, with_copies
+from chronosdb.node.broker.topic_rules import check_standalone, with_replication
 from chronosdb.raft import ClusterView, CreateTopic, NodeInfo, NodeState, TopicInfo
 from chronosdb.wire.errors import InvalidArgument
 
@@ -24,7 +24,7 @@ def topic(**settings: int) -> TopicInfo:
 
 def copies(view: ClusterView, default: int = 0, **settings: int) -> int:
     """How many copies a topic is asked for with."""
-    asked = with_copies(CreateTopic("t", 1, settings), view, default)
+    asked = with_replication(CreateTopic("t", 1, settings), view, default)
     assert {k: v for k, v in asked.settings.items() if k != "replication"} == {
         k: v for k, v in settings.items() if k != "replication"
     }
@@ -93,7 +93,9 @@ def test_a_topic_needs_as_many_nodes_as_must_stay_in_sync(
     settings: dict[str, int], fewest: int
 ) -> None:
     """With fewer, what is acknowledged could be lost with one disk."""
-    assert with_copies(CreateTopic("t", 1, settings), cluster(*[ALIVE] * 5), 0).fewest == fewest
+    assert (
+        with_replication(CreateTopic("t", 1, settings), cluster(*[ALIVE] * 5), 0).fewest == fewest
+    )
 
 
 def test_more_in_sync_than_copies_is_refused() -> None:
@@ -105,6 +107,6 @@ def test_more_in_sync_than_copies_is_refused() -> None:
 @pytest.mark.parametrize("setting", ["replication", "min_insync"])
 def test_a_node_alone_promises_no_copies(setting: str) -> None:
     """It refuses instead of noting."""
-    check_alone({setting: 1})
+    check_standalone({setting: 1})
     with pytest.raises(InvalidArgument, match=f"{setting}: this is a single node"):
-        check_alone({setting: 2})
+        check_standalone({setting: 2})

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, InvalidArgument, NotFound
-from chronosdb.node.partition.trimming.trimmer import Retirement
+from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.raft import CreateTopic, Request, UpdateTopic
 from chronosdb.raft.machine.state import ClusterState
 from tests.support.in_cluster import cluster
@@ -94,13 +94,13 @@ async def test_a_shorter_dedup_window_frees_ids(autojump_clock):
 async def test_new_retention_deletes_unless_undone_during_the_pass(
     autojump_clock, monkeypatch, undone
 ):
-    carry = Retirement._carry
+    carry = LogTrimmer._carry
 
     async def slow_carry(*args):
         await trio.sleep(1)
         return await carry(*args)
 
-    monkeypatch.setattr(Retirement, "_carry", slow_carry)
+    monkeypatch.setattr(LogTrimmer, "_carry", slow_carry)
     async with standalone(autojump_clock, dedup_window_ms=1000) as (_, db):
         for _ in range(30):
             await db.publish("t", bytes(100_000))

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chronosdb.node.commands.demo.sources import Entry, NoInput, find_source, parse_log, read_file
-from chronosdb.node.commands.demo.timetable import Timetable, liveliest
+from chronosdb.node.commands.demo.timetable import Timetable, busiest_window
 
 NOON_MS = int(dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC).timestamp() * 1000)
 
@@ -115,14 +115,14 @@ def test_a_burst_is_preferred_to_the_silence_around_it() -> None:
     """Three entries a month apart and a minute of work: the minute is played."""
     month = 30 * 86_400
     entries = at(0, month, *range(2 * month, 2 * month + 60), 3 * month)
-    assert [e.recorded_ms // 1000 for e in liveliest(entries, 1000)] == list(
+    assert [e.recorded_ms // 1000 for e in busiest_window(entries, 1000)] == list(
         range(2 * month, 2 * month + 60)
     )
 
 
 def test_no_more_than_the_limit_is_played() -> None:
     """A long steady log is cut."""
-    assert len(liveliest(at(*range(500)), 100)) == 100
+    assert len(busiest_window(at(*range(500)), 100)) == 100
 
 
 @given(st.lists(st.integers(0, 10**9), min_size=1, max_size=50), st.integers(1, 100_000))

@@ -12,7 +12,7 @@ import pytest
 
 from chronosdb.client import Delivery, Event, PublishResult
 from chronosdb.node.commands.demo.audit import Evidence, gather, read_histories
-from chronosdb.node.commands.demo.ledger import Tally, percentile
+from chronosdb.node.commands.demo.ledger import Ledger, percentile
 from chronosdb.node.commands.demo.report import make_report
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
@@ -120,51 +120,51 @@ class FakeDelivery:
     lateness_ms: int = 2
 
 
-def deliver(tally: Tally, event: FakeDelivery, received_ms: int = DUE_MS + 5) -> None:
+def deliver(ledger: Ledger, event: FakeDelivery, received_ms: int = DUE_MS + 5) -> None:
     """File a delivery."""
-    tally.deliver(cast("Delivery", event), received_ms)
+    ledger.deliver(cast("Delivery", event), received_ms)
 
 
-def good_run() -> Tally:
+def good_run() -> Ledger:
     """One event that went well."""
-    tally = Tally({"a": Event(payload=b"payload a", message_id="a", schedule_ts=DUE_MS)})
-    tally.publish(PublishResult("a", 0, 0, duplicate=False))
-    tally.publish(PublishResult("a", 0, 0, duplicate=True))
-    deliver(tally, FakeDelivery())
-    tally.ack(["a"], DUE_MS + 6)
-    return tally
+    ledger = Ledger({"a": Event(payload=b"payload a", message_id="a", schedule_ts=DUE_MS)})
+    ledger.publish(PublishResult("a", 0, 0, duplicate=False))
+    ledger.publish(PublishResult("a", 0, 0, duplicate=True))
+    deliver(ledger, FakeDelivery())
+    ledger.ack(["a"], DUE_MS + 6)
+    return ledger
 
 
-def mutants() -> Iterator[tuple[str, Callable[[Tally], None]]]:
+def mutants() -> Iterator[tuple[str, Callable[[Ledger], None]]]:
     """Something that goes wrong, and the promise that it breaks."""
     late = FakeDelivery(lateness_ms=7)
-    yield "never early", lambda tally: deliver(_without(tally), FakeDelivery(lateness_ms=-1))
-    yield "never early", lambda tally: deliver(_without(tally), FakeDelivery(), DUE_MS - 1)
-    yield "no other bytes", lambda tally: deliver(tally, FakeDelivery(payload=b"other"))
-    yield "no other bytes", lambda tally: deliver(tally, FakeDelivery(message_id="stranger"))
-    yield "no other bytes", lambda tally: deliver(tally, FakeDelivery(schedule_ts=DUE_MS + 1))
-    yield "not again after its ack", lambda tally: deliver(tally, late)
-    yield "every event delivered", lambda tally: tally.first.clear()
+    yield "never early", lambda ledger: deliver(_without(ledger), FakeDelivery(lateness_ms=-1))
+    yield "never early", lambda ledger: deliver(_without(ledger), FakeDelivery(), DUE_MS - 1)
+    yield "no other bytes", lambda ledger: deliver(ledger, FakeDelivery(payload=b"other"))
+    yield "no other bytes", lambda ledger: deliver(ledger, FakeDelivery(message_id="stranger"))
+    yield "no other bytes", lambda ledger: deliver(ledger, FakeDelivery(schedule_ts=DUE_MS + 1))
+    yield "not again after its ack", lambda ledger: deliver(ledger, late)
+    yield "every event delivered", lambda ledger: ledger.first.clear()
     yield (
         "a second publish stores nothing",
-        lambda tally: tally.publish(PublishResult("a", 0, 1, duplicate=True)),
+        lambda ledger: ledger.publish(PublishResult("a", 0, 1, duplicate=True)),
     )
     yield (
         "a second publish stores nothing",
-        lambda tally: tally.publish(PublishResult("a", 0, 0, duplicate=False)),
+        lambda ledger: ledger.publish(PublishResult("a", 0, 0, duplicate=False)),
     )
 
 
-def _without(tally: Tally) -> Tally:
+def _without(ledger: Ledger) -> Ledger:
     """The same book before the first delivery."""
-    tally.first.clear()
-    tally.acked.clear()
-    return tally
+    ledger.first.clear()
+    ledger.acked.clear()
+    return ledger
 
 
-def broken(tally: Tally, evidence: Evidence, exit_code: int = 0) -> set[str]:
+def broken(ledger: Ledger, evidence: Evidence, exit_code: int = 0) -> set[str]:
     """The promises that the report calls broken."""
-    report = make_report(tally, evidence, exit_code)
+    report = make_report(ledger, evidence, exit_code)
     return {promise.name for promise in report.promises if not promise.kept}
 
 
@@ -184,12 +184,12 @@ def test_a_good_run_keeps_every_promise(whole: Evidence) -> None:
 
 @pytest.mark.parametrize(("promise", "mutate"), list(mutants()))
 def test_each_broken_promise_of_delivery_is_named(
-    whole: Evidence, promise: str, mutate: Callable[[Tally], None]
+    whole: Evidence, promise: str, mutate: Callable[[Ledger], None]
 ) -> None:
     """One thing goes wrong, and its promise is called broken."""
-    tally = good_run()
-    mutate(tally)
-    assert promise in broken(tally, whole)
+    ledger = good_run()
+    mutate(ledger)
+    assert promise in broken(ledger, whole)
 
 
 def test_each_broken_promise_of_the_log_is_named(whole: Evidence) -> None:
@@ -206,21 +206,21 @@ def test_each_broken_promise_of_the_log_is_named(whole: Evidence) -> None:
 
 def test_a_second_delivery_before_the_ack_is_allowed(whole: Evidence) -> None:
     """That is what at least once means; it is counted."""
-    tally = good_run()
-    deliver(tally, FakeDelivery(lateness_ms=6))
-    assert tally.again == 1
-    assert broken(tally, whole) == set()
+    ledger = good_run()
+    deliver(ledger, FakeDelivery(lateness_ms=6))
+    assert ledger.again == 1
+    assert broken(ledger, whole) == set()
 
 
 def test_only_what_the_kill_held_up_is_left_out() -> None:
     """Due before the node was back and received after the kill: in the gap. All else is measured."""
-    tally = Tally()
-    deliver(tally, FakeDelivery("before", schedule_ts=1500), 1501)
-    tally.killed_ms, tally.serving_ms = 2000, 3000
+    ledger = Ledger()
+    deliver(ledger, FakeDelivery("before", schedule_ts=1500), 1501)
+    ledger.killed_ms, ledger.serving_ms = 2000, 3000
     for due_ms, received_ms in ((1990, 3050), (2500, 3050), (3060, 3061)):
-        deliver(tally, FakeDelivery(f"due at {due_ms}", schedule_ts=due_ms), received_ms)
-    assert tally.back_ms == 3050
-    assert [receipt.due_ms for receipt in tally.outside_the_gap()] == [1500, 3060]
+        deliver(ledger, FakeDelivery(f"due at {due_ms}", schedule_ts=due_ms), received_ms)
+    assert ledger.back_ms == 3050
+    assert [receipt.due_ms for receipt in ledger.outside_the_gap()] == [1500, 3060]
 
 
 @pytest.mark.parametrize(("percent", "value"), [(50, 2), (51, 3), (75, 3), (99, 4), (100, 4)])

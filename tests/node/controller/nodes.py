@@ -9,13 +9,19 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.controller.controller import Controller
-from chronosdb.node.controller.election_rules import Standing
-from chronosdb.node.controller.isr_proposer import Proposer
-from chronosdb.node.controller.lifecycle import Heart, begin_life
+from chronosdb.node.controller.election_rules import ReplicaPosition
+from chronosdb.node.controller.isr_proposer import IsrProposer
+from chronosdb.node.controller.lifecycle import HeartbeatSender, register_incarnation
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.metadata.metadata import Cluster, Metadata
-from chronosdb.node.replication.messages import Fence, Fenced, Handover, decode, encode
+from chronosdb.node.replication.messages import (
+    FenceRequest,
+    FenceResponse,
+    TransferRequest,
+    decode,
+    encode,
+)
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, CreateTopic, NodeState, TopicInfo
 from tests.node.metadata.cluster import START_MS, Machine, Service, World, world
@@ -23,42 +29,42 @@ from tests.node.metadata.cluster import START_MS, Machine, Service, World, world
 OPTIONS = ControllerOptions()
 
 
-class Copies:
+class FakeReplicas:
     """What is on a node's disk of each partition, and what it promised."""
 
     def __init__(self) -> None:
-        self.standings: dict[tuple[int, int], Standing] = {}
+        self.positions: dict[tuple[int, int], ReplicaPosition] = {}
         self.promises: dict[tuple[int, int], int] = {}
         #: Whether it answers.
         self.answers = True
         self.hands_over = True
         #: Whether it catches up with leaders.
         self.level = True
-        self.asked: list[Handover] = []
+        self.asked: list[TransferRequest] = []
 
-    async def fence(self, fence: Fence) -> Fenced:
+    async def fence(self, fence: FenceRequest) -> FenceResponse:
         await trio.lowlevel.checkpoint()
         rows = []
         for topic_id, partition, epoch in fence.wants if self.answers else []:
             key = topic_id, partition
             self.promises[key] = max(epoch, self.promises.get(key, 0))
-            rows.append((*key, *self.standings.get(key, (0, 0))))
-        return Fenced(rows)
+            rows.append((*key, *self.positions.get(key, (0, 0))))
+        return FenceResponse(rows)
 
-    async def handover(self, handover: Handover) -> bool:
+    async def prepare_transfer(self, prepare_transfer: TransferRequest) -> bool:
         await trio.lowlevel.checkpoint()
-        self.asked.append(handover)
+        self.asked.append(prepare_transfer)
         return self.hands_over
 
-    async def ready(self, _handover: Handover) -> bool:
+    async def ready(self, _prepare_transfer: TransferRequest) -> bool:
         await trio.lowlevel.checkpoint()
         return True
 
     async def serve_fence(self, _peer: str, body: bytes) -> bytes:
-        return encode(await self.fence(decode(body, Fence)))
+        return encode(await self.fence(decode(body, FenceRequest)))
 
     async def serve_handover(self, _peer: str, body: bytes) -> bytes:
-        return encode(await self.handover(decode(body, Handover)))
+        return encode(await self.prepare_transfer(decode(body, TransferRequest)))
 
 
 class Controlled(Machine):
@@ -67,9 +73,9 @@ class Controlled(Machine):
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         #: Survives crashes, as a disk does.
-        self.copies = Copies()
+        self.replica_manager = FakeReplicas()
         self.controllers: list[Controller] = []
-        self.hearts: list[Heart] = []
+        self.hearts: list[HeartbeatSender] = []
         self.envs: list[Environment] = []
 
     @property
@@ -77,7 +83,7 @@ class Controlled(Machine):
         return self.controllers[-1]
 
     @property
-    def heart(self) -> Heart:
+    def heartbeats(self) -> HeartbeatSender:
         return self.hearts[-1]
 
     def set_clock_ahead(self, ms: int) -> None:
@@ -88,30 +94,32 @@ class Controlled(Machine):
     def services(self, env: Environment, cluster: Cluster, metadata: Metadata) -> Sequence[Service]:
         calls = cluster.calls
         controller = Controller(env, self.name, metadata, calls, OPTIONS)
-        controller.hold(self.copies)
-        calls.serve("fence", self.copies.serve_fence)
-        calls.serve("handover", self.copies.serve_handover)
-        heart = Heart(
+        controller.hold(self.replica_manager)
+        calls.serve("fence", self.replica_manager.serve_fence)
+        calls.serve("handover", self.replica_manager.serve_handover)
+        heartbeats = HeartbeatSender(
             env, self.name, metadata=metadata, calls=calls, controller=controller, options=OPTIONS
         )
         self.envs.append(env)
         self.controllers.append(controller)
-        self.hearts.append(heart)
+        self.hearts.append(heartbeats)
 
-        proposer = Proposer(metadata)
+        proposer = IsrProposer(metadata)
 
         async def live() -> None:
-            await heart.run(await begin_life(metadata, self.name, f"{self.name}:9000"))
+            await heartbeats.run(
+                await register_incarnation(metadata, self.name, f"{self.name}:9000")
+            )
 
         async def lead() -> None:
             while True:
                 await trio.sleep(0.1)
-                if heart.held:
+                if heartbeats.held:
                     await self._lead(metadata, proposer)
 
         return controller.run, proposer.run, live, lead
 
-    async def _lead(self, metadata: Metadata, proposer: Proposer) -> None:
+    async def _lead(self, metadata: Metadata, proposer: IsrProposer) -> None:
         """As a leader does: whoever runs is level at once, whoever is to leave is let go."""
         async with trio.open_nursery() as nursery:
             for topic in metadata.view.topics.values():
@@ -122,14 +130,18 @@ class Controlled(Machine):
                         nursery.start_soon(proposer.propose, *change)
 
     def _next_isr(self, topic: TopicInfo, p: int) -> tuple[str, ...]:
-        up = {m.name for m in self.world.running if isinstance(m, Controlled) and m.copies.level}
+        up = {
+            m.name
+            for m in self.world.running
+            if isinstance(m, Controlled) and m.replica_manager.level
+        }
         stay = (up | {*topic.isrs[p]}) - {*topic.leaving(p)}
         isr = [node for node in topic.replicas[p] if node in stay]
         for node in isr:
             machine = self.world.machines.get(node)
-            if isinstance(machine, Controlled) and machine.copies.level:
-                ours = self.copies.standings.get((topic.id, p), Standing(0, 0))
-                machine.copies.standings[topic.id, p] = ours
+            if isinstance(machine, Controlled) and machine.replica_manager.level:
+                ours = self.replica_manager.positions.get((topic.id, p), ReplicaPosition(0, 0))
+                machine.replica_manager.positions[topic.id, p] = ours
         return tuple(isr)
 
 
@@ -163,14 +175,14 @@ class Nodes:
     def running(self) -> list[Controlled]:
         return [self[machine.name] for machine in self.world.running]
 
-    async def chief(self) -> Controlled:
+    async def raft_leader(self) -> Controlled:
         """Whoever leads the metadata."""
         return self[(await self.world.leader()).name]
 
     async def alive(self) -> None:
         """Wait until all that run may lead."""
         with trio.fail_after(30):
-            while not all(node.heart.held for node in self.running):  # noqa: ASYNC110
+            while not all(node.heartbeats.held for node in self.running):  # noqa: ASYNC110
                 await trio.sleep(0.05)
 
     async def topic(self, partitions: int = 1, replication: int = 3, name: str = "t") -> TopicInfo:
@@ -181,7 +193,7 @@ class Nodes:
         topic = node.metadata.view.topics[name]
         for p in range(partitions):
             for holder in topic.replicas[p]:
-                self[holder].copies.standings[topic.id, p] = Standing(1, 100)
+                self[holder].replica_manager.positions[topic.id, p] = ReplicaPosition(1, 100)
         return topic
 
     def now(self, name: str = "t") -> TopicInfo:

@@ -8,11 +8,11 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.controller.controller import Controller
-from chronosdb.node.controller.messages import Heartbeat, Reading
+from chronosdb.node.controller.messages import ClockReading, Heartbeat
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import BeginLife
+from chronosdb.raft import RegisterIncarnation
 from chronosdb.testing.clock import WallClock
 from tests.raft.test_state import Machine
 
@@ -29,7 +29,7 @@ class Metadata:
     def __init__(self) -> None:
         machine = Machine()
         for node in "abc":
-            machine.do(BeginLife(node, "h:1", 1))
+            machine.do(RegisterIncarnation(node, "h:1", 1))
         self.view = machine.state.view
 
 
@@ -48,9 +48,9 @@ def _controller() -> Controller:
 def _hear(controller: Controller, **ahead_ms: int) -> dict[str, bool]:
     """Who is taken to be wrong after these heartbeats."""
     for node, ms in ahead_ms.items():
-        controller.hear(node, Heartbeat(1, "a", Reading(-ms, 1), 0, False, []))
+        controller.hear(node, Heartbeat(1, "a", ClockReading(-ms, 1), 0, False, []))
     controller._judge_clocks()
-    return {node: health.far_off for node, health in controller.heard().items()}
+    return {node: health.is_skewed for node, health in controller.heard().items()}
 
 
 async def test_one_that_seems_wrong_is_only_suspected_at_first(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chronosdb.node.controller.disk_space import DiskRoom
+from chronosdb.node.controller.disk_space import DiskSpaceMonitor
 from chronosdb.testing.memory_disk import MemoryDisk
 
 
@@ -15,7 +15,7 @@ async def test_others_are_to_lead_while_there_is_no_room() -> None:
     disk, said = MemoryDisk(10_000), list[bool]()
     disk.mkdir("/d")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(DiskRoom(disk, "/d", 4000, said.append).run)
+        nursery.start_soon(DiskSpaceMonitor(disk, "/d", 4000, said.append).run)
         for capacity, expected in (
             (4251, []),
             (4250, [True]),
@@ -34,5 +34,5 @@ async def test_without_a_reserve_no_disk_is_full() -> None:
     disk, said = MemoryDisk(0), list[bool]()
     disk.mkdir("/d")
     with trio.move_on_after(5):
-        await DiskRoom(disk, "/d", 0, said.append).run()
+        await DiskSpaceMonitor(disk, "/d", 0, said.append).run()
     assert said == []

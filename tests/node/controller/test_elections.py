@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.node.controller.election_rules import Standing, winner
+from chronosdb.node.controller.election_rules import ReplicaPosition, winner
 from chronosdb.node.replication.quorum import quorum
 
 NODES = ("a", "b", "c", "d", "e")
@@ -42,12 +42,12 @@ class Model:
             self.committed = list(ours)
 
     def elect(self, answering: frozenset[str], fit: list[str]) -> None:
-        standings = {}
+        positions = {}
         for node in answering & set(self.isr):
             self.promised[node] = self.epoch + 1
             log = self.logs[node]
-            standings[node] = Standing(log[-1] if log else 0, len(log))
-        leader = winner(self.isr, standings, fit)
+            positions[node] = ReplicaPosition(log[-1] if log else 0, len(log))
+        leader = winner(self.isr, positions, fit)
         if leader is not None:
             self.leader, self.epoch = leader, self.epoch + 1
             # What it begins with: the record of its own epoch.
@@ -82,19 +82,23 @@ def test_what_was_committed_is_with_every_leader(
 
 def test_enough_must_answer() -> None:
     """So many that no quorum can be without all of them."""
-    level = Standing(3, 100)
+    level = ReplicaPosition(3, 100)
     for size, enough in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
         isr = NODES[:size]
         for answers in range(size + 1):
-            standings = dict.fromkeys(isr[:answers], level)
-            assert (winner(isr, standings, isr) is not None) == (answers >= enough)
+            positions = dict.fromkeys(isr[:answers], level)
+            assert (winner(isr, positions, isr) is not None) == (answers >= enough)
 
 
 def test_the_preferred_one_of_equals_leads() -> None:
     """And a newer epoch counts more than a longer log."""
-    standings = {"a": Standing(3, 100), "b": Standing(3, 100), "c": Standing(2, 900)}
-    assert winner(("a", "b", "c"), standings, ("b", "a")) == "b"
-    assert winner(("a", "b", "c"), standings, ("c", "a")) == "a"
+    positions = {
+        "a": ReplicaPosition(3, 100),
+        "b": ReplicaPosition(3, 100),
+        "c": ReplicaPosition(2, 900),
+    }
+    assert winner(("a", "b", "c"), positions, ("b", "a")) == "b"
+    assert winner(("a", "b", "c"), positions, ("c", "a")) == "a"
 
 
 @pytest.mark.parametrize(("fit", "leader"), [(("b", "c"), "b"), (("c",), None), ((), None)])
@@ -102,18 +106,29 @@ def test_who_has_most_but_may_not_lead_can_be_done_without(
     fit: tuple[str, ...], leader: str | None
 ) -> None:
     """If all answer: then what only one has was not committed."""
-    standings = {"a": Standing(3, 100), "b": Standing(3, 90), "c": Standing(3, 80)}
-    assert winner(("a", "b", "c"), standings, fit) == leader
+    positions = {
+        "a": ReplicaPosition(3, 100),
+        "b": ReplicaPosition(3, 90),
+        "c": ReplicaPosition(3, 80),
+    }
+    assert winner(("a", "b", "c"), positions, fit) == leader
 
 
 def test_a_long_log_that_was_overruled_is_not_enough() -> None:
     """However few of the others may lead: what it lacks was committed after it."""
-    standings = {"a": Standing(1, 900), "b": Standing(2, 100), "c": Standing(2, 100)}
-    assert winner(("a", "b", "c"), standings, ("a",)) is None
-    assert winner(("a", "b", "c"), standings, ("a", "c")) == "c"
+    positions = {
+        "a": ReplicaPosition(1, 900),
+        "b": ReplicaPosition(2, 100),
+        "c": ReplicaPosition(2, 100),
+    }
+    assert winner(("a", "b", "c"), positions, ("a",)) is None
+    assert winner(("a", "b", "c"), positions, ("a", "c")) == "c"
 
 
 def test_who_is_not_in_sync_has_no_say() -> None:
     """However long its log is."""
-    assert winner(("a",), {"b": Standing(9, 900)}, ("a", "b")) is None
-    assert winner(("a",), {"a": Standing(1, 0), "b": Standing(9, 900)}, ("b", "a")) == "a"
+    assert winner(("a",), {"b": ReplicaPosition(9, 900)}, ("a", "b")) is None
+    assert (
+        winner(("a",), {"a": ReplicaPosition(1, 0), "b": ReplicaPosition(9, 900)}, ("b", "a"))
+        == "a"
+    )

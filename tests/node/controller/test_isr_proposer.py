@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.controller.isr_proposer import Proposer
+from chronosdb.node.controller.isr_proposer import IsrProposer
 from chronosdb.raft import (
     AlterPartitions,
     CreateTopic,
@@ -21,7 +21,7 @@ from tests.node.metadata.cluster import World, world
 
 
 @asynccontextmanager
-async def proposing(clock: MockClock) -> AsyncIterator[tuple[World, Proposer, TopicInfo]]:
+async def proposing(clock: MockClock) -> AsyncIterator[tuple[World, IsrProposer, TopicInfo]]:
     """A topic of 200 partitions on three nodes, and the proposer of one that follows."""
     async with world(clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
@@ -30,7 +30,7 @@ async def proposing(clock: MockClock) -> AsyncIterator[tuple[World, Proposer, To
         await leader.metadata.submit(CreateTopic("t", 200, {"replication": 3}))
         follower = next(m for m in cluster.running if m is not leader)
         await follower.metadata.read()
-        proposer = Proposer(follower.metadata)
+        proposer = IsrProposer(follower.metadata)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(proposer.run)
             yield cluster, proposer, follower.metadata.view.topics["t"]

@@ -7,10 +7,10 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.controller.lifecycle import Heart
-from chronosdb.node.controller.messages import REFUSED_MAX, Granted, Heartbeat
+from chronosdb.node.controller.lifecycle import HeartbeatSender
+from chronosdb.node.controller.messages import REFUSED_MAX, Heartbeat, HeartbeatResponse
 from chronosdb.node.controller.options import ControllerOptions
-from chronosdb.node.peers.rpc import CallFailed
+from chronosdb.node.peers.rpc import RpcFailed
 from chronosdb.node.replication.messages import decode, encode
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
@@ -59,7 +59,7 @@ class Calls:
         #: Of its metadata.
         self.applied_index = 0
 
-    async def ask(self, peer: str, method: str, body: bytes) -> bytes:
+    async def request(self, peer: str, method: str, body: bytes) -> bytes:
         assert (peer, method) == ("b", "heartbeat")
         self.beats.append(decode(body, Heartbeat))
         await trio.sleep(self.delay_s)
@@ -67,16 +67,18 @@ class Calls:
         await trio.sleep(self.delay_s)
         self.answers_left -= 1
         if self.answers_left < 0:
-            raise CallFailed("cut off")
-        return encode(Granted(OPTIONS.lease_ms, now_ms, "", self.applied_index))
+            raise RpcFailed("cut off")
+        return encode(HeartbeatResponse(OPTIONS.lease_ms, now_ms, "", self.applied_index))
 
 
-def _heart(calls: Calls, machine: Machine | None = None) -> Heart:
+def _heartbeats(calls: Calls, machine: Machine | None = None) -> HeartbeatSender:
     metadata: Any = Metadata(machine or Machine())
     asked: Any = calls
     unused: Any = None
     env = Environment(clock=Clock(WallClock(0)))
-    return Heart(env, "a", metadata=metadata, calls=asked, controller=unused, options=OPTIONS)
+    return HeartbeatSender(
+        env, "a", metadata=metadata, calls=asked, controller=unused, options=OPTIONS
+    )
 
 
 async def test_a_lease_counts_from_when_the_question_was_sent(
@@ -86,13 +88,13 @@ async def test_a_lease_counts_from_when_the_question_was_sent(
     """However long the answer took: its giver counts from then, too."""
     calls = Calls()
     calls.delay_s, calls.answers_left = 0.2, 1
-    heart = _heart(calls)
-    nursery.start_soon(heart.run, 1)
+    heartbeats = _heartbeats(calls)
+    nursery.start_soon(heartbeats.run, 1)
     began_s = trio.current_time()
     held = []
     for after_s in (0.39, 0.41, OPTIONS.lease_s - 0.01, OPTIONS.lease_s + 0.01):
         await trio.sleep_until(began_s + after_s)
-        held.append(heart.held)
+        held.append(heartbeats.held)
     assert held == [False, True, True, False]
 
 
@@ -103,7 +105,7 @@ async def test_a_reading_takes_the_round_trip_into_account(
     """The other clock was read half way, give or take that half."""
     calls = Calls()
     calls.delay_s, calls.ahead_ms = 0.1, 700
-    nursery.start_soon(_heart(calls).run, 1)
+    nursery.start_soon(_heartbeats(calls).run, 1)
     await trio.sleep(1)
     reading = calls.beats[-1].reading
     assert reading is not None
@@ -118,7 +120,7 @@ async def test_a_slow_controller_is_not_heaped_upon(
     """Two heartbeats at most wait for an answer, and no longer than a lease."""
     calls = Calls()
     calls.delay_s = 100
-    nursery.start_soon(_heart(calls).run, 1)
+    nursery.start_soon(_heartbeats(calls).run, 1)
     await trio.sleep(0.9)
     assert len(calls.beats) == 2
     await trio.sleep(0.2)
@@ -133,14 +135,14 @@ async def test_what_was_refused_is_said_in_portions(
     calls, machine = Calls(), Machine()
     machine.do(RegisterNode("a", "h:1", 1))
     machine.do(CreateTopic("t", REFUSED_MAX + 9))
-    heart = _heart(calls, machine)
+    heartbeats = _heartbeats(calls, machine)
     for partition in range(REFUSED_MAX + 9):
-        heart.refused(1, partition, 1)
-    nursery.start_soon(heart.run, 1)
+        heartbeats.refused(1, partition, 1)
+    nursery.start_soon(heartbeats.run, 1)
     await trio.sleep(0.5)
     assert len(calls.beats[-1].refused) == REFUSED_MAX
     machine.do(BumpEpochs("a"))
-    heart.refused(1, 5, 2)
+    heartbeats.refused(1, 5, 2)
     await trio.sleep(0.5)
     assert calls.beats[-1].refused == [(1, 5, 2)]
 
@@ -151,15 +153,15 @@ async def test_who_saw_that_there_was_no_lease_is_told_of_the_next(
     """Also where it ran out and came back before anybody else had looked."""
     calls = Calls()
     calls.answers_left = 1
-    heart = _heart(calls)
+    heartbeats = _heartbeats(calls)
     told: list[bool] = []
-    heart.watch(told.append)
-    nursery.start_soon(heart.run, 1)
+    heartbeats.watch(told.append)
+    nursery.start_soon(heartbeats.run, 1)
     await trio.sleep(0.1)
     assert told == [True]
     autojump_clock.jump(OPTIONS.lease_s)
-    assert not heart.held
-    heart._take("b", Granted(OPTIONS.lease_ms, 0, ""), trio.current_time())
+    assert not heartbeats.held
+    heartbeats._take("b", HeartbeatResponse(OPTIONS.lease_ms, 0, ""), trio.current_time())
     await trio.sleep(0.1)
     assert told == [True, True]
 
@@ -172,17 +174,17 @@ async def test_who_had_no_lease_leads_again_when_it_knows_who_was_elected_meanwh
     calls, machine = Calls(), Machine()
     machine.do(RegisterNode("a", "h:1", 1))
     calls.applied_index = machine.state.view.version + 1
-    heart = _heart(calls, machine)
-    metadata: Any = heart._metadata
+    heartbeats = _heartbeats(calls, machine)
+    metadata: Any = heartbeats._metadata
     told: list[bool] = []
-    heart.watch(told.append)
-    nursery.start_soon(heart.run, 1)
+    heartbeats.watch(told.append)
+    nursery.start_soon(heartbeats.run, 1)
     await trio.sleep(0.5)
-    held = [heart.held]
+    held = [heartbeats.held]
     metadata.do(RegisterNode("c", "h:3", 1))
-    held.append(heart.held)
+    held.append(heartbeats.held)
     calls.applied_index += 5
     await trio.sleep(0.5)
-    held.append(heart.held)
+    held.append(heartbeats.held)
     assert held == [False, True, True]
     assert told == [True]

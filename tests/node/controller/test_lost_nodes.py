@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.raft import NOBODY, NodeState
+from chronosdb.raft import NO_LEADER, NodeState
 from tests.node.controller.nodes import nodes
 
 
@@ -18,8 +18,8 @@ async def test_two_nodes_that_never_come_back_can_be_given_up(
     async with nodes(autojump_clock, "a", "b", "c", "d", "e") as them:
         await them.until(lambda: len(them.view.voters) == 5, 60)
         topic = await them.topic(partitions=20, replication=replication)
-        chief = (await them.chief()).name
-        victims = [name for name in "abcde" if name != chief][:2]
+        raft_leader = (await them.raft_leader()).name
+        victims = [name for name in "abcde" if name != raft_leader][:2]
         assert any({*victims} <= {*replicas} for replicas in topic.replicas)
         for victim in victims:
             await them[victim].crash()
@@ -31,7 +31,7 @@ async def test_two_nodes_that_never_come_back_can_be_given_up(
                 await trio.sleep(0.2)
         for victim in victims:
             del them.world.machines[victim]
-        await them.until(lambda: NOBODY not in them.now().leaders)
+        await them.until(lambda: NO_LEADER not in them.now().leaders)
         await them.until(lambda: all(len(isr) == replication for isr in them.now().isrs), 30)
 
 

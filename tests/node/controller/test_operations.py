@@ -61,7 +61,7 @@ def latecomer(nodes: Cluster, name: str, **settings: Any) -> Node:
         "listen": Address(name, 9000),
         "peer_listen": Address(name, 9001),
         "join": tuple((n, Address(n, 9001)) for n in NAMES),
-        "cluster_name": nodes.any.member.cluster_id,
+        "cluster_name": nodes.any.mode.cluster_id,
         "cluster_secret_file": "/secret",
         "insecure_i_know": True,
         "idle_timeout_ms": 24 * 3_600_000,
@@ -76,12 +76,12 @@ async def test_every_node_describes_the_same_cluster(clock: MockClock) -> None:
     """Who is there, who votes, who leads, and that nothing is wrong."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=4)
-        chief = await nodes.chief()
+        raft_leader = await nodes.raft_leader()
         await trio.sleep(4)  # a node says where its peers reach it again, if that was lost
         for node in nodes.running:
             found = (await state(node)).cluster
             assert found.answered_by == node.name
-            assert found.leader == chief.name
+            assert found.leader == raft_leader.name
             assert (found.partitions, found.leaderless, found.behind, found.moving) == (4, 0, 0, 0)
             assert [one.name for one in found.nodes] == NAMES
             for one in found.nodes:
@@ -115,7 +115,7 @@ async def test_a_dead_node_is_shown_as_such(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=3)
         await nodes["n3"].kill()
-        await nodes.led("t")
+        await nodes.wait_for_leaders("t")
         with trio.fail_after(30):
             while (await state(nodes.any)).cluster.nodes[2].state != "fenced":  # noqa: ASYNC110
                 await trio.sleep(0.1)
@@ -199,7 +199,7 @@ async def test_a_node_that_lost_its_disk_is_replaced_by_another(clock: MockClock
     """It cannot come back under its name; the dead one is removed by force, and nothing is lost."""
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 2)
-        await nodes.led("t")
+        await nodes.wait_for_leaders("t")
         ids = {(await db.publish("t", b"x")).message_id for _ in range(10)}
         await nodes["n3"].kill()
         del nodes.nodes["n3"]
@@ -224,13 +224,13 @@ async def test_a_node_that_stops_hands_over_first(clock: MockClock) -> None:
     """Others lead before it is gone: nobody has to wait until it is missed."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=6)
-        chief = await nodes.chief()
-        await chief.stop()
+        raft_leader = await nodes.raft_leader()
+        await raft_leader.stop()
         view = nodes.any.view
-        assert chief.name not in view.topics["t"].leaders
+        assert raft_leader.name not in view.topics["t"].leaders
         assert all(view.topics["t"].leaders)
         assert view.topics["t"].replicas == info.replicas
-        assert (await nodes.chief()).name != chief.name
+        assert (await nodes.raft_leader()).name != raft_leader.name
 
 
 async def test_a_leader_is_moved_to_another_node(clock: MockClock) -> None:
@@ -241,12 +241,12 @@ async def test_a_leader_is_moved_to_another_node(clock: MockClock) -> None:
         await db.cluster.transfer(to, topic="t")
         with trio.fail_after(30):
             while nodes.any.view.topics["t"].leaders != (to,):
-                await nodes.any.member.metadata.changed.wait()
+                await nodes.any.mode.metadata.changed.wait()
         await db.publish("t", b"x")
-        chief = await nodes.chief()
-        heir = next(name for name in NAMES if name != chief.name)
+        raft_leader = await nodes.raft_leader()
+        heir = next(name for name in NAMES if name != raft_leader.name)
         await db.cluster.transfer(heir)
-        assert (await nodes.chief()).name == heir
+        assert (await nodes.raft_leader()).name == heir
         with pytest.raises(InvalidArgument, match="holds no copy"):
             await db.cluster.transfer("n9", topic="t")
 
@@ -256,7 +256,7 @@ async def test_a_node_is_drained_and_removed(clock: MockClock) -> None:
     """Its copies move to the others, one by one; nothing is lost, and its name is not used again."""
     async with cluster(clock, "n1", "n2", "n3", "n4") as nodes, nodes.library() as db:
         await db.create_topic("t", 4)
-        await nodes.led("t")
+        await nodes.wait_for_leaders("t")
         ids = {(await db.publish("t", b"x")).message_id for _ in range(20)}
         with trio.fail_after(120):
             while await db.cluster.drain("n4"):  # noqa: ASYNC110 - as an operator does
@@ -305,7 +305,7 @@ async def test_no_counter_falls_when_another_node_leads_a_partition(clock: MockC
         before = await published()
         for to in (other, one):
             await db.cluster.transfer(to.name, topic="t", partition=moving)
-            while (await nodes.led()).leaders[moving] != to.name:  # noqa: ASYNC110 - no event says so
+            while (await nodes.wait_for_leaders()).leaders[moving] != to.name:  # noqa: ASYNC110 - no event says so
                 await trio.sleep(0.1)
             assert await published() == before > 0
 
@@ -329,7 +329,7 @@ async def test_every_figure_is_documented(clock: MockClock) -> None:
         name: (kind, re.findall(r"\w+", labels), text) for name, kind, labels, text in rows
     }
     async with cluster(clock) as nodes:
-        figures = await nodes.any.member.figures()
+        figures = await nodes.any.mode.metrics()
     assert documented == {
         one.name + "_total" * one.counts: (
             "counter" if one.counts else "gauge",
@@ -344,9 +344,9 @@ async def test_figures_tell_what_a_node_holds_and_leads(clock: MockClock) -> Non
     """The metrics of a healthy cluster."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=6)
-        chief = await nodes.chief()
+        raft_leader = await nodes.raft_leader()
         for node in nodes.running:
-            figures = {one.name: one for one in await node.member.figures()}
+            figures = {one.name: one for one in await node.mode.metrics()}
             led = info.leaders.count(node.name)
             assert dict(figures["copies"].samples) == {
                 ("leader",): led,
@@ -358,7 +358,7 @@ async def test_figures_tell_what_a_node_holds_and_leads(clock: MockClock) -> Non
             assert [nbytes for _, nbytes in figures["copy_lag_bytes"].samples] == [0] * 2 * led
             values = {name: one.samples[0][1] for name, one in figures.items() if not one.labels}
             assert values["copies_in_sync"] == values["copies_wanted"] == 3 * led
-            assert values["metadata_leads"] == (node is chief)
+            assert values["metadata_leads"] == (node is raft_leader)
             assert values["leaderships"] == led
             assert (values["peers"], values["peers_up"], values["lease_held"]) == (2, 2, 1)
             assert (values["partitions_behind"], values["partitions_leaderless"]) == (0, 0)

@@ -7,11 +7,11 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.controller.operations import Operations
-from chronosdb.node.controller.reassignment_plan import holdings
-from chronosdb.node.peers.peers import Expelled
-from chronosdb.node.replication.messages import Handover
+from chronosdb.node.controller.reassignment_plan import replica_count
+from chronosdb.node.peers.peers import RemovedFromCluster
+from chronosdb.node.replication.messages import TransferRequest
 from chronosdb.raft import (
-    NOBODY,
+    NO_LEADER,
     AlterPartitions,
     ChangeVoters,
     CreateTopic,
@@ -21,7 +21,7 @@ from chronosdb.raft import (
     RemoveNode,
 )
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
-from tests.node.controller.nodes import Copies, Nodes, nodes
+from tests.node.controller.nodes import FakeReplicas, Nodes, nodes
 
 
 async def _join(them: Nodes, name: str, rack: str = "") -> None:
@@ -51,7 +51,7 @@ async def test_a_node_that_joins_gets_its_share_and_a_vote(autojump_clock: MockC
             came = set(after.replicas[p]) - set(before.replicas[p])
             assert came <= {"d"}
             assert set(after.isrs[p]) == set(after.replicas[p])
-        assert 5 <= holdings(them.view, "d") <= 25
+        assert 5 <= replica_count(them.view, "d") <= 25
         assert len(them.view.voters) == 3
         await _join(them, "e")
         await them.until(lambda: len(them.view.voters) == 5, 60)
@@ -105,7 +105,7 @@ async def test_a_drained_node_gives_everything_away_and_can_go(autojump_clock: M
     """Removing drains first; who was removed never comes back."""
     async with nodes(autojump_clock, "a", "b", "c", "d") as them:
         await them.topic(partitions=12, replication=3)
-        held = holdings(them.view, "b")
+        held = replica_count(them.view, "b")
         assert await them.operations.drain_node("b") == held > 0
         with trio.fail_after(60):
             while await them.operations.remove_node("b"):
@@ -118,7 +118,7 @@ async def test_a_drained_node_gives_everything_away_and_can_go(autojump_clock: M
         life = them["b"].life
         assert life is not None
         await life.ended.wait()
-        assert [type(error) for error in life.errors] == [Expelled]
+        assert [type(error) for error in life.errors] == [RemovedFromCluster]
         del them.world.machines["b"]
         with pytest.raises(Conflict, match="removed for good"):
             await them.operations.add_node("b", "b:1")
@@ -130,9 +130,9 @@ async def test_a_node_that_falls_silent_just_then_is_drained_all_the_same(
 ) -> None:
     """The controller says that it is fenced before it has seen what the operator wants."""
     async with nodes(autojump_clock, "a", "b", "c") as them:
-        chief = await them.chief()
-        silent = next(node.name for node in them.running if node is not chief)
-        operations = Operations(chief.metadata)
+        raft_leader = await them.raft_leader()
+        silent = next(node.name for node in them.running if node is not raft_leader)
+        operations = Operations(raft_leader.metadata)
         them.world.hosts.bytes_per_s = 10_000  # So that a commit takes a while.
         for n in range(6):
             await trio.sleep(3)
@@ -140,7 +140,7 @@ async def test_a_node_that_falls_silent_just_then_is_drained_all_the_same(
             await trio.sleep(1.34 + n * 0.03)
             await operations.drain_node(silent)
             await trio.sleep(0.5)
-            assert chief.metadata.view.nodes[silent].state is NodeState.DRAINING
+            assert raft_leader.metadata.view.nodes[silent].state is NodeState.DRAINING
             them.world.hosts.heal()
             await operations.undrain_node(silent)
 
@@ -156,7 +156,7 @@ async def test_a_node_whose_copies_have_nowhere_to_go_is_not_drained_to_be_remov
         assert them.state("b") is NodeState.ALIVE
         await them.operations.drain_node("b")
         await them.until(lambda: "b" not in them.now().leaders)
-        assert holdings(them.view, "b") == 12
+        assert replica_count(them.view, "b") == 12
         await them.operations.undrain_node("b")
         await them.until(lambda: _balanced(them), 60)
 
@@ -183,19 +183,19 @@ async def test_a_node_that_never_comes_back_can_be_given_up(autojump_clock: Mock
     async with nodes(autojump_clock, "a", "b", "c", "d") as them:
         await them.topic(partitions=12, replication=2)
         alone = await them.topic(partitions=12, replication=1, name="alone")
-        chief = await them.chief()
-        victim = next(node for node in them.running if node is not chief).name
+        raft_leader = await them.raft_leader()
+        victim = next(node for node in them.running if node is not raft_leader).name
         lost = [p for p in range(12) if alone.leaders[p] == victim]
         await them[victim].crash()
         await them.until(lambda: victim not in them.now().leaders)
         assert lost
-        assert all(them.now("alone").leaders[p] == NOBODY for p in lost)
+        assert all(them.now("alone").leaders[p] == NO_LEADER for p in lost)
         with trio.fail_after(60):
             while await them.operations.remove_node(victim, force=True):  # noqa: ASYNC110
                 await trio.sleep(0.2)
         now = them.now("alone")
         assert all(now.epochs[p] > alone.epochs[p] for p in lost)
-        assert NOBODY not in {*now.leaders, *them.now().leaders}
+        assert NO_LEADER not in {*now.leaders, *them.now().leaders}
         del them.world.machines[victim]
         await them.until(lambda: all(len(isr) == 2 for isr in them.now().isrs), 30)
 
@@ -212,11 +212,11 @@ async def test_a_copy_that_is_away_is_waited_for_when_the_newest_is_given_up(
         alone = PartitionChange("t", 0, topic.versions[0], first, (first, second), (first,))
         await them.running[0].metadata.submit(AlterPartitions((alone,)))
         await them[first].crash()
-        await them.until(lambda: them.now().leaders[0] == NOBODY)
+        await them.until(lambda: them.now().leaders[0] == NO_LEADER)
         assert await them.operations.remove_node(first, force=True) == 0
         del them.world.machines[first]
         await trio.sleep(5)
-        assert (them.now().leaders[0], them.now().replicas[0]) == (NOBODY, (second,))
+        assert (them.now().leaders[0], them.now().replicas[0]) == (NO_LEADER, (second,))
         await them.world.start()
         await them.until(lambda: them.now().leaders[0] == second)
         await them.until(lambda: len(them.now().isrs[0]) == 2, 30)
@@ -227,7 +227,7 @@ async def test_a_vote_that_comes_too_late_for_its_node_is_taken_back(
 ) -> None:
     """The controller gives one just while that is removed: of three voters one would be missing for good."""
     async with nodes(autojump_clock, "a", "b", "c") as them:
-        metadata = (await them.chief()).metadata
+        metadata = (await them.raft_leader()).metadata
         gone = next(name for name in "abc" if name != metadata.leader)
         voters = metadata.view.voters
         await metadata.change_voters(remove=gone)
@@ -244,8 +244,8 @@ async def test_leaderships_come_back_to_a_node_that_was_away(autojump_clock: Moc
     """Once it has settled, a few at a time, and by a handover: nobody is cut short."""
     async with nodes(autojump_clock, "a", "b", "c") as them:
         await them.topic(partitions=30)
-        chief = await them.chief()
-        node = next(node for node in them.running if node is not chief)
+        raft_leader = await them.raft_leader()
+        node = next(node for node in them.running if node is not raft_leader)
         await node.crash()
         await them.until(lambda: node.name not in them.now().leaders)
         await them.world.start()
@@ -254,20 +254,24 @@ async def test_leaderships_come_back_to_a_node_that_was_away(autojump_clock: Moc
         assert node.name not in them.now().leaders
         took_s = await them.until(lambda: _balanced(them), 60)
         assert took_s > 1
-        asked = [handover for other in them.running for handover in other.copies.asked]
-        assert {handover.to for handover in asked} == {node.name}
+        asked = [
+            prepare_transfer
+            for other in them.running
+            for prepare_transfer in other.replica_manager.asked
+        ]
+        assert {prepare_transfer.to for prepare_transfer in asked} == {node.name}
 
 
 async def test_a_node_that_is_too_slow_to_lead_keeps_no_other_from_it(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Though it should have so many back that there would always be one to try."""
-    handover = Copies.handover
+    prepare_transfer = FakeReplicas.prepare_transfer
 
-    async def in_time(self: Copies, wanted: Handover) -> bool:
-        return wanted.to != "a" and await handover(self, wanted)
+    async def in_time(self: FakeReplicas, wanted: TransferRequest) -> bool:
+        return wanted.to != "a" and await prepare_transfer(self, wanted)
 
-    monkeypatch.setattr(Copies, "handover", in_time)
+    monkeypatch.setattr(FakeReplicas, "prepare_transfer", in_time)
     async with nodes(autojump_clock, "a", "b", "c") as them:
         topic = await them.topic(partitions=60)
         for name in "ab":
@@ -284,13 +288,13 @@ async def test_a_leader_that_cannot_hand_over_goes_on(autojump_clock: MockClock)
     async with nodes(autojump_clock, "a", "b", "c") as them:
         topic = await them.topic()
         first, second, _ = topic.replicas[0]
-        them[first].copies.hands_over = False
+        them[first].replica_manager.hands_over = False
         await trio.sleep(5)
         await them.operations.transfer_partition("t", 0, second)
         await trio.sleep(6)
         assert them.now().leaders[0] == first
-        assert len(them[first].copies.asked) <= 2
-        them[first].copies.hands_over = True
+        assert len(them[first].replica_manager.asked) <= 2
+        them[first].replica_manager.hands_over = True
         await them.until(lambda: them.now().leaders[0] == second)
 
 
@@ -315,12 +319,12 @@ async def test_a_node_that_resigns_leads_nothing_soon(autojump_clock: MockClock)
     """The metadata neither; so its end is not noticed."""
     async with nodes(autojump_clock, "a", "b", "c") as them:
         await them.topic(partitions=100)
-        chief = await them.chief()
+        raft_leader = await them.raft_leader()
         began_s = trio.current_time()
-        await chief.heart.resign()
+        await raft_leader.heartbeats.resign()
         assert trio.current_time() - began_s < 3
-        assert chief.name not in them.now().leaders
-        assert not chief.metadata.is_leader
+        assert raft_leader.name not in them.now().leaders
+        assert not raft_leader.metadata.is_leader
 
 
 @pytest.mark.parametrize("stops", [True, False])
@@ -328,19 +332,19 @@ async def test_another_heir_is_tried_when_the_first_is_too_slow(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, stops: bool
 ) -> None:
     """Soon: a node that stops waits for three seconds."""
-    handover = Copies.handover
+    prepare_transfer = FakeReplicas.prepare_transfer
 
-    async def in_time(self: Copies, wanted: Handover) -> bool:
-        return wanted.to != second and await handover(self, wanted)
+    async def in_time(self: FakeReplicas, wanted: TransferRequest) -> bool:
+        return wanted.to != second and await prepare_transfer(self, wanted)
 
-    monkeypatch.setattr(Copies, "handover", in_time)
+    monkeypatch.setattr(FakeReplicas, "prepare_transfer", in_time)
     async with nodes(autojump_clock, "a", "b", "c") as them:
         topic = await them.topic()
         first, second, third = topic.replicas[0]
         assert topic.leaders == (first,)
         if stops:
             with trio.fail_after(3):
-                await them[first].heart.resign()
+                await them[first].heartbeats.resign()
         else:
             await them.operations.drain_node(first)
         await them.until(lambda: them.now().leaders[0] == third, 3)
@@ -352,11 +356,11 @@ async def test_who_alone_has_something_does_not_wait_to_be_rid_of_it(
     """With one copy of everything nobody could take over, and a stop is at once."""
     async with nodes(autojump_clock, "a", "b", "c") as them:
         await them.topic(partitions=12, replication=1)
-        chief = await them.chief()
+        raft_leader = await them.raft_leader()
         began_s = trio.current_time()
-        await chief.heart.resign()
+        await raft_leader.heartbeats.resign()
         assert trio.current_time() - began_s < 1
-        assert chief.name in them.now().leaders
+        assert raft_leader.name in them.now().leaders
 
 
 async def test_a_new_controller_goes_on_with_moves(autojump_clock: MockClock) -> None:
@@ -368,8 +372,8 @@ async def test_a_new_controller_goes_on_with_moves(autojump_clock: MockClock) ->
         await trio.sleep(0.3)
         left = await them.operations.moves_left()
         assert left > 0
-        chief = await them.chief()
-        await chief.crash()
+        raft_leader = await them.raft_leader()
+        await raft_leader.crash()
         await trio.sleep(2)
         await them.world.start()
         await them.alive()
@@ -386,7 +390,7 @@ async def test_moves_can_be_cancelled(autojump_clock: MockClock) -> None:
         await them.operations.cancel_moves()
         await them.until(lambda: all(len(r) == 2 for r in them.now().replicas), 30)
         assert not them.now().targets
-        assert holdings(them.view, "d") < 40
+        assert replica_count(them.view, "d") < 40
 
 
 async def test_a_clock_that_is_wrong_costs_the_node_its_leaderships(
@@ -397,13 +401,13 @@ async def test_a_clock_that_is_wrong_costs_the_node_its_leaderships(
         await them.topic(partitions=10)
         node = them.running[0]
         node.set_clock_ahead(2_000)
-        await them.until(lambda: not node.heart.held)
+        await them.until(lambda: not node.heartbeats.held)
         await them.until(lambda: node.name not in them.now().leaders)
-        health = (await them.chief()).controller.heard()[node.name]
-        assert health.far_off
+        health = (await them.raft_leader()).controller.heard()[node.name]
+        assert health.is_skewed
         assert health.ahead_ms is not None
         node.set_clock_ahead(100)
-        await them.until(lambda: node.heart.held)
+        await them.until(lambda: node.heartbeats.held)
         await them.until(lambda: _balanced(them), 60)
 
 
@@ -413,13 +417,13 @@ async def test_a_controller_whose_clock_is_wrong_lets_another_lead_the_metadata(
     """It finds that it is itself the one that is off, and suspects no other meanwhile."""
     async with nodes(autojump_clock, "a", "b", "c") as them:
         await them.topic(partitions=10)
-        chief = await them.chief()
-        others = [node.name for node in them.running if node is not chief]
-        chief.set_clock_ahead(-3_000)
-        while chief.name in them.now().leaders:
+        raft_leader = await them.raft_leader()
+        others = [node.name for node in them.running if node is not raft_leader]
+        raft_leader.set_clock_ahead(-3_000)
+        while raft_leader.name in them.now().leaders:
             assert all(them.state(name) is NodeState.ALIVE for name in others)
             await trio.sleep(0.01)
-        await them.until(lambda: not chief.metadata.is_leader)
+        await them.until(lambda: not raft_leader.metadata.is_leader)
 
 
 async def test_an_operator_can_elect_whoever_is_left(autojump_clock: MockClock) -> None:
@@ -427,13 +431,13 @@ async def test_an_operator_can_elect_whoever_is_left(autojump_clock: MockClock) 
     async with nodes(autojump_clock, "a", "b", "c") as them:
         topic = await them.topic(replication=2)
         first, second = topic.replicas[0]
-        them[second].copies.level = False
+        them[second].replica_manager.level = False
         alone = PartitionChange("t", 0, topic.versions[0], first, (first, second), (first,))
         await them["a"].metadata.submit(AlterPartitions((alone,)))
         await them[first].crash()
-        await them.until(lambda: them.now().leaders[0] == NOBODY)
+        await them.until(lambda: them.now().leaders[0] == NO_LEADER)
         await trio.sleep(2)
-        assert them.now().leaders[0] == NOBODY
+        assert them.now().leaders[0] == NO_LEADER
         await them.operations.elect_unclean("t", 0, second)
         now = them.now()
         assert (now.leaders[0], now.isrs[0]) == (second, (second,))

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.node.controller import reassignment_plan
-from chronosdb.node.controller.election_rules import seat_of, taken
-from chronosdb.node.controller.failure_detector import Fitness
+from chronosdb.node.controller.election_rules import leader_change, leadership_of
+from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.reassignment_plan import (
     leaders_to_relieve,
     leaders_to_return,
@@ -19,7 +19,6 @@ from chronosdb.node.controller.reassignment_plan import (
 from chronosdb.raft import (
     AdmitNode,
     AlterPartitions,
-    BeginLife,
     Command,
     CreateTopic,
     Move,
@@ -27,6 +26,7 @@ from chronosdb.raft import (
     PartitionChange,
     PlanMoves,
     PutClusterSettings,
+    RegisterIncarnation,
     RemoveNode,
     Result,
     SetNodeState,
@@ -51,7 +51,7 @@ class Cluster(Machine):
 
     def join(self, node: str) -> None:
         self.do(AdmitNode(node, "h:1", node[0] if node[0] != "x" else ""))
-        self.do(BeginLife(node, "h:1", 1))
+        self.do(RegisterIncarnation(node, "h:1", 1))
         self.mark(node, NodeState.ALIVE)
 
     def mark(self, node: str, state: NodeState) -> None:
@@ -62,11 +62,11 @@ class Cluster(Machine):
         return self.state.view.topics["t"]
 
     @property
-    def fitness(self) -> Fitness:
+    def eligibility(self) -> LeaderEligibility:
         states = {n.node: n.state for n in self.state.view.nodes.values()}
         able = {n for n, s in states.items() if s in {NodeState.ALIVE, NodeState.DRAINING}}
         alive = {n for n, s in states.items() if s is NodeState.ALIVE}
-        return Fitness(frozenset(able), frozenset(alive), (), ())
+        return LeaderEligibility(frozenset(able), frozenset(alive), (), ())
 
     def done(self, command: Command) -> Result:
         result = self.do(command)
@@ -75,10 +75,12 @@ class Cluster(Machine):
 
     def controller(self) -> bool:
         """One round; whether there was anything to do."""
-        view, fitness = self.state.view, self.fitness
+        view, eligibility = self.state.view, self.eligibility
         moves = reassignment_plan.needed_moves(view)
-        steps = next_steps(view, fitness, IN_FLIGHT)
-        seats = {seat.key: seat for seat in (*leaders_to_relieve(view, fitness), *steps.handovers)}
+        steps = next_steps(view, eligibility, IN_FLIGHT)
+        seats = {
+            seat.key: seat for seat in (*leaders_to_relieve(view, eligibility), *steps.transfers)
+        }
         for move in moves:
             self.done(PlanMoves((move,)))
         for change in steps.changes:
@@ -86,7 +88,7 @@ class Cluster(Machine):
         for seat in seats.values():
             if self.topic.versions[seat.partition] == seat.version:
                 assert seat.wanted in seat.isr
-                self.done(AlterPartitions((taken(seat, seat.wanted),)))
+                self.done(AlterPartitions((leader_change(seat, seat.wanted),)))
         return bool(moves or steps.changes or seats)
 
     def leaders(self, chance: Random | None = None) -> bool:
@@ -96,9 +98,9 @@ class Cluster(Machine):
             replicas, isr = self.topic.replicas[p], self.topic.isrs[p]
             leaving = self.topic.leaving(p)
             goes = [n for n in isr if n in leaving][:1]
-            comes = [n for n in replicas if n in self.fitness.able - {*isr, *leaving}][:1]
+            comes = [n for n in replicas if n in self.eligibility.able - {*isr, *leaving}][:1]
             after = tuple(n for n in replicas if n in {*isr, *(() if goes else comes)} - {*goes})
-            if after == isr or leader not in self.fitness.able:
+            if after == isr or leader not in self.eligibility.able:
                 continue
             did = True
             if chance is None or chance.random() < 0.5:
@@ -135,7 +137,7 @@ class Cluster(Machine):
 
 
 def taken_as_is(topic: TopicInfo, p: int) -> PartitionChange:
-    return replace(taken(seat_of(topic, p), topic.leaders[p]), anew=False)
+    return replace(leader_change(leadership_of(topic, p), topic.leaders[p]), anew=False)
 
 
 _chances = st.integers(0, 99).map(Random)
@@ -168,7 +170,7 @@ def test_a_drained_node_gives_up_nothing_too_early(
         else:
             assert t.replicas[p] == before.replicas[p]
     if stuck is None:
-        assert reassignment_plan.holdings(c.state.view, node) == 0
+        assert reassignment_plan.replica_count(c.state.view, node) == 0
         assert c.do(RemoveNode(node)).ok
     if len(names) > 1 and replication > 1:
         assert node not in t.leaders
@@ -198,7 +200,7 @@ def test_rebalancing_moves_what_must_and_nothing_else(
         assert t.replicas[p] == expected.replicas[p] or replication == 1
         assert set(t.isrs[p]) == set(t.replicas[p])
     if replication == 1:
-        shares = [reassignment_plan.holdings(c.state.view, node) for node in names]
+        shares = [reassignment_plan.replica_count(c.state.view, node) for node in names]
         assert max(shares) - min(shares) <= 1
     assert reassignment_plan.rebalanced(c.state.view) == []
 
@@ -249,13 +251,13 @@ def test_a_node_that_is_away_for_long_gets_nothing_more() -> None:
         c.done(PlanMoves((move,)))
     c.controller()
     c.mark("x4", NodeState.FENCED)
-    held = reassignment_plan.holdings(c.state.view, "x4")
+    held = reassignment_plan.replica_count(c.state.view, "x4")
     assert held
     for move in reassignment_plan.needed_moves(c.state.view, gone={"x4"}):
         assert "x4" not in move.target
         c.done(PlanMoves((move,)))
     c.play()
-    assert reassignment_plan.holdings(c.state.view, "x4") == 0
+    assert reassignment_plan.replica_count(c.state.view, "x4") == 0
     assert not c.topic.targets
 
 
@@ -295,12 +297,12 @@ def test_a_topic_made_before_there_were_nodes_is_placed_when_there_are() -> None
     assert not any(c.topic.replicas)
     for node in ("x1", "x2", "x3"):
         c.join(node)
-    changes = reassignment_plan.first_homes(c.state.view, {"x1", "x2"})
+    changes = reassignment_plan.initial_placements(c.state.view, {"x1", "x2"})
     c.done(AlterPartitions(tuple(changes)))
     for p in (0, 1):
         assert set(c.topic.replicas[p]) == set(c.topic.isrs[p]) == {"x1", "x2"}
         assert c.topic.leaders[p] == c.topic.replicas[p][0]
-    assert reassignment_plan.first_homes(c.state.view, {"x1", "x2"}) == []
+    assert reassignment_plan.initial_placements(c.state.view, {"x1", "x2"}) == []
 
 
 def test_nothing_is_copied_from_nobody_or_to_who_is_away() -> None:
@@ -313,10 +315,10 @@ def test_nothing_is_copied_from_nobody_or_to_who_is_away() -> None:
     c.done(PlanMoves((move,)))
     for away in (leader, other):
         c.mark(away, NodeState.FENCED)
-        assert next_steps(c.state.view, c.fitness, IN_FLIGHT).changes == ()
+        assert next_steps(c.state.view, c.eligibility, IN_FLIGHT).changes == ()
         c.mark(away, NodeState.ALIVE)
-    assert next_steps(c.state.view, c.fitness, 0).changes == ()
-    assert len(next_steps(c.state.view, c.fitness, 1).changes) == 1
+    assert next_steps(c.state.view, c.eligibility, 0).changes == ()
+    assert len(next_steps(c.state.view, c.eligibility, 1).changes) == 1
 
 
 def test_leaderships_return_to_the_most_preferred_that_has_settled() -> None:
@@ -324,15 +326,15 @@ def test_leaderships_return_to_the_most_preferred_that_has_settled() -> None:
     c = Cluster(["x1", "x2", "x3"], 1, 3)
     first, second, third = c.topic.replicas[0]
     everyone = {first, second, third}
-    assert leaders_to_return(c.state.view, c.fitness, everyone) == []
+    assert leaders_to_return(c.state.view, c.eligibility, everyone) == []
     c.done(AlterPartitions((replace(taken_as_is(c.topic, 0), leader=third),)))
-    (seat,) = leaders_to_return(c.state.view, c.fitness, everyone)
+    (seat,) = leaders_to_return(c.state.view, c.eligibility, everyone)
     assert (seat.leader, seat.wanted) == (third, first)
-    (seat,) = leaders_to_return(c.state.view, c.fitness, {second, third})
+    (seat,) = leaders_to_return(c.state.view, c.eligibility, {second, third})
     assert seat.wanted == second
-    assert leaders_to_return(c.state.view, c.fitness, {third}) == []
+    assert leaders_to_return(c.state.view, c.eligibility, {third}) == []
     c.done(AlterPartitions((replace(taken_as_is(c.topic, 0), isr=(second, third)),)))
-    (seat,) = leaders_to_return(c.state.view, c.fitness, everyone)
+    (seat,) = leaders_to_return(c.state.view, c.eligibility, everyone)
     assert seat.wanted == second
 
 
@@ -392,4 +394,4 @@ def test_moves_whose_source_is_away_keep_no_others_waiting() -> None:
     for _ in range(50):
         c.controller()
         c.leaders()
-    assert reassignment_plan.holdings(c.state.view, "x3") == 0
+    assert reassignment_plan.replica_count(c.state.view, "x3") == 0

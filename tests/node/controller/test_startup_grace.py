@@ -7,11 +7,16 @@ from collections.abc import Mapping
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.controller.election_rules import Seat, awaited, can_wait, seat_of
-from chronosdb.node.controller.failure_detector import Liveness, judge
+from chronosdb.node.controller.election_rules import (
+    PartitionLeadership,
+    awaited_nodes,
+    can_wait,
+    leadership_of,
+)
+from chronosdb.node.controller.failure_detector import FailureDetector, assess_eligibility
 from chronosdb.node.controller.messages import Heartbeat
-from chronosdb.node.replication.messages import Fence, Fenced
-from chronosdb.raft import BeginLife, SetNodeState
+from chronosdb.node.replication.messages import FenceRequest, FenceResponse
+from chronosdb.raft import RegisterIncarnation, SetNodeState
 from chronosdb.raft.machine.view import NodeState
 from tests.node.controller.nodes import nodes
 from tests.raft.test_state import Machine
@@ -27,9 +32,9 @@ def _awaited(
 
     The silent ones were heard once, at those times.
     """
-    machine, liveness = Machine(), Liveness(_FENCE_S, 0.0)
+    machine, liveness = Machine(), FailureDetector(_FENCE_S, 0.0)
     for node in "abc":
-        machine.do(BeginLife(node, f"{node}:9000", 1))
+        machine.do(RegisterIncarnation(node, f"{node}:9000", 1))
     for node, at_s in arrived_s.items():
         machine.do(SetNodeState(node, 1, NodeState.ALIVE.value))
         for beats in range(round((now_s - at_s) * 2) + 1):
@@ -37,8 +42,8 @@ def _awaited(
     for node, at_s in silent.items():
         liveness.hear(node, Heartbeat(1, "a", None, 0, False, []), at_s)
     view = machine.state.view
-    fitness = judge(view, liveness, (), now_s)
-    return "".join(sorted(awaited(view, fitness, liveness, up.__contains__, now_s)))
+    eligibility = assess_eligibility(view, liveness, (), now_s)
+    return "".join(sorted(awaited_nodes(view, eligibility, liveness, up.__contains__, now_s)))
 
 
 def test_who_is_up_and_may_not_lead_yet_is_awaited() -> None:
@@ -64,8 +69,8 @@ def test_a_cluster_that_serves_waits_for_nobody() -> None:
     assert _awaited("abc", {"a": 10.0, "b": 50.0}, 51.0) == ""
 
 
-def _seat(isr: tuple[str, ...], wanted: str = "") -> Seat:
-    return Seat("t", 1, 0, 1, "", 1, ("a", "b", "c"), isr, wanted)
+def _seat(isr: tuple[str, ...], wanted: str = "") -> PartitionLeadership:
+    return PartitionLeadership("t", 1, 0, 1, "", 1, ("a", "b", "c"), isr, wanted)
 
 
 def test_a_seat_waits_for_the_one_that_should_have_it() -> None:
@@ -81,23 +86,23 @@ async def test_a_seat_that_is_being_filled_is_not_filled_twice(autojump_clock: M
     """What an election does to the old leader looks like a reason to hold one."""
     async with nodes(autojump_clock, "a", "b", "c") as them:
         topic = await them.topic()
-        elections = (await them.chief()).controller.elections
-        fitness = (await them.chief()).controller.fitness
+        elections = (await them.raft_leader()).controller.elections
+        eligibility = (await them.raft_leader()).controller.eligibility
         asked = 0
 
-        async def here(_fence: Fence) -> Fenced:
+        async def here(_fence: FenceRequest) -> FenceResponse:
             nonlocal asked
             asked += 1
             await trio.sleep(0.1)
-            return Fenced([])
+            return FenceResponse([])
 
         elections.fencing.here = here
-        seat = seat_of(topic, 0)
+        seat = leadership_of(topic, 0)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(elections.hold, [seat], fitness)
+            nursery.start_soon(elections.hold, [seat], eligibility)
             await trio.testing.wait_all_tasks_blocked()
             assert elections.is_under_way(seat)
-            nursery.start_soon(elections.hold, [seat], fitness)
+            nursery.start_soon(elections.hold, [seat], eligibility)
         assert asked == 1
         assert not elections.is_under_way(seat)
         assert them.now().epochs[0] == 2

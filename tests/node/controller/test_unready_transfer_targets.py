@@ -20,7 +20,7 @@ async def test_leaderships_return_to_a_node_when_it_could_lead_at_once(clock: Mo
         await _publish_much(nodes)
         await preferred.kill()
         preferred.views.discard()
-        await nodes.led()
+        await nodes.wait_for_leaders()
         with preferred.threads.held("_some"):
             await preferred.start()
             for second in range(20):
@@ -44,7 +44,7 @@ async def test_another_one_is_elected_when_the_leader_dies(clock: MockClock) -> 
             await nodes[second].start()
             await _until_in_sync(nodes[first], second)
             await nodes[first].kill()
-            assert (await nodes.led()).leaders == (third,)
+            assert (await nodes.wait_for_leaders()).leaders == (third,)
             with trio.fail_after(5):
                 await publish(nodes, 0, event("s"))
 
@@ -58,7 +58,7 @@ async def test_another_one_is_elected_when_all_start_again(clock: MockClock) -> 
         nodes[first].views.discard()
         with nodes[first].threads.held("_some"):
             await nodes.start()
-            assert (await nodes.led()).leaders != (first,)
+            assert (await nodes.wait_for_leaders()).leaders != (first,)
             with trio.fail_after(5):
                 await publish(nodes, 0, event("s"))
 
@@ -75,7 +75,7 @@ async def test_who_leads_before_it_can_gives_way_to_one_that_can(clock: MockCloc
             await nodes[name].start()
             await _until_in_sync(nodes[first], name)
         await nodes[first].kill()
-        assert (await nodes.led()).leaders[0] in others
+        assert (await nodes.wait_for_leaders()).leaders[0] in others
         await nodes[first].start()
         with trio.fail_after(60):
             while nodes.any.view.topics["t"].leaders != (first,):  # noqa: ASYNC110

@@ -67,7 +67,7 @@ async def test_so_is_one_of_the_first_voters(clock: MockClock) -> None:
         del nodes["n1"].settings["initial_cluster"]
         nodes["n1"].settings |= {
             "join": tuple((name, Address(name, 9001)) for name in new),
-            "cluster_name": nodes["n6"].member.cluster_id,
+            "cluster_name": nodes["n6"].mode.cluster_id,
         }
         nodes["n1"].launch()
         with trio.fail_after(60):
@@ -97,7 +97,7 @@ async def test_a_cluster_that_has_moved_as_a_whole_finds_itself(clock: MockClock
     async with cluster(clock) as nodes, nodes.library() as db:
         await until_healthy(db, 3)
         await trio.sleep(20)  # by then each has noted where the others are
-        name = nodes["n1"].member.cluster_id
+        name = nodes["n1"].mode.cluster_id
         places = tuple((node, Address(node, 9500)) for node in nodes.nodes)
         await nodes.stop()
         for node, place in places:

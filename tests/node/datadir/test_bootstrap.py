@@ -7,8 +7,13 @@ from typing import Any
 import pytest
 
 from chronosdb.node.configuration.config import Address, Config, ConfigError
-from chronosdb.node.datadir.bootstrap import charter_path, cluster_id, read_secret, set_up
-from chronosdb.node.datadir.bootstrap_record import Charter, read_charter
+from chronosdb.node.datadir.bootstrap import (
+    bootstrap,
+    bootstrap_record_path,
+    cluster_id,
+    read_secret,
+)
+from chronosdb.node.datadir.bootstrap_record import BootstrapRecord, read_bootstrap_record
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.memory_disk import MemoryDisk
@@ -28,15 +33,15 @@ class Host:
         for directory in (DATA.path, DATA.partitions, DATA.raft):
             self.disk.mkdir(directory)
 
-    def start(self, **settings: Any) -> tuple[Identity, Charter | None]:
-        return set_up(self.env, DATA, Config(**settings))
+    def start(self, **settings: Any) -> tuple[Identity, BootstrapRecord | None]:
+        return bootstrap(self.env, DATA, Config(**settings))
 
     def refusal(self, **settings: Any) -> str:
         """The one sentence with which these settings are refused; nothing changes."""
-        before = read_charter(self.disk, charter_path(DATA))
+        before = read_bootstrap_record(self.disk, bootstrap_record_path(DATA))
         with pytest.raises(ConfigError) as caught:
             self.start(**settings)
-        assert read_charter(self.disk, charter_path(DATA)) == before
+        assert read_bootstrap_record(self.disk, bootstrap_record_path(DATA)) == before
         return str(caught.value)
 
 
@@ -55,19 +60,19 @@ def test_first_voters_agree_on_their_cluster() -> None:
 def test_the_first_start_writes_who_the_others_are() -> None:
     """Without the node itself; it was born with a vote."""
     host = Host()
-    identity, charter = host.start(**founder("n2", cluster_name="blue"))
-    assert charter is not None
+    identity, bootstrap_record = host.start(**founder("n2", cluster_name="blue"))
+    assert bootstrap_record is not None
     assert (identity.cluster_id, identity.node_id) == ("blue", "n2")
-    assert (charter.node_id, charter.joins) == ("n2", False)
-    assert charter.peers == {"n1": "h1:9001", "n3": "h3:9001"}
+    assert (bootstrap_record.node_id, bootstrap_record.joins) == ("n2", False)
+    assert bootstrap_record.peers == {"n1": "h1:9001", "n3": "h3:9001"}
 
 
 def test_one_that_comes_later_joins_without_a_vote() -> None:
     """It knows some of those that are there."""
-    _, charter = Host().start(node_id="n4", join=THREE[:2], cluster_name="blue")
-    assert charter is not None
-    assert charter.joins
-    assert list(charter.peers) == ["n1", "n2"]
+    _, bootstrap_record = Host().start(node_id="n4", join=THREE[:2], cluster_name="blue")
+    assert bootstrap_record is not None
+    assert bootstrap_record.joins
+    assert list(bootstrap_record.peers) == ["n1", "n2"]
 
 
 def test_a_later_start_needs_no_settings_of_the_cluster() -> None:
@@ -80,8 +85,8 @@ def test_a_later_start_needs_no_settings_of_the_cluster() -> None:
 
 def test_a_node_without_them_is_alone() -> None:
     """As ever."""
-    identity, charter = Host().start(node_id="n1")
-    assert charter is None
+    identity, bootstrap_record = Host().start(node_id="n1")
+    assert bootstrap_record is None
     assert identity.node_id == "n1"
 
 
@@ -124,19 +129,19 @@ def test_a_node_that_was_alone_becomes_a_cluster_under_its_old_id() -> None:
     """With itself for its one voter."""
     host = Host()
     before, _ = host.start(node_id="n1")
-    identity, charter = host.start(node_id="n1", initial_cluster=THREE[:1])
+    identity, bootstrap_record = host.start(node_id="n1", initial_cluster=THREE[:1])
     assert identity == before
-    assert charter is not None
-    assert (charter.cluster_id, charter.peers) == (before.cluster_id, {})
+    assert bootstrap_record is not None
+    assert (bootstrap_record.cluster_id, bootstrap_record.peers) == (before.cluster_id, {})
 
 
 def test_a_crash_in_the_middle_of_the_first_start_is_made_good() -> None:
     """A charter without a stamp is completed; never the other way round."""
     host = Host()
-    _, charter = host.start(**founder())
+    _, bootstrap_record = host.start(**founder())
     host.disk.unlink(DATA.identity)
     identity, again = host.start(**founder())
-    assert again == charter
+    assert again == bootstrap_record
     assert identity.node_id == "n1"
 
 

@@ -6,8 +6,12 @@ import pytest
 
 from chronosdb.node.configuration.secret import check_secret
 from chronosdb.node.configuration.settings import ConfigError
-from chronosdb.node.datadir.bootstrap_record import Charter, read_charter, write_charter
-from chronosdb.node.peers.membership import Member, members_of, read_roster, write_roster
+from chronosdb.node.datadir.bootstrap_record import (
+    BootstrapRecord,
+    read_bootstrap_record,
+    write_bootstrap_record,
+)
+from chronosdb.node.peers.membership import PeerInfo, peers_of, read_peer_list, write_peer_list
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.raft import NodeInfo, NodeState
 from chronosdb.testing.memory_disk import MemoryDisk
@@ -16,9 +20,9 @@ from chronosdb.testing.random_source import Random
 
 def _write(
     disk: MemoryDisk, *, peers: dict[str, str], joins: bool = False, seed: int = 1
-) -> Charter:
+) -> BootstrapRecord:
     disk.mkdir("/d")
-    return write_charter(
+    return write_bootstrap_record(
         disk,
         "/d/charter",
         Random(seed),
@@ -35,7 +39,7 @@ def test_a_charter_is_written_once_and_survives_a_power_cut() -> None:
     disk = MemoryDisk()
     written = _write(disk, peers={"b": "b:1"})
     disk.crash()
-    assert read_charter(disk, "/d/charter") == written
+    assert read_bootstrap_record(disk, "/d/charter") == written
     with pytest.raises(ConfigError, match="set up before"):
         _write(disk, peers={"b": "b:1"})
 
@@ -56,32 +60,32 @@ def test_a_charter_that_cannot_work_is_refused(
     disk = MemoryDisk()
     with pytest.raises(ConfigError, match=says):
         _write(disk, peers=peers, joins=joins)
-    assert read_charter(disk, "/d/charter") is None
+    assert read_bootstrap_record(disk, "/d/charter") is None
 
 
 def test_a_roster_survives_a_power_cut() -> None:
     """A node must know after a restart whom to let in."""
     disk = MemoryDisk()
     disk.mkdir("/d")
-    assert read_roster(disk, "/d/roster") == {}
-    members = {"b": Member("b:1", "x"), "c": Member("c:1", "y", removed=True)}
-    write_roster(disk, "/d/roster", members)
+    assert read_peer_list(disk, "/d/roster") == {}
+    members = {"b": PeerInfo("b:1", "x"), "c": PeerInfo("c:1", "y", removed=True)}
+    write_peer_list(disk, "/d/roster", members)
     disk.crash()
-    assert read_roster(disk, "/d/roster") == members
+    assert read_peer_list(disk, "/d/roster") == members
 
 
 def test_the_metadata_goes_before_what_was_known() -> None:
     """What it does not say stays."""
-    known = {"b": Member("b:1"), "c": Member("c:1", "old")}
+    known = {"b": PeerInfo("b:1"), "c": PeerInfo("c:1", "old")}
     nodes = {
         "b": NodeInfo("b", "", 0, "b:2", birth="x"),
         "c": NodeInfo("c", "", 0, state=NodeState.LEFT),
         "d": NodeInfo("d", "", 0, "d:1"),
     }
-    assert members_of(known, nodes) == {
-        "b": Member("b:2", "x"),
-        "c": Member("c:1", "old", removed=True),
-        "d": Member("d:1"),
+    assert peers_of(known, nodes) == {
+        "b": PeerInfo("b:2", "x"),
+        "c": PeerInfo("c:1", "old", removed=True),
+        "d": PeerInfo("d:1"),
     }
 
 
@@ -93,7 +97,7 @@ def test_a_damaged_charter_is_no_cluster_of_one(data: bytes) -> None:
     disk = MemoryDisk()
     disk.mkdir("/d")
     disk.write_file_atomic("/d/file", data)
-    for read in (read_charter, read_roster):
+    for read in (read_bootstrap_record, read_peer_list):
         with pytest.raises(ConfigError, match="/d/file"):
             read(disk, "/d/file")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chronosdb.node.configuration.config import Address, Config, ConfigError, load_config
-from chronosdb.node.configuration.worker_addresses import client_port, name_of, number_of
+from chronosdb.node.configuration.worker_addresses import client_port, worker_name, worker_number
 from chronosdb.node.datadir.worker_config import arguments, config_of
 
 THREE = Config(workers=3, data_dir="/srv/db")
@@ -80,8 +80,10 @@ def test_any_free_port_stays_any_free_port() -> None:
 
 def test_names_are_read_back() -> None:
     """And nothing else is taken for one."""
-    assert number_of(name_of(12)) == 12
-    assert [number_of(name) for name in ("secret", "worker-", "worker-x", "worker-²")] == [None] * 4
+    assert worker_number(worker_name(12)) == 12
+    assert [worker_number(name) for name in ("secret", "worker-", "worker-x", "worker-²")] == [
+        None
+    ] * 4
 
 
 @pytest.mark.parametrize(

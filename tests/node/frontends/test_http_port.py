@@ -29,7 +29,7 @@ async def test_a_request_that_breaks_its_connection_breaks_nothing_else(
 ) -> None:
     """The server's library lets errors out that it does not expect: they would end the node."""
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, server.Health(), "127.0.0.1:0")
+        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
         address = url.removeprefix("http://")
         host, port = address.split(":")
         async with await trio.open_tcp_stream(host, int(port)) as stream:
@@ -41,13 +41,13 @@ async def test_a_request_that_breaks_its_connection_breaks_nothing_else(
         nursery.cancel_scope.cancel()
 
 
-class LargePage(server.Pages):
+class LargePage(server.Endpoints):
     """A page that does not fit into the socket buffers."""
 
     def __init__(self):
         self.sent = trio.Event()
 
-    async def answer(self, _path):
+    async def respond(self, _path):
         return 200, server.TEXT, bytes(32 * 1024 * 1024)
 
     async def _respond(self, scope, send):

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from chronosdb.wire import partition_for
 from chronosdb.wire.limits import MAX_META_BYTES
-from tests.support.cluster_consumer import Attached, attached, publish
+from tests.support.cluster_consumer import ClusterConsumer, attached, publish
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import Delivery, event
 
@@ -19,7 +19,9 @@ PARTITIONS = 6
 async def letters(nodes: Cluster, ms: float = 3000) -> list[Delivery]:
     """What arrives for a new group of the dead-letter topic."""
     number = trio.current_time()
-    reader = Attached("reader", f"dead{number}", {n.name: await n.connect() for n in nodes.running})
+    reader = ClusterConsumer(
+        "reader", f"dead{number}", {n.name: await n.connect() for n in nodes.running}
+    )
     for node, client in reader.clients.items():
         reader.subscriptions[node] = await client.subscribe(
             reader.group, topic="t.dlq", member="reader"
@@ -45,7 +47,7 @@ async def test_dead_letters_find_their_topic_wherever_it_is_led(clock: MockClock
     async with cluster(clock) as nodes:
         await all_nacked(nodes)
         got = await letters(nodes)
-        info = await nodes.led("t.dlq")
+        info = await nodes.wait_for_leaders("t.dlq")
         assert set(nodes.any.view.topics["t"].leaders) - set(info.leaders)
         assert sorted(d.meta["message_id"] for d in got) == [f"e{p}" for p in range(PARTITIONS)]
         assert {d.meta["reason"] for d in got} == {"no good"}
@@ -65,7 +67,7 @@ async def test_dead_letters_wait_until_their_topic_can_be_reached(clock: MockClo
     """Then each arrives once, however often it was tried."""
     async with cluster(clock) as nodes:
         await nodes.topic("t.dlq", partitions=1)
-        lonely = (await nodes.led("t.dlq")).leaders[0]
+        lonely = (await nodes.wait_for_leaders("t.dlq")).leaders[0]
         nodes.hosts.isolate(lonely, [name for name in nodes.nodes if name != lonely])
         nodes.hosts.heal()
         await all_nacked(nodes)
@@ -80,7 +82,7 @@ async def test_a_partition_that_cannot_be_reached_keeps_no_letters_for_the_other
     async with cluster(clock) as nodes:
         await nodes.topic(replication=3, max_attempts=1)
         await nodes.topic("t.dlq", partitions=2, replication=1)
-        leaders = (await nodes.led("t.dlq")).leaders
+        leaders = (await nodes.wait_for_leaders("t.dlq")).leaders
         assert leaders[0] != leaders[1]
         keys = {partition_for(key, b"", 2): key for key in (b"a", b"b", b"c", b"d")}
         await nodes[leaders[1]].kill()

@@ -167,7 +167,7 @@ async def test_a_deletion_that_a_node_missed_is_done_again(clock: MockClock) -> 
             await client.call(m.DeleteGroup, "t", "g")
         assert failed.value.retryable
         nodes.hosts.heal()
-        await nodes.led()
+        await nodes.wait_for_leaders()
         assert len((await client.call(m.ListGroups, "t")).groups) == 1
         await client.call(m.DeleteGroup, "t", "g")
         assert (await client.call(m.ListGroups, "t")).groups == []
@@ -177,16 +177,16 @@ async def test_nobody_joins_a_group_that_is_being_changed(clock: MockClock) -> N
     """Not at any node; and only until the claim ends, which it does by itself."""
     async with cluster(clock) as nodes:
         await nodes.topic()
-        fanout = nodes["n1"].member.fanout
-        claim = f.ClaimGroup("t", "g", "token", 2000, False)
-        assert await fanout.everyone(claim, f.Claimed) == dict.fromkeys(
-            ("n1", "n2", "n3"), f.Claimed([])
+        fanout = nodes["n1"].mode.fanout
+        claim = f.LockGroup("t", "g", "token", 2000, False)
+        assert await fanout.request_all(claim, f.GroupLocked) == dict.fromkeys(
+            ("n1", "n2", "n3"), f.GroupLocked([])
         )
         client = await nodes["n3"].connect()
         with pytest.raises(Overloaded, match="being changed"):
             await client.subscribe("g")
-        another = f.ClaimGroup("t", "g", "other", 2000, False)
-        answers = await fanout.everyone(another, f.Claimed)
+        another = f.LockGroup("t", "g", "other", 2000, False)
+        answers = await fanout.request_all(another, f.GroupLocked)
         assert [type(answer) for answer in answers.values()] == [Overloaded] * 3
         await trio.sleep(2)
         await client.subscribe("g")
@@ -199,10 +199,10 @@ async def test_a_release_that_a_node_missed_keeps_nobody_out_for_long(
     async with cluster(clock) as nodes:
         await used(nodes)
 
-        async def missed(_peer: str, _message: f.ReleaseGroup) -> m.Message:
+        async def missed(_peer: str, _message: f.UnlockGroup) -> m.Message:
             raise Timeout("nobody heard this")
 
-        monkeypatch.setitem(nodes["n3"].member.fanout._handlers, f.ReleaseGroup, missed)
+        monkeypatch.setitem(nodes["n3"].mode.fanout._handlers, f.UnlockGroup, missed)
         await ask(nodes, "n1", m.ResetGroup, "t", "g", "earliest", False, False)
         client = await nodes["n3"].connect()
         with pytest.raises(Overloaded, match="being changed"):
@@ -215,9 +215,9 @@ async def test_the_claims_of_a_node_that_was_removed_keep_nobody_out(clock: Mock
     """It cannot release them any more: nobody hears it."""
     async with cluster(clock, "n1", "n2", "n3", "n4") as nodes, nodes.library() as db:
         await nodes.topic()
-        claim = f.ClaimGroup("t", "g", "token", 60_000, False)
-        answers = await nodes["n4"].member.fanout.everyone(claim, f.Claimed)
-        assert answers == dict.fromkeys(("n1", "n2", "n3", "n4"), f.Claimed([]))
+        claim = f.LockGroup("t", "g", "token", 60_000, False)
+        answers = await nodes["n4"].mode.fanout.request_all(claim, f.GroupLocked)
+        assert answers == dict.fromkeys(("n1", "n2", "n3", "n4"), f.GroupLocked([]))
         claimed_s = trio.current_time()
         await nodes["n4"].kill()
         client = await nodes["n3"].connect()
@@ -234,7 +234,7 @@ async def test_a_change_whose_claim_has_ended_does_nothing(clock: MockClock) -> 
     async with cluster(clock) as nodes:
         await used(nodes)
         late = f.EndGroup("t", "g", "token", list(range(PARTITIONS)))
-        answers = await nodes["n1"].member.fanout.everyone(late, f.GroupEnded)
+        answers = await nodes["n1"].mode.fanout.request_all(late, f.GroupEnded)
         assert [type(answer) for answer in answers.values()] == [Overloaded] * 3
         assert {p.position for p in (await described(nodes, "n1")).partitions} == {1}
 
@@ -244,7 +244,7 @@ async def test_a_group_that_was_deleted_under_its_member_is_made_again(clock: Mo
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         member = await attached(nodes, "a", mode="shared")
-        metadata = nodes.any.member.metadata
+        metadata = nodes.any.mode.metadata
         await metadata.submit(DeleteGroup("t", "g"))
         await trio.sleep(1)
         assert ("t", "g") in nodes[info.leaders[0]].view.groups
@@ -257,9 +257,9 @@ async def test_a_node_that_is_cut_off_does_not_answer_in_time(clock: MockClock) 
     async with cluster(clock) as nodes:
         await nodes.topic()
         nodes.hosts.isolate("n2", ["n1", "n3"])
-        fanout = nodes["n1"].member.fanout
+        fanout = nodes["n1"].mode.fanout
         with pytest.raises(Timeout) as failed:
-            await fanout.ask("n2", f.ListGroupParts("t"), f.GroupParts, within_ms=500)
+            await fanout.request("n2", f.ListGroupParts("t"), f.GroupParts, within_ms=500)
         assert failed.value.retryable
         nodes.hosts.heal()
 
@@ -267,10 +267,10 @@ async def test_a_node_that_is_cut_off_does_not_answer_in_time(clock: MockClock) 
 async def test_errors_of_another_node_are_the_errors_of_the_contract(clock: MockClock) -> None:
     """Also of this node, asked the same way; and what nobody answers is no silence."""
     async with cluster(clock) as nodes:
-        fanout = nodes["n1"].member.fanout
+        fanout = nodes["n1"].mode.fanout
         for node in ("n1", "n2"):
             with pytest.raises(NotFound, match="no topic"):
-                await fanout.ask(node, f.ListGroupParts("none"), f.GroupParts)
+                await fanout.request(node, f.ListGroupParts("none"), f.GroupParts)
 
 
 @pytest.mark.slow
@@ -280,7 +280,7 @@ async def test_a_deletion_waits_for_the_leader_that_needs_longest(
     """It refuses at first; then every partition has forgotten the group."""
     async with cluster(clock) as nodes:
         await used(nodes)
-        slow = nodes[nodes.any.view.topics["t"].leaders[0]].member.fanout
+        slow = nodes[nodes.any.view.topics["t"].leaders[0]].mode.fanout
         end = slow._handlers[f.EndGroup]
         tries = iter(range(2))
 

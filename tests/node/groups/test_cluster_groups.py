@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.support.cluster_consumer import Attached, assigned, attached, owners, publish
+from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, owners, publish
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import Delivery, event
 
@@ -55,10 +55,10 @@ async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(
         started = trio.current_time()
         before = nodes.any.view.version
         for number in range(100):
-            await Attached(f"m{number:02d}", "g", clients).attach("n1")
+            await ClusterConsumer(f"m{number:02d}", "g", clients).attach("n1")
         for node in ("n2", "n3"):
             for number in range(100):
-                await Attached(f"m{number:02d}", "g", clients).attach(node)
+                await ClusterConsumer(f"m{number:02d}", "g", clients).attach(node)
         while len(set(owners(nodes))) < 64:  # noqa: ASYNC110 - no event says so
             await trio.sleep(0.05)
         assert trio.current_time() - started < 5
@@ -74,7 +74,9 @@ async def test_members_with_names_too_long_for_one_command_share_all_partitions(
     async with cluster(clock, "n1") as nodes:
         await nodes.topic(partitions=150)
         clients = {"n1": await nodes["n1"].connect()}
-        members = [Attached(f"{n:03d}".ljust(128, "\N{BELL}"), "g", clients) for n in range(150)]
+        members = [
+            ClusterConsumer(f"{n:03d}".ljust(128, "\N{BELL}"), "g", clients) for n in range(150)
+        ]
         for member in members:
             await member.attach("n1")
         named = Counter(await settle(nodes))
@@ -189,12 +191,12 @@ async def test_assignments_stay_when_the_metadata_leader_changes(clock: MockCloc
             await attached(nodes, name, at=[node])
         await assigned(nodes, "a", "b", "c")
         before = await settle(nodes)
-        chief = await nodes.chief()
-        other = next(node for node in nodes.running if node is not chief)
+        raft_leader = await nodes.raft_leader()
+        other = next(node for node in nodes.running if node is not raft_leader)
         generation = other.view.groups["t", "g"].generation
-        await other.member.metadata.transfer(other.name)
+        await other.mode.metadata.transfer(other.name)
         await trio.sleep(5)
-        assert (await nodes.chief()) is other
+        assert (await nodes.raft_leader()) is other
         assert owners(nodes) == before
         assert other.view.groups["t", "g"].generation == generation
 

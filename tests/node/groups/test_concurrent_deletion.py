@@ -32,12 +32,12 @@ async def test_who_was_to_look_for_what_schedules_made_there_goes_on(clock: Mock
         async def opened(node: Node, before: object, partition: Partition) -> None:
             if partition.id.topic_id == info.id:
                 heirs.append(node)
-                await node.member.metadata.submit(DeleteTopic("brief", info.id))
+                await node.mode.metadata.submit(DeleteTopic("brief", info.id))
             assert callable(before)
             await before(partition)
 
         for node in nodes.running:
-            copies = node.member.copies
+            copies = node.mode.replica_manager
             copies.on_opened = partial(opened, node, copies.on_opened)
         await nodes[info.leaders[0]].kill()
         await trio.sleep(10)
@@ -59,7 +59,7 @@ async def test_who_was_to_begin_a_group_there_goes_on(clock: MockClock) -> None:
             led.append((node, partition))
 
         for node in nodes.running:
-            copies = node.member.copies
+            copies = node.mode.replica_manager
             copies.on_led = partial(begins, node, copies.on_led)
         await nodes[lost].kill()
         with trio.fail_after(10):
@@ -68,9 +68,9 @@ async def test_who_was_to_begin_a_group_there_goes_on(clock: MockClock) -> None:
         [(heir, partition)] = led
         followed = []
         for node in nodes.running:
-            followed.append(node.member.metadata._changed)
-            node.member.metadata._changed = trio.Event()
-        await heir.member.metadata.submit(DeleteTopic("t", info.id))
+            followed.append(node.mode.metadata._changed)
+            node.mode.metadata._changed = trio.Event()
+        await heir.mode.metadata.submit(DeleteTopic("t", info.id))
         partition.committer.pause(False)
         await trio.sleep(0.1)
         for changed in followed:
@@ -85,13 +85,13 @@ async def test_a_topic_that_was_made_anew_is_not_taken_for_the_one_to_be_deleted
     """The first to ask still waits for a node that is silent; who asks again does not."""
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=1)
-        chief = await nodes.chief()
-        asked, silent = (node for node in nodes.running if node is not chief)
-        nodes.hosts.isolate(silent.name, [asked.name, chief.name])
+        raft_leader = await nodes.raft_leader()
+        asked, silent = (node for node in nodes.running if node is not raft_leader)
+        nodes.hosts.isolate(silent.name, [asked.name, raft_leader.name])
         first, again = await asked.connect(), await asked.connect()
         late = first.number()
         await first.post(m.DeleteTopic(late, "t"))
-        while silent.name in asked.member.fanout.nodes():  # noqa: ASYNC110 - no event says so
+        while silent.name in asked.mode.fanout.nodes():  # noqa: ASYNC110 - no event says so
             await trio.sleep(0.05)
         await again.call(m.DeleteTopic, "t")
         await again.create_topic("t", 1)
@@ -116,7 +116,7 @@ async def test_a_group_that_was_made_anew_with_the_other_mode_is_served_in_that(
         await client.call(m.DeleteGroup, "t", "g")
         new = await attached(nodes, "new", mode=after, at=others)
         nodes.hosts.heal()
-        while (await nodes.led()).leaders[0] != leader:  # noqa: ASYNC110 - no event says so
+        while (await nodes.wait_for_leaders()).leaders[0] != leader:  # noqa: ASYNC110 - no event says so
             await trio.sleep(0.5)
         await new.attach(leader, mode=after)
         await trio.sleep(3)

@@ -10,7 +10,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 from tests.node.groups.test_cluster_dead_letters import letters
 from tests.node.schedules.test_cluster_schedules import assert_all_once, begun
-from tests.support.cluster_consumer import Attached, assigned, attached, owners, publish
+from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, owners, publish
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import Delivery, RawClient, event
 
@@ -22,11 +22,11 @@ async def took_over(nodes: Cluster, lost: str) -> None:
     with trio.fail_after(30):
         while lost in nodes.any.view.topics["t"].leaders:  # noqa: ASYNC110 - no event says so
             await trio.sleep(0.05)
-    await nodes.led()
+    await nodes.wait_for_leaders()
     await trio.sleep(1)
 
 
-async def dies(nodes: Cluster, lost: str, *members: Attached) -> None:
+async def dies(nodes: Cluster, lost: str, *members: ClusterConsumer) -> None:
     """A node, and with it its connections to members."""
     await nodes[lost].kill()
     for member in members:
@@ -128,7 +128,7 @@ async def test_dead_letters_survive_the_leader_of_their_topic(clock: MockClock) 
     async with cluster(clock) as nodes:
         await nodes.topic("t.dlq", partitions=1)
         await nodes.topic(partitions=PARTITIONS, max_attempts=1)
-        lost = (await nodes.led("t.dlq")).leaders[0]
+        lost = (await nodes.wait_for_leaders("t.dlq")).leaders[0]
         member = await attached(nodes, "a", mode="shared")
         for partition in range(PARTITIONS):
             await publish(nodes, partition, event(f"e{partition}"))
@@ -158,9 +158,9 @@ async def test_schedules_go_on_when_the_node_that_makes_events_dies(
         member = await begun(nodes)
         got = await member.drain(moment_ms)
         await member.ack(*got)
-        chief = await nodes.chief()
-        await chief.kill()
-        del member.clients[chief.name]
+        raft_leader = await nodes.raft_leader()
+        await raft_leader.kill()
+        del member.clients[raft_leader.name]
         got += await member.drain(20_000)
         stored = {d.message_id: d for d in got}
         assert len({(d.partition, d.offset) for d in got}) == len(stored)

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from chronosdb.client import Client, Conflict, GroupInfo, NotFound
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.runtime.future import told
+from chronosdb.node.runtime.future import await_callback
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import LeaseLost
 from tests.support.in_process import START_MS, Broker, topic_broker
@@ -435,7 +435,7 @@ async def test_who_joins_a_group_just_when_its_late_end_is_committed_is_served(
     monkeypatch.setattr(Partition, "create_group", created)
     async with topic_broker(clock, partitions=2) as (_, client):
         await settled_history(client, "a")
-        await told(partial(partitions[1].end_group, "g"))
+        await await_callback(partial(partitions[1].end_group, "g"))
         late.append(partitions[0])
         await client.subscribe()
         assert late == []

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 from chronosdb.wire.errors import ChronosError, Timeout
-from tests.support.cluster_consumer import Attached, assigned, attached, publish
+from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, publish
 from tests.support.in_cluster import Cluster, Node, cluster
 from tests.support.raw_client import Delivery, event
 from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrence, spec
@@ -29,7 +29,7 @@ async def careful(nodes: Cluster, name: str, leader: Node) -> tuple[bytes, Node]
     return key, nodes[other]
 
 
-async def new(member: Attached, ms: float) -> list[Delivery]:
+async def new(member: ClusterConsumer, ms: float) -> list[Delivery]:
     """What comes for the first time."""
     return [delivery for delivery in await member.drain(ms) if delivery.attempt == 1]
 
@@ -39,14 +39,14 @@ async def test_other_schedules_go_on(clock: MockClock) -> None:
     """They fire punctually and can be changed; that of the partition is made up when all are back."""
     async with cluster(clock) as nodes:
         await nodes.topic(replication=3)
-        chief = await nodes.chief()
-        key, lost = await careful(nodes, "careful", chief)
-        client = await chief.connect()
+        raft_leader = await nodes.raft_leader()
+        key, lost = await careful(nodes, "careful", raft_leader)
+        client = await raft_leader.connect()
         stuck = msgspec.structs.replace(spec(every_ms=SECOND_MS, key=key), topic="careful")
         await client.call(m.PutSchedule, "stuck", stuck, False)
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
         await lost.kill()
-        await nodes.led()
+        await nodes.wait_for_leaders()
         await trio.sleep(10)
         member = await attached(nodes, "a", mode="shared")
         await new(member, SECOND_MS)
@@ -64,9 +64,9 @@ async def test_other_schedules_go_on(clock: MockClock) -> None:
 async def test_what_waited_is_stored_once(clock: MockClock) -> None:
     """However often it was tried meanwhile."""
     async with cluster(clock) as nodes:
-        chief = await nodes.chief()
-        key, lost = await careful(nodes, "t", chief)
-        client = await chief.connect()
+        raft_leader = await nodes.raft_leader()
+        key, lost = await careful(nodes, "t", raft_leader)
+        client = await raft_leader.connect()
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS, key=key), False)
         await trio.sleep(5)
         await lost.kill()
@@ -83,7 +83,7 @@ async def test_what_waited_is_stored_once(clock: MockClock) -> None:
 async def test_dead_letters_of_other_topics_arrive(clock: MockClock) -> None:
     """One that cannot be stored does not keep them."""
     async with cluster(clock) as nodes:
-        one = await nodes.chief()
+        one = await nodes.raft_leader()
         key, lost = await careful(nodes, "t.dlq", one)
         for name in ("t", "u"):
             await nodes.topic(name, PARTITIONS, replication=3, max_attempts=1)
@@ -91,11 +91,11 @@ async def test_dead_letters_of_other_topics_arrive(clock: MockClock) -> None:
         await lost.kill()
         client = await one.connect()
         for name in ("t", "u"):
-            partition = (await nodes.led(name)).leaders.index(one.name)
+            partition = (await nodes.wait_for_leaders(name)).leaders.index(one.name)
             await client.subscribe(topic=name)
             await client.publish(event(name, key=key), topic=name, partition=partition)
             await client.nack(await client.next_event())
-        reader = await nodes[(await nodes.led("u.dlq")).leaders[0]].connect()
+        reader = await nodes[(await nodes.wait_for_leaders("u.dlq")).leaders[0]].connect()
         await reader.subscribe(topic="u.dlq")
         assert (await reader.next_event(within_ms=20_000)).meta["message_id"] == "u"
 
@@ -104,7 +104,7 @@ async def test_dead_letters_of_other_topics_arrive(clock: MockClock) -> None:
 async def test_who_joins_a_group_that_could_not_be_deleted_is_sent_events(clock: MockClock) -> None:
     """From where the group was, also when its end, which waited for the replica, is committed after that."""
     async with cluster(clock) as nodes:
-        one = await nodes.chief()
+        one = await nodes.raft_leader()
         key, lost = await careful(nodes, "t", one)
         partition = partition_for(key, b"", PARTITIONS)
         client = await one.connect()
@@ -119,7 +119,7 @@ async def test_who_joins_a_group_that_could_not_be_deleted_is_sent_events(clock:
         await client.subscribe()
         lost.launch()
         await lost.settled()
-        await nodes.led()
+        await nodes.wait_for_leaders()
         await client.publish(event("new"), partition=partition)
         got = await client.next_event(within_ms=20_000)
         assert got.message_id == "new"
@@ -131,11 +131,11 @@ async def test_who_joins_a_group_that_could_not_be_deleted_is_sent_events(clock:
 async def test_a_new_group_is_sent_what_other_partitions_have(clock: MockClock) -> None:
     """Though its node leads one that cannot take the group in; that follows when the replica is back."""
     async with cluster(clock) as nodes:
-        one = await nodes.chief()
+        one = await nodes.raft_leader()
         key, lost = await careful(nodes, "t", one)
         await lost.kill()
         await trio.sleep(10)
-        info = await nodes.led()
+        info = await nodes.wait_for_leaders()
         whole = next(
             p
             for p, replicas in enumerate(info.replicas)
@@ -148,7 +148,7 @@ async def test_a_new_group_is_sent_what_other_partitions_have(clock: MockClock) 
         assert (await client.next_event()).message_id == "e"
         lost.launch()
         await lost.settled()
-        await nodes.led()
+        await nodes.wait_for_leaders()
         await client.publish(event("f"), partition=partition_for(key, b"", PARTITIONS))
         assert (await client.next_event(within_ms=20_000)).message_id == "f"
 
@@ -157,7 +157,7 @@ async def test_a_new_group_is_sent_what_other_partitions_have(clock: MockClock) 
 async def test_who_joins_such_a_group_need_not_own_the_partition(clock: MockClock) -> None:
     """Its owner is attached elsewhere when the end is committed; who is here leaves in order, and returns."""
     async with cluster(clock) as nodes:
-        one = await nodes.chief()
+        one = await nodes.raft_leader()
         key, lost = await careful(nodes, "t", one)
         partition = partition_for(key, b"", PARTITIONS)
         [other] = {*nodes.nodes} - {one.name, lost.name}

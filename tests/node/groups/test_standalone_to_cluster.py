@@ -40,7 +40,7 @@ async def grow(nodes: Cluster, db: Client) -> None:
         await db.cluster.add(name, f"{name}:9001")
         node = nodes[name]
         del node.settings["initial_cluster"]
-        node.settings |= {"join": _FIRST, "cluster_name": n1.member.cluster_id}
+        node.settings |= {"join": _FIRST, "cluster_name": n1.mode.cluster_id}
         await node.start()
     await db.cluster.set_replication("t", 3)
     with trio.fail_after(60):
@@ -61,7 +61,7 @@ async def test_a_consumer_from_before_is_one_member_at_all_nodes() -> None:
                 await found(nodes)
                 await grow(nodes, db)
                 await db.cluster.transfer("n2", topic="t", partition=1)
-                while (await nodes.led()).leaders[1] != "n2":  # noqa: ASYNC110 - no event says so
+                while (await nodes.wait_for_leaders()).leaders[1] != "n2":  # noqa: ASYNC110 - no event says so
                     await trio.sleep(0.1)
                 await trio.sleep(1)
                 for number in range(4 * PARTITIONS):

@@ -9,8 +9,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from chronosdb.node.health import overview
 from chronosdb.node.health.alerts import rule_file
 from chronosdb.node.health.availability import metadata_problems
-from chronosdb.node.health.report import PROBLEMS_PER_KIND, bounded, problem_figure
-from chronosdb.node.monitoring.prometheus import figures_page
+from chronosdb.node.health.report import PROBLEMS_PER_KIND, bounded, problem_metric
+from chronosdb.node.monitoring.prometheus import metrics_page
 from chronosdb.wire.problems import ProblemKind
 from tests.node.controller.test_operations import latecomer, state, until_healthy
 from tests.node.partition.test_retention import NODE, SHORT, all_of, days
@@ -76,7 +76,7 @@ async def test_a_leader_that_cannot_commit(clock):
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1, replication=2, min_insync=2)
         [follower] = set(info.replicas[0]) - {info.leaders[0]}
-        await nodes[info.leaders[0]].member.metadata.transfer(info.leaders[0])
+        await nodes[info.leaders[0]].mode.metadata.transfer(info.leaders[0])
         await nodes[follower].kill()
         await trio.sleep(3)
         assert (await problems(nodes.any))["no_quorum"].topic == "t"
@@ -171,7 +171,7 @@ def test_many_problems_of_one_kind_hide_no_other_kind():
 
 @pytest.mark.parametrize("kind", ProblemKind)
 def test_each_kind_raises_exactly_its_alert_and_is_documented(kind):
-    page = figures_page([problem_figure([kind.problem("x")])]).decode()
+    page = metrics_page([problem_metric([kind.problem("x")])]).decode()
     assert alerting(page) == {kind.code: kind.severity}
     assert f"| `{kind.code}` | {kind.severity} | {kind.alert_after} |" in read("docs/monitoring.md")
 

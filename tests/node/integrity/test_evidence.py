@@ -4,10 +4,10 @@ import shutil
 
 import pytest
 
-from chronosdb.node.controller.election_rules import Standing, winner
+from chronosdb.node.controller.election_rules import ReplicaPosition, winner
 from chronosdb.node.integrity.watermarks import LogWatermarks, Mark, Watermarks
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.views.epochs import Extent, agreement, before_fork
+from chronosdb.node.partition.views.epochs import Extent, before_fork, common_prefix_end
 from chronosdb.node.replication.messages import Trust
 from chronosdb.raft.consensus.restricted_vote import RestrictedVote
 from chronosdb.testing.memory_disk import MemoryDisk
@@ -24,7 +24,7 @@ def commit_one(disk):
     log = Log.open(disk, "/log", LogOptions(), log_id=LOG_ID)
     watermarks(disk).track(log, 0)
     disk.calls.clear()
-    log.append([records.epoch_begins("a", 0, 2)])
+    log.append([records.epoch_start("a", 0, 2)])
     log.sync()
     return log.end_lsn
 
@@ -77,8 +77,8 @@ def test_a_file_keeps_its_identity_when_its_directory_moves_but_not_when_copied(
     ],
 )
 def test_unverified_replicas_count_only_when_nobody_is_left_to_wait_for(trusts, elected):
-    standings = {"abc"[n]: Standing(1, n, trust) for n, trust in enumerate(trusts)}
-    assert winner("abc", standings, "abc") == elected
+    positions = {"abc"[n]: ReplicaPosition(1, n, trust) for n, trust in enumerate(trusts)}
+    assert winner("abc", positions, "abc") == elected
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_unverified_replicas_count_only_when_nobody_is_left_to_wait_for(trusts, 
 def test_two_uses_of_an_epoch_differ_by_start_or_fingerprint(start, fingerprints, shared):
     leader = Extent(0, 300, [(1, 0), (2, 100)], {2: 7})
     follower = Extent(0, 400, [(1, 0), (2, start)], fingerprints)
-    assert agreement(leader, before_fork(leader, follower)) == shared
+    assert common_prefix_end(leader, before_fork(leader, follower)) == shared
 
 
 def test_a_restricted_voter_follows_no_leader_that_it_may_have_deposed():

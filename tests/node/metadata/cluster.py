@@ -9,11 +9,15 @@ from typing import Final, TypeAlias
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.datadir.bootstrap_record import Charter, read_charter, write_charter
+from chronosdb.node.datadir.bootstrap_record import (
+    BootstrapRecord,
+    read_bootstrap_record,
+    write_bootstrap_record,
+)
 from chronosdb.node.metadata.metadata import Cluster, Metadata
-from chronosdb.node.peers.handshake import Self
+from chronosdb.node.peers.handshake import LocalNode
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import Options
@@ -70,7 +74,7 @@ class Machine:
         return self.life.metadata
 
     def set_up(self, others: Sequence[str], *, joins: bool = False) -> None:
-        write_charter(
+        write_bootstrap_record(
             self.disk,
             "/d/charter",
             self.world.random,
@@ -83,21 +87,23 @@ class Machine:
 
     async def start(self) -> None:
         assert self.life is None
-        charter = read_charter(self.disk, "/d/charter")
-        assert charter is not None
-        self.life = await self._life(charter)
+        bootstrap_record = read_bootstrap_record(self.disk, "/d/charter")
+        assert bootstrap_record is not None
+        self.life = await self._life(bootstrap_record)
         self.world.nursery.start_soon(self.life.run)
 
-    async def _life(self, charter: Charter) -> Life:
+    async def _life(self, bootstrap_record: BootstrapRecord) -> Life:
         world = self.world
         env = Environment(
             clock=Clock(WallClock(START_MS)), disk=self.disk, random=Random(world.random.random())
         )
         network = world.hosts.at(self.name)
-        me = Self(charter.cluster_id, self.name, charter.birth, SECRET)
+        me = LocalNode(bootstrap_record.cluster_id, self.name, bootstrap_record.birth, SECRET)
         peers = Peers(me, network, env.random)
         listeners = await network.listen(self.name, 1)
-        cluster = Cluster(charter, peers, Calls(peers, env.random), listeners, world.options)
+        cluster = Cluster(
+            bootstrap_record, peers, RpcEndpoint(peers, env.random), listeners, world.options
+        )
         metadata = Metadata(env, "/d", self.name, cluster)
         return Life(metadata, self.services(env, cluster, metadata))
 

@@ -18,11 +18,11 @@ import time
 import trio
 
 from chronosdb.node.configuration.secret import check_secret
-from chronosdb.node.datadir.bootstrap_record import read_charter, write_charter
+from chronosdb.node.datadir.bootstrap_record import read_bootstrap_record, write_bootstrap_record
 from chronosdb.node.metadata.metadata import Cluster, Metadata
-from chronosdb.node.peers.handshake import Self
+from chronosdb.node.peers.handshake import LocalNode
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.runtime.environment import Environment, TcpNetwork
 from chronosdb.raft import CreateTopic, Noop
 from chronosdb.wire.errors import ChronosError
@@ -106,7 +106,7 @@ async def main(directory: str, name: str, port: int, others: dict[str, str]) -> 
     env = Environment()
     path = f"{directory}/charter"
     if not env.disk.exists(path):
-        write_charter(
+        write_bootstrap_record(
             env.disk,
             path,
             env.random,
@@ -116,13 +116,17 @@ async def main(directory: str, name: str, port: int, others: dict[str, str]) -> 
             peers=others,
             joins=False,
         )
-    charter = read_charter(env.disk, path)
-    assert charter is not None
+    bootstrap_record = read_bootstrap_record(env.disk, path)
+    assert bootstrap_record is not None
     check_secret(HOST, SECRET)
     network = TcpNetwork()
-    peers = Peers(Self(charter.cluster_id, name, charter.birth, SECRET), network, env.random)
+    peers = Peers(
+        LocalNode(bootstrap_record.cluster_id, name, bootstrap_record.birth, SECRET),
+        network,
+        env.random,
+    )
     listeners = await network.listen(HOST, port)
-    cluster = Cluster(charter, peers, Calls(peers, env.random), listeners)
+    cluster = Cluster(bootstrap_record, peers, RpcEndpoint(peers, env.random), listeners)
     await Member(Metadata(env, directory, name, cluster), name).run()
 
 

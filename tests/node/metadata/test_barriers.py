@@ -33,7 +33,7 @@ async def test_who_comes_too_late_waits_for_the_next(autojump_clock: MockClock) 
 
     async def one(after_s: float) -> None:
         await trio.sleep(after_s)
-        await barriers.pass_one()
+        await barriers.wait()
         ended_s.append(trio.current_time() - began_s)
 
     async with trio.open_nursery() as nursery:
@@ -53,7 +53,7 @@ async def test_a_failed_step_fails_all_who_shared_it(autojump_clock: MockClock) 
     async def one() -> None:
         await trio.sleep(autojump_clock.rate)
         with pytest.raises(Overloaded) as caught:
-            await barriers.pass_one()
+            await barriers.wait()
         failed.append(caught.value)
 
     async with trio.open_nursery() as nursery:
@@ -61,7 +61,7 @@ async def test_a_failed_step_fails_all_who_shared_it(autojump_clock: MockClock) 
             nursery.start_soon(one)
     assert len(set(map(id, failed))) == 3
     step.fails = False
-    await barriers.pass_one()
+    await barriers.wait()
 
 
 async def test_a_cancelled_runner_leaves_the_round_to_another(autojump_clock: MockClock) -> None:
@@ -70,10 +70,10 @@ async def test_a_cancelled_runner_leaves_the_round_to_another(autojump_clock: Mo
     barriers = Barriers(step)
     began_s = autojump_clock.current_time()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(barriers.pass_one)
+        nursery.start_soon(barriers.wait)
         await trio.sleep(0.1)
         with trio.move_on_after(0.2):
-            await barriers.pass_one()
-        nursery.start_soon(barriers.pass_one)
-        await barriers.pass_one()
+            await barriers.wait()
+        nursery.start_soon(barriers.wait)
+        await barriers.wait()
     assert trio.current_time() - began_s < 4

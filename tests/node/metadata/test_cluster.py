@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.peers.peers import Expelled
+from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.raft import (
     AdmitNode,
     CreateTopic,
@@ -223,7 +223,7 @@ async def test_a_node_joins_votes_and_the_old_ones_can_go(autojump_clock: MockCl
             await trio.sleep(3)
             life = cluster[old].life
             assert life is not None
-            assert [type(error) for error in life.errors] == [Expelled]
+            assert [type(error) for error in life.errors] == [RemovedFromCluster]
             del cluster.machines[old]
         assert {m.name for m in cluster.running} == {"d", "e", "f"}
         view = await cluster["f"].metadata.read()
@@ -320,7 +320,7 @@ async def test_a_removed_node_that_starts_again_is_told(autojump_clock: MockCloc
         await gone.life.ended.wait()
         (error,) = gone.life.errors
         gone.life = None
-        assert isinstance(error, Expelled)
+        assert isinstance(error, RemovedFromCluster)
         assert "removed from this cluster" in str(error)
         assert cluster.leaders() == [leader]
 
@@ -338,7 +338,7 @@ async def test_an_empty_disk_under_an_old_name_is_refused(autojump_clock: MockCl
         await wiped.life.ended.wait()
         (error,) = wiped.life.errors
         wiped.life = None
-        assert isinstance(error, Expelled)
+        assert isinstance(error, RemovedFromCluster)
         assert "another data directory" in str(error)
 
 

@@ -80,7 +80,7 @@ async def test_an_old_node_blocks_finalizing_and_new_commands(autojump_clock):
         with pytest.raises(Conflict, match="updating a topic needs feature level 1"):
             await db.update_topic("t", max_attempts=1)
         with pytest.raises(Conflict, match="needs feature level 1"):
-            await nodes["n2"].member.metadata.submit(UpdateTopic("t", 1, {}, {}))
+            await nodes["n2"].mode.metadata.submit(UpdateTopic("t", 1, {}, {}))
         assert levels(nodes) == {0}
 
 
@@ -112,7 +112,7 @@ async def test_every_node_refuses_a_rollback_before_the_level_is_committed(
         await roll(nodes, "n3")
         monkeypatch.setattr(Finalizer, "_commit", interrupted)
         with pytest.raises(Timeout, match="interrupted"):
-            await nodes.any.member._finalizer.finalize()
+            await nodes.any.mode._finalizer.finalize()
         for node in nodes.running:
             await node.kill()
             with pytest.raises(ConfigError, match="has format 2"):
@@ -147,6 +147,6 @@ async def test_a_standalone_node_finalizes_at_start_unless_disabled(
 
 async def test_the_level_never_decreases(autojump_clock):
     async with broker(autojump_clock) as node:
-        metadata = node.node.member.metadata
+        metadata = node.node.mode.metadata
         await metadata.submit(PutClusterSettings({"feature_level": 0}))
         assert metadata.view.feature_level == LATEST_LEVEL

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
-from chronosdb.node.partition.stored.carry_index import CarriedIndex
+from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import EventReader
-from chronosdb.node.partition.trimming.prefix import Prefix, Room
+from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix
 from chronosdb.sched import PendingSet
 from chronosdb.wal import Draft, Log, LogOptions, MemoryKV, OutOfRange
 from chronosdb.wire import EventBatch, Row, encode_batch
@@ -67,10 +67,12 @@ def test_what_is_neither_fired_nor_cancelled_is_carried_whole(
     gone = PendingSet()
     gone.add_many(offsets(*cancelled))
     log = log_of(*drafts)
-    loads = [load for load in Prefix(log, log.end_lsn, gone, Room(load_bytes)).loads() if load]
+    loads = [
+        load for load in Prefix(log, log.end_lsn, gone, CarryBudget(load_bytes)).loads() if load
+    ]
     wanted = sorted(set(range(count)) - fired - cancelled)
     assert [o for load in loads for o in load.offsets.tolist()] == wanted
-    index = CarriedIndex(MemoryKV(), log)
+    index = CarryIndex(MemoryKV(), log)
     carries = {}
     for load in loads:
         assert load.nbytes <= load_bytes + 8 or len(load.offsets) == 1
@@ -111,7 +113,7 @@ def test_what_was_over_when_it_was_carried_is_not_carried_again() -> None:
     assert second.offsets.tolist() == [0, 2]
 
 
-def carry_all(log: Log, index: CarriedIndex) -> int:
+def carry_all(log: Log, index: CarryIndex) -> int:
     """What a pass over all of the log does; the lsn of its record."""
     [load] = [one for one in Prefix(log, log.end_lsn, PendingSet()).loads() if one]
     mask = np.ones(len(load.offsets), np.bool_)
@@ -123,7 +125,7 @@ def carry_all(log: Log, index: CarriedIndex) -> int:
 def test_a_record_is_found_before_and_after_a_checkpoint() -> None:
     """And rows of older ones are removed without harming those of the newest."""
     log = log_of(batch(0, [1] * 10))
-    index = CarriedIndex(MemoryKV(), log)
+    index = CarryIndex(MemoryKV(), log)
     lsns = [carry_all(log, index) for _ in range(2)]
     assert index.find(3) == lsns[1]
     store = index._store
@@ -140,7 +142,7 @@ def test_a_record_is_found_before_and_after_a_checkpoint() -> None:
 def test_a_pass_that_was_given_up_hides_nothing() -> None:
     """What it did not carry, because that had fired, is still found in the record of an earlier pass."""
     log = log_of(batch(0, [1] * 8))
-    index = CarriedIndex(MemoryKV(), log)
+    index = CarryIndex(MemoryKV(), log)
     first = carry_all(log, index)
     for over in ([1], [4, 7]):
         index._store.write(index.begin_checkpoint())
@@ -156,7 +158,7 @@ def test_a_pass_that_was_given_up_hides_nothing() -> None:
 def test_an_event_is_read_while_the_record_that_held_it_is_deleted() -> None:
     """By another thread; the event was carried again before."""
 
-    class Late(CarriedIndex):
+    class Late(CarryIndex):
         def find(self, offset: int) -> int | None:
             lsn = super().find(offset)
             log.drop_before(log.segments()[-1].start.lsn)

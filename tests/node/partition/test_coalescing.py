@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.writing.coalescing import JOINED_BYTES, Published, join_small
+from chronosdb.node.partition.writing.coalescing import COALESCED_BYTES, Published, coalesce
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
@@ -23,7 +23,7 @@ from tests.support.raw_client import event
 
 #: A write group: how many events each publish has, and of what size; None: another record.
 GROUPS = st.lists(
-    st.none() | st.tuples(st.integers(1, 3), st.sampled_from([1, 100, JOINED_BYTES // 2])),
+    st.none() | st.tuples(st.integers(1, 3), st.sampled_from([1, 100, COALESCED_BYTES // 2])),
     max_size=12,
 )
 SETTLED = Draft(kind=Kind.SETTLE, ts_ms=5, body=(b"x",), epoch=7)
@@ -59,7 +59,7 @@ def events(published: Sequence[Published]) -> list[tuple[int, bytes, int, bytes]
 @given(GROUPS)
 def test_joining_changes_no_event_and_no_order(group: list[tuple[int, int] | None]) -> None:
     drafts, published = written(group)
-    joined_drafts, joined = join_small(drafts, published)
+    joined_drafts, joined = coalesce(drafts, published)
     assert events(joined) == events(published)
     assert all(ids == stored.ids() for stored, ids in joined)
     bodies = [draft.body[0] for draft in joined_drafts if draft.kind == Kind.PUBLISH]
@@ -73,10 +73,10 @@ def test_joining_changes_no_event_and_no_order(group: list[tuple[int, int] | Non
 def test_neighbours_stay_apart_only_where_they_are_too_large_together(
     group: list[tuple[int, int] | None],
 ) -> None:
-    drafts, _ = join_small(*written(group))
+    drafts, _ = coalesce(*written(group))
     for first, second in pairwise(drafts):
         if first.kind == second.kind == Kind.PUBLISH:
-            assert len(first.body[0]) + len(second.body[0]) > JOINED_BYTES
+            assert len(first.body[0]) + len(second.body[0]) > COALESCED_BYTES
 
 
 async def test_each_publish_of_a_joined_record_has_its_own_answer(clock: MockClock) -> None:

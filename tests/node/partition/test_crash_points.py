@@ -11,12 +11,12 @@ import pytest
 from trio.testing import MockClock
 
 from chronosdb.wire.errors import Overloaded
-from tests.support.checking_client import Witness
+from tests.support.checking_client import CheckingClient
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.raw_client import event
 
 
-async def scenario(node: Broker, witness: Witness) -> None:
+async def scenario(node: Broker, witness: CheckingClient) -> None:
     """Publishes, fires, acks, nacks, checkpoints, stops and starts again: about 15 seconds."""
     await witness.connect()
     await witness.publish(*(event(f"a{i}", START_MS + 1000 * i, b"x" * 600) for i in range(4)))
@@ -42,7 +42,7 @@ async def test_a_power_cut_at_any_disk_call_breaks_no_promise(clock: MockClock, 
     """With everything lost that was not synced, or any part of it kept."""
     for n in count(1):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:
-            witness = Witness(node)
+            witness = CheckingClient(node)
             node.disk.cut_power_at(n)
             reached = not await node.survives(scenario(node, witness))
             await node.crash(Random(n) if torn else None)
@@ -63,7 +63,7 @@ async def test_an_error_at_any_disk_call_breaks_no_promise(clock: MockClock, cod
     """
     for n in count(1):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:
-            witness = Witness(node)
+            witness = CheckingClient(node)
             node.disk.fail_at(n, code)
             with suppress(Overloaded):  # "no space" may be said, and waited out
                 await node.survives(scenario(node, witness))

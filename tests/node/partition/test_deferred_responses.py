@@ -9,7 +9,7 @@ import trio.testing
 from trio.testing import MockClock
 
 from chronosdb.node.partition.writing.acks import Replication
-from chronosdb.node.partition.writing.deferred_responses import LateAnswers
+from chronosdb.node.partition.writing.deferred_responses import DeferredResponses
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.wire.errors import Timeout
 from tests.node.replication.cluster import publish_to_all, world
@@ -21,7 +21,7 @@ class Replicas:
     def __init__(self) -> None:
         self.level = trio.Event()
 
-    async def everywhere(self, _lsn: int) -> None:
+    async def fully_replicated(self, _lsn: int) -> None:
         """Wait for that."""
         await self.level.wait()
 
@@ -29,7 +29,7 @@ class Replicas:
 async def test_taken_at_the_moment_they_could_be_answered() -> None:
     """A leader that is deposed just when all replicas have an event answers it once, and lives on."""
     replicas = Replicas()
-    late = LateAnswers(cast("Replication", replicas))
+    late = DeferredResponses(cast("Replication", replicas))
     proposal = cast("Proposal", object())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(late.run)

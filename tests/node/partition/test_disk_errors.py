@@ -11,7 +11,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.raft import MetadataFailedError
-from chronosdb.wal import LogDamaged, LogFailed
+from chronosdb.wal import LogCorrupt, LogFailed
 from chronosdb.wire.errors import InvalidArgument, Overloaded
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
@@ -93,7 +93,7 @@ async def test_damage_in_the_middle_stops_the_start_and_changes_nothing(clock: M
         at = node.disk.size(LOG) // 2
         whole = node.disk.read_file(LOG)
         node.disk.damage(LOG, at, bytes([whole[at] ^ 1]))
-        with pytest.raises(LogDamaged, match="1-0"):
+        with pytest.raises(LogCorrupt, match="1-0"):
             await node.start()
         node.disk.damage(LOG, at, whole[at : at + 1])
         assert node.disk.read_file(LOG) == whole

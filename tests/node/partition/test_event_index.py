@@ -9,10 +9,10 @@ from chronosdb.node.partition.index.builder import Builder
 from chronosdb.node.partition.index.event_index import EventIndex
 from chronosdb.node.partition.index.lookup import Lookup
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.carry_index import CarriedIndex
+from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.wal import DamagedRecord, Log, LogOptions, MemoryKV
+from chronosdb.wal import CorruptRecord, Log, LogOptions, MemoryKV
 from chronosdb.wire import EventBatch, Row, encode_batch
 
 NOW_MS = 1000
@@ -42,7 +42,7 @@ class Indexed:
             self.index.delete(self.index.add(builder.result))
 
     def pages(self, offsets, nbytes=1 << 30):
-        reader = EventReader(self.log, CarriedIndex(MemoryKV(), self.log))
+        reader = EventReader(self.log, CarryIndex(MemoryKV(), self.log))
         return Lookup(self.index).read(reader, np.array(offsets), nbytes)
 
     def check(self, offsets):
@@ -114,7 +114,7 @@ def test_a_corrupt_body_in_the_log_is_an_error():
     it.build(may_copy=False)
     [path] = [path for path in it.disk.files() if path.endswith(".log")]
     it.disk.flip_bit(path, it.disk.read_file(path).index(it.rows[7].payload))
-    with pytest.raises(DamagedRecord):
+    with pytest.raises(CorruptRecord):
         it.pages([7])
 
 

@@ -13,7 +13,7 @@ import pytest
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.records import GroupStands, Kind, RetryRow, SettleReason
+from chronosdb.node.partition.stored.records import GroupSnapshot, Kind, RetryRow, SettleReason
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.sched import Cursor
 from chronosdb.wal import Draft, KeyValue, Log, LogOptions, MemoryKV, Record
@@ -43,7 +43,7 @@ def life() -> list[Draft]:
     second = T_MS + 1000
     moved = due({2: T_MS + 9000})
     return [
-        records.epoch_begins("n1", T_MS, 1),
+        records.epoch_start("n1", T_MS, 1),
         records.publish(batch(), T_MS, 1),
         records.group("billing", 0, T_MS, 1),
         records.fire(due({1: T_MS, 0: second}), second, 1),
@@ -63,12 +63,12 @@ def carried() -> Draft:
     return load.draft(load.due_ms, np.zeros(2, np.bool_), T_MS + 1000, 1)
 
 
-def billing() -> GroupStands:
+def billing() -> GroupSnapshot:
     """The group after all of it."""
     retries = records.retries("billing", [RetryRow(0, 2, T_MS + 2000, 1)])
     cursor = Cursor(0)
     cursor.settle(1, 2)
-    return GroupStands(retries, cursor.to_bytes(), T_MS)
+    return GroupSnapshot(retries, cursor.to_bytes(), T_MS)
 
 
 def due(times: dict[int, int]) -> Due:

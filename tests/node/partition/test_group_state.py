@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.records import GroupStands, RetryRow
+from chronosdb.node.partition.stored.records import GroupSnapshot, RetryRow
 from chronosdb.node.partition.views.state import GroupState
 from tests.node.partition.test_dedup_expiry import Life
 
@@ -18,13 +18,13 @@ def test_a_checkpoint_keeps_nobody_waiting_for_a_groups_retries(
     life.write(records.group("g", 0, 0, 1))
     life.write(records.retry("g", [RetryRow(7, 2, 1000, 1)], 0, 1))
     encoded: list[str] = []
-    stands = GroupState.stands
+    stands = GroupState.snapshot
 
-    def noted(group: GroupState, name: str) -> GroupStands:
+    def noted(group: GroupState, name: str) -> GroupSnapshot:
         encoded.append(name)
         return stands(group, name)
 
-    monkeypatch.setattr(GroupState, "stands", noted)
+    monkeypatch.setattr(GroupState, "snapshot", noted)
     checkpoint = life.state.begin_checkpoint()
     assert encoded == []
     group = life.state.groups["g"]

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chronosdb.node.partition.writing.counters import DiskCounters
-from chronosdb.node.partition.writing.disk_monitor import DiskWatch
+from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.wal import Log
 
@@ -59,7 +59,7 @@ class SlowLog:
 def test_a_slow_disk_is_reported_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     """Every fsync is timed; those over a second are said, but not over and over."""
     log, counters = SlowLog(), DiskCounters(sync_s=Histogram((1.0,)))
-    watch = DiskWatch("orders/3", cast("Log", log), counters)
+    watch = DiskMonitor("orders/3", cast("Log", log), counters)
     said = []
     with caplog.at_level(logging.WARNING):
         for takes_s in (0.5, 2.0, 50.0, 9.0, 3.0):
@@ -79,7 +79,7 @@ def test_a_full_disk_is_reported_when_it_begins_and_when_it_ends(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Publishers that insist do not fill the log of the process as well."""
-    watch = DiskWatch("orders/3", cast("Log", SlowLog()), DiskCounters())
+    watch = DiskMonitor("orders/3", cast("Log", SlowLog()), DiskCounters())
     with caplog.at_level(logging.INFO):
         watch.stored()
         for _ in range(3):

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.runtime import errors
 from chronosdb.testing.memory_disk import MemoryFile
-from chronosdb.wal import DamagedRecord, UnreadableRecord
+from chronosdb.wal import CorruptRecord, UnreadableRecord
 from chronosdb.wire.errors import ChronosError
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
@@ -69,7 +69,7 @@ async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(
 
 
 def test_a_client_can_tell_a_failed_read_from_damage() -> None:
-    unreadable = errors.of_log(UnreadableRecord(84, "the disk cannot be read: I/O error"))
-    damaged = errors.of_log(DamagedRecord(84, "its checksum does not match its bytes"))
+    unreadable = errors.from_log_error(UnreadableRecord(84, "the disk cannot be read: I/O error"))
+    damaged = errors.from_log_error(CorruptRecord(84, "its checksum does not match its bytes"))
     assert str(unreadable).startswith("reading the log failed: no valid record at lsn 84")
     assert str(damaged).startswith("the log is damaged: no valid record at lsn 84")

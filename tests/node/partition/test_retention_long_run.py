@@ -27,8 +27,8 @@ async def test_a_partition_that_waits_for_replicas_does_not_keep_the_others(
             for n in range(20):
                 await client.publish(event(f"{n}", None, b"x" * 2000), partition=partition)
         assert node.node is not None
-        assert node.node.member is not None
-        waiting, _ = node.node.member.holding.open_partitions()
+        assert node.node.mode is not None
+        waiting, _ = node.node.mode.partition_manager.open_partitions()
         waiting.committer.pause(paused=True)
         await node.advance(4 * DAY_MS)
         await node.wait(HOUR_MS)

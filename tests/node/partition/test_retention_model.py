@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from chronosdb.node.partition.trimming.trimmer import RetentionLimits, may_go
+from chronosdb.node.partition.trimming.trimmer import RetentionLimits, may_delete
 from chronosdb.wal import Point, SegmentInfo
 from tests.support.in_process import START_MS, broker
 from tests.support.partition_log import open_log
@@ -91,7 +91,7 @@ def test_only_what_nothing_needs_may_go(
 ) -> None:
     """A prefix of whole segments, never the last, each for a reason; the one behind has none."""
     now_ms, window_lsn, position = at
-    gone = may_go(segments, limits, now_ms, window_lsn=window_lsn, position=position)
+    gone = may_delete(segments, limits, now_ms, window_lsn=window_lsn, position=position)
     assert list(gone) == segments[: len(gone)]
     assert len(gone) < len(segments)
 

@@ -144,7 +144,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     @precondition(lambda self: self.saving is None and self.loading is None)
     @rule()
     def begin_to_load(self) -> None:
-        if self.timers.has_room:
+        if self.timers.has_capacity:
             self.loading = [
                 part
                 for portion in self.timers.read(self.timers.missing())

@@ -88,8 +88,8 @@ async def test_an_occurrence_is_not_done_before_its_event_is_stored(clock: MockC
         with one.node.threads.held("_write"):
             await one.node.wait(MINUTE_MS + SECOND_MS)
             await one.node.crash()
-        await one.crash_and_return(SECOND_MS)
-        assert occurrences(await one.comes(3 * MINUTE_MS)) == [START_MS + MINUTE_MS]
+        await one.crash_and_restart(SECOND_MS)
+        assert occurrences(await one.receive_for(3 * MINUTE_MS)) == [START_MS + MINUTE_MS]
 
 
 async def test_an_event_that_is_acked_before_it_is_a_dead_letter_becomes_none(

@@ -5,7 +5,7 @@ import pytest
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.monitoring.readings import read_topics
 from chronosdb.node.partition import dispatcher
-from chronosdb.node.partition.dead_letter_queue import LetterQueue
+from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.wire import partition_for
 from tests.node.monitoring.test_metrics import samples
@@ -110,7 +110,7 @@ async def test_a_group_pauses_until_its_dead_letters_arrive(clock, monkeypatch, 
 
 def test_a_long_queue_of_letters_is_compressed_and_keeps_its_order():
     letters = [DeadLetter("g", 1, n, 5, f"no account {n}") for n in range(10_000)]
-    queue = LetterQueue()
+    queue = DeadLetterQueue()
     queue.extend(letters)
     assert queue.nbytes < 10 * len(letters)
     queue.put_back(queue.take(7))

@@ -11,9 +11,9 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.peers.frames import Channel, framed
-from chronosdb.node.peers.handshake import Self
+from chronosdb.node.peers.handshake import LocalNode
 from chronosdb.node.peers.listener import _STRANGERS_MAX
-from chronosdb.node.peers.membership import Member
+from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.outbox import BYTES_MAX
 from chronosdb.node.peers.peers import Peers
 from chronosdb.testing.random_source import Random
@@ -29,9 +29,11 @@ class Node:
         self.host = host or name
         self.network = hosts.at(self.host)
         self.heard: list[tuple[str, bytes]] = []
-        self.peers = Peers(Self("c1", name, f"birth{name}", SECRET), self.network, Random(name))
+        self.peers = Peers(
+            LocalNode("c1", name, f"birth{name}", SECRET), self.network, Random(name)
+        )
         self.peers.handle(Channel.RAFT, lambda peer, body: self.heard.append((peer, body)))
-        self.peers.know({other: Member(f"{other}:1") for other in others})
+        self.peers.set_peers({other: PeerInfo(f"{other}:1") for other in others})
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         listeners = await self.network.listen(self.host, 1)
@@ -79,11 +81,11 @@ async def test_a_slow_peer_costs_bounded_memory(autojump_clock: MockClock) -> No
     """What does not fit is dropped; what is large is told to wait before that."""
     async with _two(autojump_clock) as (a, _, hosts):
         hosts.cut("a", "b")
-        assert a.peers.has_room("b")
+        assert a.peers.has_capacity("b")
         sent = 0
         while a.send("b", b"x" * 1_000_000):
             sent += 1_000_000
-        assert not a.peers.has_room("b")
+        assert not a.peers.has_capacity("b")
         assert BYTES_MAX - 1_000_000 <= sent <= BYTES_MAX
 
 
@@ -137,7 +139,7 @@ async def test_the_newest_connection_counts_and_an_older_one_is_dead(
 async def test_a_peer_that_is_not_known_any_more_is_cut_off(autojump_clock: MockClock) -> None:
     """Both ways, at once."""
     async with _two(autojump_clock) as (a, b, _):
-        b.peers.know({"a": Member("a:1", removed=True)})
+        b.peers.set_peers({"a": PeerInfo("a:1", removed=True)})
         await trio.sleep(0.1)
         assert not b.send("a", b"x")
         a.send("b", b"y")
@@ -156,7 +158,7 @@ async def test_a_peer_can_be_cut_off_in_the_middle_of_what_it_says(
 
         def hear(peer: str, body: bytes) -> None:
             heard.append((peer, body))
-            b.peers.know({})
+            b.peers.set_peers({})
 
         b.peers._handlers[Channel.RAFT] = hear
         for n in range(5):

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
 
@@ -22,7 +22,7 @@ class _Peer:
     def serve(self, *_: object) -> None:
         """Nobody asks."""
 
-    async def ask(self, *_: object) -> bytes:
+    async def request(self, *_: object) -> bytes:
         return self._answer
 
 
@@ -40,6 +40,6 @@ _DEEP = b"\x91" * 100_000 + b"\x90"
 )
 async def test_an_answer_that_cannot_be_read_is_an_error_to_whoever_asked(answer: bytes) -> None:
     """The one kind that everybody who asks expects."""
-    fanout = Fanout("n1", cast("Any", None), cast("Calls", _Peer(answer)))
+    fanout = Fanout("n1", cast("Any", None), cast("RpcEndpoint", _Peer(answer)))
     with pytest.raises(ProtocolError):
-        await fanout.ask("n2", m.DescribeGroup(0, "t", "g"), m.GroupReply)
+        await fanout.request("n2", m.DescribeGroup(0, "t", "g"), m.GroupReply)

@@ -11,37 +11,37 @@ from hypothesis import strategies as st
 
 from chronosdb.node.peers.frames import BadFrame
 from chronosdb.node.peers.handshake import (
-    Answering,
     Challenge,
-    Dialling,
     Hello,
+    InboundHandshake,
     Keys,
+    LocalNode,
+    OutboundHandshake,
     Proof,
     Refusal,
     Refused,
-    Self,
-    Sorry,
+    Rejection,
     Verdict,
 )
-from chronosdb.node.peers.membership import Member, Roster
+from chronosdb.node.peers.membership import PeerInfo, PeerList
 
-A = Self("c1", "a", "birtha", b"secret")
-B = Self("c1", "b", "birthb", b"secret")
-ROSTER_OF_A = Roster({"b": Member("b:1", "birthb")})
-ROSTER_OF_B = Roster({"a": Member("a:1", "birtha")})
+A = LocalNode("c1", "a", "birtha", b"secret")
+B = LocalNode("c1", "b", "birthb", b"secret")
+ROSTER_OF_A = PeerList({"b": PeerInfo("b:1", "birthb")})
+ROSTER_OF_B = PeerList({"a": PeerInfo("a:1", "birtha")})
 
 
 def _shake(
-    dialler: Self = A,
-    acceptor: Self = B,
+    dialler: LocalNode = A,
+    acceptor: LocalNode = B,
     *,
     wanted: str = "b",
-    knows: Roster = ROSTER_OF_A,
-    judges: Roster = ROSTER_OF_B,
+    knows: PeerList = ROSTER_OF_A,
+    judges: PeerList = ROSTER_OF_B,
 ) -> tuple[Keys, Keys, str]:
     """The keys that each side came to, and whom the acceptor takes the dialler for."""
-    dialling = Dialling(dialler, wanted, knows, b"1" * 32)
-    answering = Answering(acceptor, judges, b"2" * 32)
+    dialling = OutboundHandshake(dialler, wanted, knows, b"1" * 32)
+    answering = InboundHandshake(acceptor, judges, b"2" * 32)
     try:
         proof = dialling.prove(answering.challenge(dialling.hello))
         verdict, theirs = answering.conclude(proof)
@@ -52,7 +52,7 @@ def _shake(
     return dialling.conclude(verdict), theirs, answering.peer
 
 
-def _conclude_with(dialling: Dialling, answer: bytes) -> None:
+def _conclude_with(dialling: OutboundHandshake, answer: bytes) -> None:
     """What the acceptor says reaches the dialler too, with the same meaning."""
     with pytest.raises(Refused):
         dialling.conclude(answer) if dialling._transcript else dialling.prove(answer)
@@ -81,7 +81,7 @@ def test_without_a_secret_it_works_alike() -> None:
         (replace(A, secret=b"guess"), Refusal.SECRET, "do not know the cluster secret"),
     ],
 )
-def test_the_acceptor_says_why_it_refuses(dialler: Self, refusal: Refusal, says: str) -> None:
+def test_the_acceptor_says_why_it_refuses(dialler: LocalNode, refusal: Refusal, says: str) -> None:
     """Each reason is its own, and tells the operator what is wrong."""
     with pytest.raises(Refused, match=says) as caught:
         _shake(dialler)
@@ -97,9 +97,9 @@ def test_the_wrong_node_at_an_address_says_who_it_is() -> None:
 
 def test_a_removed_node_is_told_so_with_proof() -> None:
     """It may stop for good upon it, so nobody else may be able to say it."""
-    removed = Roster({"a": Member("a:1", "birtha", removed=True)})
-    dialling = Dialling(A, "b", ROSTER_OF_A, b"1" * 32)
-    answering = Answering(B, removed, b"2" * 32)
+    removed = PeerList({"a": PeerInfo("a:1", "birtha", removed=True)})
+    dialling = OutboundHandshake(A, "b", ROSTER_OF_A, b"1" * 32)
+    answering = InboundHandshake(B, removed, b"2" * 32)
     proof = dialling.prove(answering.challenge(dialling.hello))
     with pytest.raises(Refused) as at_acceptor:
         answering.conclude(proof)
@@ -113,7 +113,7 @@ def test_another_version_is_refused_by_name() -> None:
     """Before anything else is looked at."""
     hello = Hello("chronosdb-peer/99", "c1", "a", "b", "birtha", b"1" * 32)
     with pytest.raises(Refused, match="speaks chronosdb-peer/1, you chronosdb-peer/99"):
-        Answering(B, ROSTER_OF_B, b"2" * 32).challenge(msgspec.msgpack.encode(hello))
+        InboundHandshake(B, ROSTER_OF_B, b"2" * 32).challenge(msgspec.msgpack.encode(hello))
 
 
 def test_the_dialler_checks_the_acceptor_alike() -> None:
@@ -126,7 +126,7 @@ def test_the_dialler_checks_the_acceptor_alike() -> None:
 
 def test_an_acceptor_without_the_secret_cannot_give_a_verdict() -> None:
     """It can neither welcome nor expel."""
-    dialling = Dialling(A, "b", ROSTER_OF_A, b"1" * 32)
+    dialling = OutboundHandshake(A, "b", ROSTER_OF_A, b"1" * 32)
     challenge = msgspec.msgpack.encode(Challenge("birthb", b"2" * 32))
     dialling.prove(challenge)
     for refusal in ("", Refusal.REMOVED):
@@ -138,8 +138,8 @@ def test_an_acceptor_without_the_secret_cannot_give_a_verdict() -> None:
 
 def test_anyone_can_say_sorry_but_it_proves_nothing() -> None:
     """Else a stranger at the address could end nodes."""
-    dialling = Dialling(A, "b", ROSTER_OF_A, b"1" * 32)
-    sorry = msgspec.msgpack.encode(Sorry(Refusal.REMOVED, "go away"))
+    dialling = OutboundHandshake(A, "b", ROSTER_OF_A, b"1" * 32)
+    sorry = msgspec.msgpack.encode(Rejection(Refusal.REMOVED, "go away"))
     with pytest.raises(Refused) as caught:
         dialling.prove(sorry)
     assert not caught.value.proven
@@ -147,10 +147,10 @@ def test_anyone_can_say_sorry_but_it_proves_nothing() -> None:
 
 def test_a_proof_cannot_be_used_again_or_sent_back() -> None:
     """It is for these nonces, and for the dialler's part only."""
-    first = Answering(B, ROSTER_OF_B, b"2" * 32)
-    dialling = Dialling(A, "b", ROSTER_OF_A, b"1" * 32)
+    first = InboundHandshake(B, ROSTER_OF_B, b"2" * 32)
+    dialling = OutboundHandshake(A, "b", ROSTER_OF_A, b"1" * 32)
     proof = dialling.prove(first.challenge(dialling.hello))
-    second = Answering(B, ROSTER_OF_B, b"3" * 32)
+    second = InboundHandshake(B, ROSTER_OF_B, b"3" * 32)
     second.challenge(dialling.hello)
     with pytest.raises(Refused, match="do not know the cluster secret"):
         second.conclude(proof)
@@ -162,8 +162,8 @@ def test_a_proof_cannot_be_used_again_or_sent_back() -> None:
 @given(st.binary(max_size=200))
 def test_whatever_a_stranger_sends_is_refused_in_order(data: bytes) -> None:
     """Two exceptions, and no others, come of any bytes at any step."""
-    dialling = Dialling(A, "b", ROSTER_OF_A, b"1" * 32)
-    answering = Answering(B, ROSTER_OF_B, b"2" * 32)
+    dialling = OutboundHandshake(A, "b", ROSTER_OF_A, b"1" * 32)
+    answering = InboundHandshake(B, ROSTER_OF_B, b"2" * 32)
     for step in (answering.challenge, answering.conclude, dialling.prove, dialling.conclude):
         with pytest.raises((BadFrame, Refused)):
             step(data)

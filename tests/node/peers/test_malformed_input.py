@@ -17,10 +17,10 @@ import trio
 from chronosdb.node.metadata.raft_channel import RaftChannel
 from chronosdb.node.peers import listener
 from chronosdb.node.peers.frames import FRAME_BYTES_MAX, Channel, FrameReader, Sealer, framed
-from chronosdb.node.peers.handshake import Dialling, Self
-from chronosdb.node.peers.membership import Member
+from chronosdb.node.peers.handshake import LocalNode, OutboundHandshake
+from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.peers.streams import read_frame
 from chronosdb.node.runtime.environment import TcpNetwork
 from chronosdb.testing.random_source import Random
@@ -44,11 +44,11 @@ class Port:
     """A node that listens for the peer "a", and nothing else."""
 
     def __init__(self) -> None:
-        self.me = Self("c1", "b", "birth b", SECRET)
+        self.me = LocalNode("c1", "b", "birth b", SECRET)
         self.peers = Peers(self.me, TcpNetwork(), Random(1))
-        self.peers.know({"a": Member("")})
+        self.peers.set_peers({"a": PeerInfo("")})
         RaftChannel(self.peers, lambda *_: None)
-        self.calls = Calls(self.peers, Random(2))
+        self.calls = RpcEndpoint(self.peers, Random(2))
         self.heard = trio.Event()
         self.peers.handle(100, lambda *_: self.heard.set())
         self.number = 0
@@ -62,7 +62,9 @@ class Port:
     async def introduced(self) -> tuple[trio.SocketStream, Sealer]:
         """A connection of the peer "a": whatever it says now is sealed."""
         stream, reader = await self.dial(), FrameReader()
-        dialling = Dialling(Self("c1", "a", "birth a", SECRET), "b", _Anybody(), bytes(32))
+        dialling = OutboundHandshake(
+            LocalNode("c1", "a", "birth a", SECRET), "b", _Anybody(), bytes(32)
+        )
         await stream.send_all(framed(dialling.hello))
         await stream.send_all(framed(dialling.prove(await read_frame(stream, reader))))
         return stream, Sealer(dialling.conclude(await read_frame(stream, reader)).dialler)

@@ -11,11 +11,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.broker.readiness import Serving
+from chronosdb.node.broker.readiness import LeaderReadiness
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.discovery import Introductions
-from chronosdb.node.peers.membership import Member
-from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.peers.discovery import PeerDiscovery
+from chronosdb.node.peers.membership import PeerInfo
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.testing.random_source import Random
 from tests.node.peers.test_connections import Node
 from tests.support.memory_network import MemoryHosts
@@ -31,13 +31,13 @@ async def _never(_peer: str, _body: bytes) -> bytes:
 
 
 @asynccontextmanager
-async def _two(_clock: MockClock) -> AsyncIterator[tuple[Calls, Calls, MemoryHosts]]:
+async def _two(_clock: MockClock) -> AsyncIterator[tuple[RpcEndpoint, RpcEndpoint, MemoryHosts]]:
     hosts = MemoryHosts()
     async with trio.open_nursery() as nursery:
         calls = []
         for name, other in (("a", "b"), ("b", "a")):
             node = Node(hosts, name, other)
-            calls.append(Calls(node.peers, Random(name)))
+            calls.append(RpcEndpoint(node.peers, Random(name)))
             calls[-1].serve("echo", _echo)
             calls[-1].serve("never", _never)
             await nursery.start(calls[-1].run)
@@ -50,11 +50,11 @@ async def _two(_clock: MockClock) -> AsyncIterator[tuple[Calls, Calls, MemoryHos
 async def test_a_question_is_answered(autojump_clock: MockClock) -> None:
     """With who asked, and what; many at once."""
     async with _two(autojump_clock) as (a, b, _):
-        assert await a.ask("b", "echo", b"!") == b"a!"
+        assert await a.request("b", "echo", b"!") == b"a!"
         answers = []
 
         async def ask(n: int) -> None:
-            answers.append(await b.ask("a", "echo", b"%d" % n))
+            answers.append(await b.request("a", "echo", b"%d" % n))
 
         async with trio.open_nursery() as nursery:
             for n in range(100):
@@ -68,8 +68,8 @@ async def test_what_nobody_answers_fails_at_once(
 ) -> None:
     """No deadline has to pass."""
     async with _two(autojump_clock) as (a, _, _):
-        with trio.fail_after(1), pytest.raises(CallFailed):
-            await a.ask(peer, method, b"")
+        with trio.fail_after(1), pytest.raises(RpcFailed):
+            await a.request(peer, method, b"")
 
 
 async def test_a_lost_peer_fails_what_waits_for_it(autojump_clock: MockClock) -> None:
@@ -77,8 +77,8 @@ async def test_a_lost_peer_fails_what_waits_for_it(autojump_clock: MockClock) ->
     async with _two(autojump_clock) as (a, _, hosts), trio.open_nursery() as nursery:
 
         async def ask() -> None:
-            with pytest.raises(CallFailed):
-                await a.ask("b", "never", b"")
+            with pytest.raises(RpcFailed):
+                await a.request("b", "never", b"")
 
         nursery.start_soon(ask)
         await trio.sleep(0.1)
@@ -95,8 +95,8 @@ async def test_an_answer_that_was_lost_on_its_way_back_fails_its_question(
     async with _two(autojump_clock) as (a, _, _), trio.open_nursery() as nursery:
 
         async def ask() -> None:
-            with pytest.raises(CallFailed):
-                await a.ask("b", "never", b"")
+            with pytest.raises(RpcFailed):
+                await a.request("b", "never", b"")
 
         nursery.start_soon(ask)
         await trio.sleep(0.1)
@@ -105,17 +105,17 @@ async def test_an_answer_that_was_lost_on_its_way_back_fails_its_question(
             while a._waiting:  # noqa: ASYNC110 - nothing says so but this
                 await trio.sleep(0.01)
         assert a._peers.is_up("b")
-        assert await a.ask("b", "echo", b"!") == b"a!"
+        assert await a.request("b", "echo", b"!") == b"a!"
 
 
 async def test_a_peer_may_have_only_so_many_questions_open(autojump_clock: MockClock) -> None:
     """The next one fails, and the others are still being answered."""
     async with _two(autojump_clock) as (a, b, _), trio.open_nursery() as nursery:
         for _ in range(512):
-            nursery.start_soon(a.ask, "b", "never", b"")
+            nursery.start_soon(a.request, "b", "never", b"")
         await trio.sleep(0.5)
-        with pytest.raises(CallFailed):
-            await a.ask("b", "echo", b"")
+        with pytest.raises(RpcFailed):
+            await a.request("b", "echo", b"")
         assert b._answering == {"a": 512}
         nursery.cancel_scope.cancel()
 
@@ -137,13 +137,13 @@ async def test_what_is_nested_too_deeply_is_no_answer_and_no_question(
         await trio.lowlevel.checkpoint()
         return b"\x81\xa1x\x82\xa7address\xa0\xa3new" + _nested()
 
-    known = {"b": Member("b:1")}
+    known = {"b": PeerInfo("b:1")}
     met: list[object] = []
     async with _two(autojump_clock) as (a, b, _), trio.open_nursery() as nursery:
         b.serve("roster", nested)
-        nursery.start_soon(Introductions(a, lambda: known, met.append).run, lambda: True)
-        Serving("a", cast("Metadata", None), a, lambda _topic, _partition: True)
+        nursery.start_soon(PeerDiscovery(a, lambda: known, met.append).run, lambda: True)
+        LeaderReadiness("a", cast("Metadata", None), a, lambda _topic, _partition: True)
         await trio.sleep(3)
-        assert await b.ask("a", "serving", _nested(1, [0])) == b"\xc2"
+        assert await b.request("a", "serving", _nested(1, [0])) == b"\xc2"
         assert met == []
         nursery.cancel_scope.cancel()

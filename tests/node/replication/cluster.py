@@ -19,23 +19,23 @@ from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
-from chronosdb.node.partition.trimming.trimmer import FOR_EVER, RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, RetentionLimits
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.peers.handshake import Self
-from chronosdb.node.peers.membership import Member
+from chronosdb.node.peers.handshake import LocalNode
+from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.fences import Fences
-from chronosdb.node.replication.messages import Fence, Fenced, decode, encode
+from chronosdb.node.replication.messages import FenceRequest, FenceResponse, decode, encode
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.quorum import quorum
-from chronosdb.node.replication.replica_manager import Copies
+from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.random_source import Random
@@ -92,10 +92,10 @@ class Life:
         self.network = world.hosts.at(host.name)
         others = [name for name in world.machines if name != host.name]
         birth = f"birth-{host.name}"
-        self.peers = Peers(Self("c1", host.name, birth, SECRET), self.network, self.env.random)
-        self.peers.know({name: Member(f"{name}:1") for name in others})
-        self.calls = Calls(self.peers, self.env.random)
-        self.copies = Copies(
+        self.peers = Peers(LocalNode("c1", host.name, birth, SECRET), self.network, self.env.random)
+        self.peers.set_peers({name: PeerInfo(f"{name}:1") for name in others})
+        self.calls = RpcEndpoint(self.peers, self.env.random)
+        self.replica_manager = ReplicaManager(
             self.env,
             host.name,
             calls=self.calls,
@@ -115,10 +115,12 @@ class Life:
                 async with trio.open_nursery() as nursery:
                     await nursery.start(self.calls.run)
                     nursery.start_soon(self.peers.run, listeners)
-                    await nursery.start(self.copies.run)
+                    await nursery.start(self.replica_manager.run)
                     for identity, one in self._host.world.assignments.items():
                         if self._host.name in one.replicas:
-                            await self.copies.hold(identity, one, self._host.plan(identity))
+                            await self.replica_manager.hold(
+                                identity, one, self._host.plan(identity)
+                            )
                     self.ready.set()
         except Exception as error:  # noqa: BLE001 - whatever ended the node, the test looks at it
             self.errors = list(_leaves(error))
@@ -139,9 +141,9 @@ class Host:
         self.life: Life | None = None
 
     @property
-    def copies(self) -> Copies:
+    def replica_manager(self) -> ReplicaManager:
         assert self.life is not None, f"{self.name} does not run"
-        return self.life.copies
+        return self.life.replica_manager
 
     def plan(self, identity: PartitionId) -> OpenPartition:
         assert self.life is not None
@@ -167,7 +169,7 @@ class Host:
     async def stop(self) -> None:
         """In good order."""
         assert self.life is not None
-        await self.life.copies.stop()
+        await self.life.replica_manager.stop()
         await self._end(self.life)
 
     async def crash(self, torn: Random | None = None) -> None:
@@ -220,7 +222,7 @@ class World:
         self.hosts = MemoryHosts()
         self.log_options: LogOptions = set_up.get("log_options", LogOptions())
         self.commit: CommitOptions = set_up.get("commit", CommitOptions())
-        self.retention: RetentionLimits = set_up.get("retention", FOR_EVER)
+        self.retention: RetentionLimits = set_up.get("retention", KEEP_FOREVER)
         self.options: ReplicationOptions = set_up.get("options", ReplicationOptions())
         self.min_insync: int = set_up.get("min_insync", 1)
         self.assignments: dict[PartitionId, Assignment] = {}
@@ -261,8 +263,8 @@ class World:
     def tell(self, identity: PartitionId) -> None:
         """All running nodes that hold it hear what the metadata say."""
         for host in self.running:
-            if identity in host.copies.held() and host.name not in self.deaf:
-                host.copies.assign(identity, self.assignments[identity])
+            if identity in host.replica_manager.held() and host.name not in self.deaf:
+                host.replica_manager.assign(identity, self.assignments[identity])
 
     async def propose(
         self, identity: PartitionId, base: Assignment, isr: tuple[str, ...]
@@ -277,15 +279,15 @@ class World:
     async def fence(self, identity: PartitionId, epoch: int) -> dict[str, tuple[int, int]]:
         """What the members of the ISR say when they are asked to refuse older leaders."""
         answers: dict[str, tuple[int, int]] = {}
-        fence = Fence([(identity.topic_id, identity.partition, epoch)])
+        fence = FenceRequest([(identity.topic_id, identity.partition, epoch)])
 
         async def ask(name: str) -> None:
             asked = self.machines[name].life
             if asked is None:
                 return
             with trio.move_on_after(2):
-                fenced = await asked.copies.fence(decode(encode(fence), Fence))
-                for _, _, last, end in decode(encode(fenced), Fenced).standings:
+                fenced = await asked.replica_manager.fence(decode(encode(fence), FenceRequest))
+                for _, _, last, end in decode(encode(fenced), FenceResponse).positions:
                     answers[name] = last, end
 
         async with trio.open_nursery() as nursery:
@@ -307,7 +309,7 @@ class World:
 
     def leading(self, identity: PartitionId = FIRST) -> list[tuple[Host, Partition]]:
         """Who serves it, and the partition."""
-        found = [(host, host.copies.leading(identity)) for host in self.running]
+        found = [(host, host.replica_manager.leading(identity)) for host in self.running]
         return [(host, partition) for host, partition in found if partition is not None]
 
     async def leader(self, identity: PartitionId = FIRST, *, within_s: float = 30) -> Partition:
@@ -321,8 +323,8 @@ class World:
         """Wait until all running copies are level, and have applied all; the end of their logs."""
         with trio.fail_after(within_s):
             while True:
-                held = [h for h in self.running if identity in h.copies.held()]
-                status = [host.copies.status(identity) for host in held]
+                held = [h for h in self.running if identity in h.replica_manager.held()]
+                status = [host.replica_manager.status(identity) for host in held]
                 ends = {(s.end_lsn, s.high_watermark) for s in status if s is not None}
                 if len(ends) == 1 and (only := ends.pop())[0] == only[1]:
                     return only[0]
@@ -346,7 +348,7 @@ def batch(*ids: str, due_ms: int = START_MS, payload: bytes = b"x") -> EventBatc
 async def publish(partition: Partition, *ids: str, **how: Any) -> Placement | ChronosError:
     """Publish one batch; how it ended."""
     acks = how.pop("acks", None)
-    reply = Reply[Placement | ChronosError]()
+    reply = Future[Placement | ChronosError]()
     try:
         partition.publish(batch(*ids, **how), reply.set, acks)
     except ChronosError as error:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from chronosdb.node.partition.views.epochs import EpochHistory, Extent, agreement
+from chronosdb.node.partition.views.epochs import EpochHistory, Extent, common_prefix_end
 from chronosdb.node.replication.quorum import grown, quorum, shrunk, watermark
 from chronosdb.testing.random_source import Random
 
@@ -204,7 +204,7 @@ class Model:
             self._depose(leader)
             return
         self._see(follower, leader.epoch)
-        lsn = agreement(_extent(leader.log), _extent(follower.log))
+        lsn = common_prefix_end(_extent(leader.log), _extent(follower.log))
         assert lsn is not None
         if self.keeps("a follower cuts back what its leader does not have"):
             follower.log = follower.log[:lsn]
@@ -244,7 +244,7 @@ def _extent(log: list[Entry]) -> Extent:
     for lsn, (epoch, _) in enumerate(log):
         if epoch > history.last:
             history.note(epoch, lsn)
-    return Extent(0, len(log), history.reigns)
+    return Extent(0, len(log), history.epoch_starts)
 
 
 def run(seed: int, steps: int, *, broken: str = "") -> Model:

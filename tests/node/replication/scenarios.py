@@ -25,10 +25,10 @@ from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.testing.random_source import Random
 from chronosdb.wal import (
-    DamagedRecord,
+    CorruptRecord,
     Log,
     LogClosed,
-    LogDamaged,
+    LogCorrupt,
     LogMissing,
     LogOptions,
     OutOfRange,
@@ -62,11 +62,11 @@ class Witness:
     def look(self) -> None:
         for host in self._world.running:
             assert host.life is not None
-            copy = host.life.copies._copies.get((FIRST.topic_id, FIRST.partition))
+            copy = host.life.replica_manager._copies.get((FIRST.topic_id, FIRST.partition))
             if copy is None or copy.log is None:
                 continue
             with suppress(
-                LogClosed, DamagedRecord
+                LogClosed, CorruptRecord
             ):  # it is becoming something else, or is mended now
                 self._look_at(host, copy.log, copy.high_watermark)
 
@@ -242,7 +242,7 @@ class Chaos:
             await trio.sleep(self.random.random() * 6)
             if self.calm:
                 return
-            with suppress(DamagedRecord, LogDamaged, LogMissing, OutOfRange):
+            with suppress(CorruptRecord, LogCorrupt, LogMissing, OutOfRange):
                 self._flip(victim)
 
     def _flip(self, victim: Host) -> None:
@@ -261,7 +261,7 @@ class Chaos:
             await trio.sleep(1 + self.random.random())
             for host, partition in self.w.leading():
                 if not partition.stopping and host.life is not None:
-                    await partition.retirement.run(host.life.env.clock.now_ms())
+                    await partition.trimmer.run(host.life.env.clock.now_ms())
 
     async def watch(self) -> None:
         while True:
@@ -293,11 +293,11 @@ class Chaos:
             while not all(self._is_sound(host) for host in self.w.running):  # noqa: ASYNC110
                 await trio.sleep(1)
         for host in self.w.running:
-            mended = host.copies.mended
-            self.life.counts["mended"] += mended.records
-            self.life.counts["set aside"] += mended.set_aside
+            repairs = host.replica_manager.repairs
+            self.life.counts["mended"] += repairs.records
+            self.life.counts["set aside"] += repairs.quarantined
             # What the others deleted nobody has any more, and what was cut off nobody needs.
-            assert not mended.set_aside or self.w.retention.nbytes, "it could have been mended"
+            assert not repairs.quarantined or self.w.retention.nbytes, "it could have been mended"
         self.witness.look()
         # Somebody else may have been elected since.
         self._judge(await self.w.leader(within_s=_HEAL_S))
@@ -305,8 +305,8 @@ class Chaos:
     def _is_sound(self, host: Host) -> bool:
         """Whether its copy has a log that can be read from end to end; who reads it sees to that."""
         assert host.life is not None
-        log = host.life.copies._copies[FIRST.topic_id, FIRST.partition].log
-        with suppress(DamagedRecord, OutOfRange, LogClosed):
+        log = host.life.replica_manager._copies[FIRST.topic_id, FIRST.partition].log
+        with suppress(CorruptRecord, OutOfRange, LogClosed):
             return log is not None and all(True for _ in log.scan())
         return False
 
@@ -330,16 +330,16 @@ class Chaos:
         wanted = leader.state.timers.pending.to_bytes()
         for host in self.w.running:
             assert host.life is not None
-            copy = host.life.copies._copies[FIRST.topic_id, FIRST.partition]
+            copy = host.life.replica_manager._copies[FIRST.topic_id, FIRST.partition]
             assert copy._open is not None
             state = copy._open.state
             assert state.timers.pending.to_bytes() == wanted, host.name
             start_lsn = max(copy._open.log.start_lsn, leader._log.start_lsn)
-            reigns = [
-                [reign for reign in one.epochs.reigns if reign.lsn > start_lsn]
+            epoch_starts = [
+                [reign for reign in one.epochs.epoch_starts if reign.lsn > start_lsn]
                 for one in (state, leader.state)
             ]
-            assert reigns[0] == reigns[1], host.name
+            assert epoch_starts[0] == epoch_starts[1], host.name
 
 
 def _set_up(random: Random) -> dict[str, Any]:

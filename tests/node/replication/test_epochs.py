@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.node.partition.views.epochs import EpochHistory, Extent, agreement
+from chronosdb.node.partition.views.epochs import EpochHistory, Extent, common_prefix_end
 
 #: A record: its epoch, and a number that no other record has.
 _Log = list[tuple[int, int]]
@@ -40,7 +40,7 @@ def _extent(log: _Log, start: int = 0) -> Extent:
     history = EpochHistory()
     for lsn in range(start, len(log)):
         history.note(log[lsn][0], lsn)
-    return Extent(start, len(log), history.reigns)
+    return Extent(start, len(log), history.epoch_starts)
 
 
 @settings(deadline=None)
@@ -52,7 +52,9 @@ def test_the_agreement_is_the_common_prefix(
     logs = _logs(terms)
     for leader in logs:
         for follower in logs:
-            assert agreement(_extent(leader), _extent(follower)) == _common(leader, follower)
+            assert common_prefix_end(_extent(leader), _extent(follower)) == _common(
+                leader, follower
+            )
 
 
 @settings(deadline=None)
@@ -67,7 +69,7 @@ def test_logs_that_lost_their_oldest_part_agree_no_further(
             common = _common(leader, follower)
             mine = _extent(leader, min(start, common))
             other = _extent(follower, min(other_start, common))
-            found = agreement(mine, other)
+            found = common_prefix_end(mine, other)
             if found is not None:
                 assert found <= common
                 assert found >= min(common, other.start_lsn)
@@ -83,9 +85,9 @@ def test_a_history_that_is_cut_is_that_of_the_cut_log(
 ) -> None:
     """As if it had been made of what is left."""
     for log in _logs(terms):
-        history = EpochHistory(_extent(log).reigns)
+        history = EpochHistory(_extent(log).epoch_starts)
         history.truncate(end)
-        assert history.reigns == _extent(log[:end]).reigns
+        assert history.epoch_starts == _extent(log[:end]).epoch_starts
         assert history.last == (log[:end][-1][0] if log[:end] else 0)
 
 
@@ -97,7 +99,9 @@ def test_a_history_that_loses_its_oldest_part_keeps_who_reigned_there(
     """The first reign may begin before the log does, or in its middle."""
     for log in _logs(terms):
         start = min(start, len(log))
-        history = EpochHistory(_extent(log).reigns)
+        history = EpochHistory(_extent(log).epoch_starts)
         history.begin_at(start)
-        kept = [(epoch, max(lsn, start)) for epoch, lsn in history.reigns]
-        assert kept == [tuple(reign) for reign in _extent(log, start).reigns] or start == len(log)
+        kept = [(epoch, max(lsn, start)) for epoch, lsn in history.epoch_starts]
+        assert kept == [tuple(reign) for reign in _extent(log, start).epoch_starts] or start == len(
+            log
+        )

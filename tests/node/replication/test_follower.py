@@ -16,11 +16,11 @@ from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.follower import CommittedLost
 from chronosdb.node.replication.messages import (
-    AppendAnswer,
     AppendItem,
+    AppendResult,
     BadMessage,
     BeginItem,
-    Fence,
+    FenceRequest,
     PlainPoint,
     Status,
     decode,
@@ -44,7 +44,7 @@ async def _alone(w: World, *, records: int = 3) -> Host:
 
 
 async def _begin(host: Host, epoch: int) -> int:
-    answer = await host.copies._begin(BeginItem(1, 0, epoch))
+    answer = await host.replica_manager._begin(BeginItem(1, 0, epoch))
     assert answer.status is Status.OK
     return answer.session
 
@@ -60,7 +60,7 @@ async def test_an_append_from_before_a_beginning_does_nothing(autojump_clock: Mo
         end = host.log().end_lsn
         old = await _begin(host, 2)
         await _begin(host, 2)
-        answer = await host.copies._append(_item(2, old, 0))
+        answer = await host.replica_manager._append(_item(2, old, 0))
         assert answer.status is Status.AGAIN
         assert host.log().end_lsn == end
 
@@ -74,11 +74,11 @@ async def test_the_same_append_twice_is_taken_once(autojump_clock: MockClock) ->
         raw = log.raw(last, 1)
         # As if the last record were not there yet.
         session = await _begin(host, 2)
-        w["b"].copies._copies[1, 0]._follower.high_watermark = last  # type: ignore[union-attr]
+        w["b"].replica_manager._copies[1, 0]._follower.high_watermark = last  # type: ignore[union-attr]
         item = _item(2, session, last, raw)
-        assert (await host.copies._append(item)).end_lsn == log.end_lsn
-        assert (await host.copies._append(item)).status is Status.AGAIN
-        assert (await host.copies._append(item)).status is Status.AGAIN
+        assert (await host.replica_manager._append(item)).end_lsn == log.end_lsn
+        assert (await host.replica_manager._append(item)).status is Status.AGAIN
+        assert (await host.replica_manager._append(item)).status is Status.AGAIN
         assert host.log().end_lsn == log.end_lsn
 
 
@@ -90,9 +90,13 @@ async def test_records_that_leave_a_gap_are_not_taken(autojump_clock: MockClock)
         end = log.end_lsn
         raw = log.raw(0, 1)
         session = await _begin(host, 2)
-        assert (await host.copies._append(_item(2, session, end + 64, raw))).status is Status.AGAIN
+        assert (
+            await host.replica_manager._append(_item(2, session, end + 64, raw))
+        ).status is Status.AGAIN
         session = await _begin(host, 2)
-        assert (await host.copies._append(_item(2, session, end, raw))).status is Status.AGAIN
+        assert (
+            await host.replica_manager._append(_item(2, session, end, raw))
+        ).status is Status.AGAIN
         assert host.log().end_lsn == end
 
 
@@ -101,14 +105,14 @@ async def test_an_older_epoch_is_refused_with_the_newer_one(autojump_clock: Mock
     async with world(autojump_clock, "a", "b", "c") as w:
         host = await _alone(w)
         session = await _begin(host, 1)
-        fenced = await host.copies.fence(Fence([(1, 0, 5)]))
+        fenced = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
         end = host.log().end_lsn
-        assert fenced.standings == [(1, 0, 1, end)]
-        answer = await host.copies._append(_item(1, session, end))
-        assert answer == AppendAnswer(Status.STALE, 5)
+        assert fenced.positions == [(1, 0, 1, end)]
+        answer = await host.replica_manager._append(_item(1, session, end))
+        assert answer == AppendResult(Status.STALE, 5)
         await host.crash()
         await host.start()
-        begun = await host.copies._begin(BeginItem(1, 0, 4))
+        begun = await host.replica_manager._begin(BeginItem(1, 0, 4))
         assert (begun.status, begun.epoch) == (Status.STALE, 5)
         await _begin(host, 5)
 
@@ -117,11 +121,11 @@ async def test_a_fence_is_answered_again_as_before(autojump_clock: MockClock) ->
     """Also one for less than was promised; about a partition that is not held, nothing is said."""
     async with world(autojump_clock, "a", "b") as w:
         host = await _alone(w)
-        first = await host.copies.fence(Fence([(1, 0, 5), (9, 9, 2)]))
-        again = await host.copies.fence(Fence([(1, 0, 5)]))
-        less = await host.copies.fence(Fence([(1, 0, 2)]))
+        first = await host.replica_manager.fence(FenceRequest([(1, 0, 5), (9, 9, 2)]))
+        again = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
+        less = await host.replica_manager.fence(FenceRequest([(1, 0, 2)]))
         assert first == again == less
-        assert len(first.standings) == 1
+        assert len(first.positions) == 1
 
 
 async def test_a_fence_that_cannot_be_written_is_not_promised(autojump_clock: MockClock) -> None:
@@ -129,15 +133,17 @@ async def test_a_fence_that_cannot_be_written_is_not_promised(autojump_clock: Mo
     async with world(autojump_clock, "a", "b") as w:
         host = await _alone(w)
         host.disk.capacity = host.disk.used_bytes
-        assert (await host.copies.fence(Fence([(1, 0, 5)]))).standings == []
+        assert (await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))).positions == []
 
 
 async def test_what_is_not_held_is_absent(autojump_clock: MockClock) -> None:
     """Until it is."""
     async with world(autojump_clock, "a", "b") as w:
         host = w["b"]
-        begun = await host.copies._begin(BeginItem(7, 0, 1))
-        answer = await host.copies._append(AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b""))
+        begun = await host.replica_manager._begin(BeginItem(7, 0, 1))
+        answer = await host.replica_manager._append(
+            AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b"")
+        )
         assert (begun.status, answer.status) == (Status.ABSENT, Status.ABSENT)
 
 
@@ -147,7 +153,7 @@ async def test_a_copy_never_takes_back_what_was_committed(autojump_clock: MockCl
         host = await _alone(w)
         end = host.log().end_lsn
         session = await _begin(host, 2)
-        follower: Any = host.copies._copies[1, 0]._follower
+        follower: Any = host.replica_manager._copies[1, 0]._follower
         with pytest.raises(CommittedLost, match="was committed"):
             await follower.append(_item(2, session, 0))
         reset = PlainPoint(0, 0, 0, 0)
@@ -183,7 +189,7 @@ async def test_a_full_disk_makes_a_follower_lag_and_nothing_else(
         for n in range(40):
             payload = bytes(100_000)
             assert await publish(leader, f"{n}", payload=payload) == Placement(n)
-        status = w["a"].copies.status(FIRST)
+        status = w["a"].replica_manager.status(FIRST)
         assert status is not None
         assert status.lag["b"] > 0
         w["b"].disk.capacity = 1 << 40
@@ -210,7 +216,7 @@ async def _fill(w: World, count: int) -> None:
         assert isinstance(placed, Placement)
         await trio.sleep(0.1)
         if n % 10 == 9:
-            await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+            await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
 
 
 async def test_followers_let_go_what_their_leader_lets_go(autojump_clock: MockClock) -> None:
@@ -335,7 +341,7 @@ async def test_followers_do_not_pile_up_timers_that_have_fired(autojump_clock: M
         for n in range(50):
             await publish(leader, f"{n}", due_ms=START_MS + 3000 + n)
         await trio.sleep(20)
-        copy = w["b"].copies._copies[1, 0]._open
+        copy = w["b"].replica_manager._copies[1, 0]._open
         assert copy is not None
         assert len(copy.state.timers.pending) == 0
         assert copy.state.timers.wheel.next_wakeup_ms() is None
@@ -346,13 +352,13 @@ async def test_a_copy_that_is_dropped_is_closed_and_forgotten(autojump_clock: Mo
     async with world(autojump_clock, "a", "b") as w:
         await w.leader()
         host = w["b"]
-        await host.copies.fence(Fence([(1, 0, 5)]))
-        await host.copies.drop(FIRST)
-        assert host.copies.held() == []
-        assert host.copies.status(FIRST) is None
+        await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
+        await host.replica_manager.drop(FIRST)
+        assert host.replica_manager.held() == []
+        assert host.replica_manager.status(FIRST) is None
         assert FIRST.directory.encode() not in host.disk.read_file("/d/fences")
-        await host.copies.hold(FIRST, w.assignments[FIRST], host.plan(FIRST))
-        assert host.copies.held() == [FIRST]
+        await host.replica_manager.hold(FIRST, w.assignments[FIRST], host.plan(FIRST))
+        assert host.replica_manager.held() == [FIRST]
 
 
 def test_promises_that_cannot_be_read_stop_the_node() -> None:
@@ -369,7 +375,7 @@ def test_promises_that_cannot_be_read_stop_the_node() -> None:
 def test_what_makes_no_sense_is_no_message(body: bytes) -> None:
     """Wrong shapes, negative numbers, rubbish."""
     with pytest.raises(BadMessage):
-        decode(body, Fence)
+        decode(body, FenceRequest)
 
 
 async def test_a_peer_that_makes_no_sense_harms_nobody(autojump_clock: MockClock) -> None:
@@ -378,7 +384,7 @@ async def test_a_peer_that_makes_no_sense_harms_nobody(autojump_clock: MockClock
         await w.leader()
         assert w["a"].life is not None
         for method in ("begin", "append", "fence", "handover"):
-            assert await w["a"].life.calls.ask("b", method, b"rubbish") == b""
+            assert await w["a"].life.calls.request("b", method, b"rubbish") == b""
 
 
 async def test_a_leader_that_is_dropped_waits_for_nobody(autojump_clock: MockClock) -> None:
@@ -386,8 +392,8 @@ async def test_a_leader_that_is_dropped_waits_for_nobody(autojump_clock: MockClo
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         deposed: list[object] = []
-        w["a"].copies.on_deposed = deposed.append
-        await w["b"].copies.drop(FIRST)
+        w["a"].replica_manager.on_deposed = deposed.append
+        await w["b"].replica_manager.drop(FIRST)
         outcomes: list[object] = []
 
         async def wait() -> None:
@@ -397,7 +403,7 @@ async def test_a_leader_that_is_dropped_waits_for_nobody(autojump_clock: MockClo
             nursery.start_soon(wait)
             await trio.sleep(0.1)
             with trio.fail_after(1):
-                await w["a"].copies.drop(FIRST)
+                await w["a"].replica_manager.drop(FIRST)
         assert [type(outcome) for outcome in outcomes] == [NotLeader]
         assert deposed == [leader]
 

@@ -20,7 +20,7 @@ async def test_an_idle_follower_deletes_what_its_leader_deleted(autojump_clock, 
         await trio.sleep(4)
         # The deletion ends after the follower has heard of the last commit.
         w["a"].life.env.threads.delay_s = lambda: 0.05
-        await (await w.leader()).retirement.run(START_MS + int(trio.current_time() * 1000))
+        await (await w.leader()).trimmer.run(START_MS + int(trio.current_time() * 1000))
         await trio.sleep(1)
         oldest = w["b"].log().segments()[0]  # Each replica has its own segment boundaries.
         assert 0 < oldest.start.lsn <= w["a"].log().start_lsn < oldest.end.lsn
@@ -34,7 +34,7 @@ async def test_a_follower_with_lagging_checkpoints_commits_and_can_take_over(
         await w.settled()
         with w["b"].life.env.threads.held("write"):
             await _fill(w, "x", 30)
-            assert w["b"].copies._copies[1, 0].opened.state.dedup.unsaved < 10
+            assert w["b"].replica_manager._copies[1, 0].opened.state.dedup.unsaved < 10
             w.change(FIRST, leader="b", epoch=2)
             await trio.sleep(1)
         await trio.sleep(1)

@@ -13,7 +13,7 @@ from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.options import ReplicationOptions
-from chronosdb.node.runtime.future import told
+from chronosdb.node.runtime.future import await_callback
 from chronosdb.wal import LogOptions
 from chronosdb.wire.errors import ChronosError
 from tests.node.replication.cluster import FIRST, START_MS, World, publish, world
@@ -55,13 +55,13 @@ async def test_a_follower_makes_room_by_itself(elected: bool, autojump_clock: Mo
             await w["b"].start()
             w.change(FIRST, leader="b", epoch=2)
             await trio.sleep(1)
-            assert w["b"].copies.leading(FIRST) is None
+            assert w["b"].replica_manager.leading(FIRST) is None
             w.change(FIRST, leader="a", epoch=3)
         else:
             w["b"].disk.capacity = w["b"].disk.used_bytes
         await _fill(w, "y", 20)
         leader = await w.leader()
-        await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+        await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         assert 0 < w["a"].log().start_lsn < w["b"].log().end_lsn < w["a"].log().end_lsn
         await w.settled()
 
@@ -80,7 +80,7 @@ async def test_what_made_room_is_missed_by_who_asks_for_it_alone(
         w["b"].disk.capacity = w["b"].disk.used_bytes
         w.change(FIRST, isr=("a",))
         await _fill(w, "y", 20)
-        await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+        await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         with trio.fail_after(10):
             while w["b"].log().start_lsn == 0:  # noqa: ASYNC110 - no event says so
                 await trio.sleep(0.05)
@@ -93,5 +93,5 @@ async def test_what_made_room_is_missed_by_who_asks_for_it_alone(
                 await publish(alone, "far", due_ms=START_MS + 2_000_000), ChronosError
             )
             with pytest.raises(ChronosError):
-                await told(partial(alone.change, b"far", START_MS + 2_000_000))
-            assert await told(partial(alone.change, b"far", None)) == "cancelled"
+                await await_callback(partial(alone.change, b"far", START_MS + 2_000_000))
+            assert await await_callback(partial(alone.change, b"far", None)) == "cancelled"

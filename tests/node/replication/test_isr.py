@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication import quorum
-from chronosdb.node.replication.isr import InSync
+from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.options import ReplicationOptions
 from tests.node.replication.cluster import FIRST, World, publish, world
 
@@ -221,7 +221,7 @@ async def test_a_replica_that_is_to_go_leaves_the_isr(autojump_clock: MockClock)
         w.change(FIRST, replicas=("a", "c"), leaving=())
         assert await publish(leader, "two") == Placement(1)
         assert leader is await w.leader()
-        status = w["a"].copies.status(FIRST)
+        status = w["a"].replica_manager.status(FIRST)
         assert status is not None
         assert list(status.lag) == ["c"]
 
@@ -251,13 +251,13 @@ async def test_a_partition_in_order_is_left_alone(
 ) -> None:
     """A node has many, and most are so most of the time; the next record makes it look again."""
     looks: list[float] = []
-    wanted = InSync._wanted
+    wanted = IsrTracker._wanted
 
-    def look(self: InSync) -> tuple[str, ...]:
+    def look(self: IsrTracker) -> tuple[str, ...]:
         looks.append(trio.current_time())
         return wanted(self)
 
-    monkeypatch.setattr(InSync, "_wanted", look)
+    monkeypatch.setattr(IsrTracker, "_wanted", look)
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w.settled()

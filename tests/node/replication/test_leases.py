@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.replication.messages import Handover
+from chronosdb.node.replication.messages import TransferRequest
 from chronosdb.wal import LogOptions
 from tests.node.replication.cluster import FIRST, START_MS, publish, world
 
@@ -20,11 +20,11 @@ async def test_a_leader_without_a_lease_serves_nothing_until_it_has_one_again(
         leader = await w.leader()
         assert w["a"].life is not None
         w["a"].life.lease.set(held=False)
-        assert w["a"].copies.leading(FIRST) is None
+        assert w["a"].replica_manager.leading(FIRST) is None
         assert not leader.dispatcher.may_send()
         assert await publish(leader, "under way") == Placement(0)
         w["a"].life.lease.set(held=True)
-        assert w["a"].copies.leading(FIRST) is leader
+        assert w["a"].replica_manager.leading(FIRST) is leader
         assert leader.dispatcher.may_send()
 
 
@@ -55,10 +55,10 @@ async def test_a_leader_hands_over_to_a_follower_that_is_level(autojump_clock: M
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await publish(leader, "one")
-        copies = w["a"].copies
-        assert not await copies.handover(Handover(1, 0, 7, "b"))
-        assert not await copies.handover(Handover(1, 0, 1, "nobody"))
-        assert await copies.handover(Handover(1, 0, 1, "b"))
+        copies = w["a"].replica_manager
+        assert not await copies.prepare_transfer(TransferRequest(1, 0, 7, "b"))
+        assert not await copies.prepare_transfer(TransferRequest(1, 0, 1, "nobody"))
+        assert await copies.prepare_transfer(TransferRequest(1, 0, 1, "b"))
         placed: list[object] = []
         async with trio.open_nursery() as nursery:
 
@@ -69,13 +69,13 @@ async def test_a_leader_hands_over_to_a_follower_that_is_level(autojump_clock: M
             await trio.sleep(0.5)
             assert placed == []
         assert placed == [Placement(1)]
-        assert await copies.handover(Handover(1, 0, 1, "b"))
+        assert await copies.prepare_transfer(TransferRequest(1, 0, 1, "b"))
         assert await w.elect(prefer="b") == "b"
         assert await publish(await w.leader(), "three") == Placement(2)
         w.cut_off("c")
         await publish(await w.leader(), "four")
         with trio.fail_after(2):
-            assert not await w["b"].copies.handover(Handover(1, 0, 2, "c"))
+            assert not await w["b"].replica_manager.prepare_transfer(TransferRequest(1, 0, 2, "c"))
 
 
 async def test_a_handover_that_is_broken_off_stops_nothing(autojump_clock: MockClock) -> None:
@@ -85,7 +85,7 @@ async def test_a_handover_that_is_broken_off_stops_nothing(autojump_clock: MockC
         w.cut_off("c")
         await publish(leader, "one")
         with trio.move_on_after(0.1) as asking:
-            await w["a"].copies.handover(Handover(1, 0, 1, "c"))
+            await w["a"].replica_manager.prepare_transfer(TransferRequest(1, 0, 1, "c"))
         assert asking.cancelled_caught
         with trio.fail_after(5):
             assert await publish(leader, "two") == Placement(1)

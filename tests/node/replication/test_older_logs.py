@@ -12,7 +12,7 @@ from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.options import ReplicationOptions
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RetryPolicy
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import Deliver
@@ -29,7 +29,7 @@ class _Member:
     def __init__(self) -> None:
         self.positions: list[int] = []
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         return 1000
 
     def deliver(self, message: Deliver, count: int) -> None:
@@ -39,7 +39,7 @@ class _Member:
 
 
 async def begin_group(partition: Partition, name: str) -> None:
-    reply = Reply[ChronosError | None]()
+    reply = Future[ChronosError | None]()
     partition.create_group(name, "earliest", reply.set)
     assert await reply.get() is None
 
@@ -50,7 +50,7 @@ async def _lead_with_a_longer_log(w: World) -> Partition:
     for n in range(40):
         assert await publish(leader, f"{n}", payload=bytes(200)) == Placement(n)
         await trio.sleep(0.1)
-    await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+    await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
     assert await w.elect(prefer="b") == "b"
     second = await w.leader()
     assert w["a"].log().start_lsn > w["b"].log().start_lsn
@@ -99,7 +99,7 @@ async def test_damage_in_what_the_next_leader_has_let_go_keeps_nobody_from_leadi
         assert w["b"].flip(damaged, 50)
         _join(second)
         await trio.sleep(3)
-        status = w["b"].copies.status(FIRST)
+        status = w["b"].replica_manager.status(FIRST)
         assert status is not None
         assert status.role == "damaged"
         assert await w.elect() == "a"
@@ -130,7 +130,7 @@ async def test_what_a_leader_has_let_go_stays_with_who_has_not_caught_up(
                 w.change(FIRST, isr=("a",))
             await publish(leader, f"{n}", payload=bytes(200))
             await trio.sleep(0.1)
-        await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+        await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         behind_lsn = w["b"].log().end_lsn
         assert 0 < w["a"].log().start_lsn < behind_lsn
         await w["b"].start()
@@ -153,7 +153,7 @@ async def test_a_copy_that_goes_on_alone_delivers_what_it_has(autojump_clock: Mo
             due_ms = START_MS + 7000 + 100 * n
             await publish(leader, f"{n}", payload=bytes(200), due_ms=due_ms)
             await trio.sleep(0.1)
-        await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+        await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         await w["b"].start()
         await trio.sleep(15)
         assert 0 < w["b"].log().start_lsn < w["b"].log().end_lsn < w["a"].log().end_lsn
@@ -184,7 +184,7 @@ async def test_damage_that_letting_go_meets_ends_no_node(
         assert w[name].flip(damaged, 50)
         await trio.sleep(60)
         await publish(leader, "not saved yet")
-        await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+        await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         for n in range(3):
             await publish(leader, f"more-{n}")
             await trio.sleep(10)

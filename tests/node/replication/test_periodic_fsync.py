@@ -56,7 +56,7 @@ async def test_what_a_follower_deletes_is_on_its_disk_where_it_was_said_again(
             await trio.sleep(0.1)
         leader.dispatcher.purge("g", [(0, 60)], SettleReason.PURGED, lambda _error: None)
         await trio.sleep(0.1)
-        await leader.retirement.run(START_MS + int(trio.current_time() * 1000))
+        await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         await trio.sleep(2)
         assert w["b"].log().start_lsn > 0
         await _only_b_comes_back(w)

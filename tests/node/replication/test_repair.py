@@ -12,9 +12,9 @@ from trio.testing import MockClock
 from chronosdb.node.integrity.quarantine import ASIDE
 from chronosdb.node.partition.views.epochs import Extent
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.replication.messages import AppendItem, BeginItem, RecordAnswer, Status
-from chronosdb.node.replication.repair import vouches
-from chronosdb.wal import DamagedRecord, LogOptions, Record
+from chronosdb.node.replication.messages import AppendItem, BeginItem, RecordResponse, Status
+from chronosdb.node.replication.repair import is_valid_source
+from chronosdb.wal import CorruptRecord, LogOptions, Record
 from chronosdb.wire.errors import NotLeader
 from tests.node.replication.cluster import FIRST, START_MS, Host, World, publish, world
 
@@ -49,14 +49,14 @@ def _ruin(host: Host) -> str:
 async def _whole(host: Host, records: list[Record]) -> None:
     """Wait until a copy has these records, and follows or leads again."""
     with trio.fail_after(30):
-        while host.copies.status(FIRST).role == "damaged" or not _reads(host, records):  # type: ignore[union-attr]  # noqa: ASYNC110
+        while host.replica_manager.status(FIRST).role == "damaged" or not _reads(host, records):  # type: ignore[union-attr]  # noqa: ASYNC110
             await trio.sleep(0.1)
 
 
 def _reads(host: Host, records: list[Record]) -> bool:
     try:
         return host.records()[: len(records)] == records
-    except DamagedRecord:
+    except CorruptRecord:
         return False
 
 
@@ -66,11 +66,11 @@ async def test_what_a_reader_meets_on_the_leader_is_mended(autojump_clock: MockC
         await _filled(w)
         leader, records = await w.leader(), w["a"].records()
         _flip(w["a"], records[20])
-        with pytest.raises(DamagedRecord):
+        with pytest.raises(CorruptRecord):
             list(leader.history().log.scan())
         await trio.sleep(2)
         assert list(leader.history().log.scan()) == records
-        assert w["a"].copies.mended.records == 1
+        assert w["a"].replica_manager.repairs.records == 1
         assert w.leading()[0][0] is w["a"]
 
 
@@ -90,7 +90,7 @@ async def test_damage_is_mended_when_a_copy_is_opened(
         _flip(host, records[place + 1], at=2)
         await host.start()
         await _whole(host, records)
-        assert host.copies.mended.records == 2
+        assert host.replica_manager.repairs.records == 2
         await w.settled()
         assert await publish(await w.leader(), "after") == Placement(200)
         await w.settled()
@@ -114,9 +114,9 @@ async def test_a_follower_that_cannot_apply_goes_on_when_it_is_mended(
         assert await publish(await w.leader(), "one more") == Placement(60)
         end_lsn = await w.settled()
         await trio.sleep(3)
-        follower: Any = w["c"].copies._copies[1, 0]._follower
+        follower: Any = w["c"].replica_manager._copies[1, 0]._follower
         assert follower._copy.state.applied_lsn == end_lsn
-        assert w["c"].copies.mended.records == 1
+        assert w["c"].replica_manager.repairs.records == 1
         assert w["c"].records() == w["a"].records()
         assert w.assignments[FIRST].isr == ("a", "b", "c")
 
@@ -138,9 +138,9 @@ async def test_a_leader_that_must_read_what_is_damaged_steps_down_until_it_is_me
             leader.committer.pause(True)
             nursery.start_soon(late)
             await trio.sleep(0.1)
-            with pytest.raises(DamagedRecord) as met:
+            with pytest.raises(CorruptRecord) as met:
                 w["a"].log().read(records[20].lsn)
-            w["a"].copies._copies[1, 0].leadership.damaged(met.value)  # type: ignore[union-attr]
+            w["a"].replica_manager._copies[1, 0].leadership.report_corruption(met.value)  # type: ignore[union-attr]
         assert isinstance(outcomes[0], NotLeader)
         await _whole(w["a"], records)
         assert (1, 0, 1) in w["a"].life.lease.refusals  # type: ignore[union-attr]
@@ -160,7 +160,7 @@ async def test_a_damaged_copy_that_nobody_can_mend_waits(autojump_clock: MockClo
         before = w["a"].disk.read_file(f"{DIRECTORY}/{segment}")
         await w["a"].start()
         await trio.sleep(10)
-        assert w["a"].copies.status(FIRST).role == "damaged"  # type: ignore[union-attr]
+        assert w["a"].replica_manager.status(FIRST).role == "damaged"  # type: ignore[union-attr]
         assert w["a"].disk.read_file(f"{DIRECTORY}/{segment}") == before
         await w["b"].start()
         assert set(await w.fence(FIRST, 2)) == {"b"}
@@ -185,7 +185,7 @@ async def test_a_log_that_cannot_be_mended_is_set_aside_and_copied_anew(
         await w.settled()
         [aside] = [name for name in host.disk.listdir("/d") if ASIDE in name]
         assert first in host.disk.listdir(f"/d/{aside}")
-        assert host.copies.mended.set_aside == 1
+        assert host.replica_manager.repairs.quarantined == 1
         assert set(await w.fence(FIRST, 1)) == {"a", "b", "c"}
 
 
@@ -206,7 +206,7 @@ async def test_a_copy_is_no_witness_before_it_has_what_its_leader_has_yet_to_com
             await w[name].start()
         assert await w.elect() == "a"
         await trio.sleep(5)
-        assert 0 < w["c"].copies.status(FIRST).end_lsn < w["a"].log().end_lsn  # type: ignore[union-attr]
+        assert 0 < w["c"].replica_manager.status(FIRST).end_lsn < w["a"].log().end_lsn  # type: ignore[union-attr]
         await w["a"].crash()
         assert await w.elect() == ""
         await w["a"].start()
@@ -242,16 +242,16 @@ async def test_a_copy_whose_leader_lost_what_was_committed_is_set_aside(
         host = w["b"]
         records = host.records()
         await w["a"].crash()
-        begun = await host.copies._begin(BeginItem(1, 0, 2))
+        begun = await host.replica_manager._begin(BeginItem(1, 0, 2))
         item = AppendItem(1, 0, 2, begun.session, records[50].lsn, 0, 0, None, True, b"")
-        assert (await host.copies._append(item)).status is Status.AGAIN
+        assert (await host.replica_manager._append(item)).status is Status.AGAIN
         assert len(host.records()) == len(records)
         with trio.fail_after(5):
-            while (await host.copies._begin(BeginItem(1, 0, 2))).end_lsn != 0:  # noqa: ASYNC110
+            while (await host.replica_manager._begin(BeginItem(1, 0, 2))).end_lsn != 0:  # noqa: ASYNC110
                 await trio.sleep(0.1)
         [aside] = [name for name in host.disk.listdir("/d") if ASIDE in name]
         assert host.disk.listdir(f"/d/{aside}")
-        assert host.copies.status(FIRST).high_watermark == 0  # type: ignore[union-attr]
+        assert host.replica_manager.status(FIRST).high_watermark == 0  # type: ignore[union-attr]
         assert await w.fence(FIRST, 2) == {}
 
 
@@ -269,7 +269,7 @@ async def test_who_leads_again_after_its_log_was_set_aside_delivers_what_is_in_t
         w.hosts.heal()
         while w.assignments[FIRST].isr != ("a", "b"):  # noqa: ASYNC110 - no event says so
             await trio.sleep(0.1)
-        assert w["a"].copies.mended.set_aside == 1
+        assert w["a"].replica_manager.repairs.quarantined == 1
         assert await w.elect(prefer="a") == "a"
         leader = await w.leader()
         assert leader.events.reader().stored(0).batch.message_id(0) == b"new"
@@ -283,14 +283,16 @@ async def test_what_a_leader_lost_is_kept_if_a_newer_one_comes(autojump_clock: M
         host = w["b"]
         records = host.records()
         await w["a"].crash()
-        begun = await host.copies._begin(BeginItem(1, 0, 2))
+        begun = await host.replica_manager._begin(BeginItem(1, 0, 2))
         item = AppendItem(1, 0, 2, begun.session, records[50].lsn, 0, 0, None, True, b"")
-        await host.copies._append(item)
-        host.copies._copies[1, 0].see(3)
+        await host.replica_manager._append(item)
+        host.replica_manager._copies[1, 0].see(3)
         await trio.sleep(5)
         assert host.records() == records
-        assert host.copies.status(FIRST).role == "follower"  # type: ignore[union-attr]
-        assert (await host.copies._begin(BeginItem(1, 0, 3))).end_lsn == records[-1].next_lsn
+        assert host.replica_manager.status(FIRST).role == "follower"  # type: ignore[union-attr]
+        assert (await host.replica_manager._begin(BeginItem(1, 0, 3))).end_lsn == records[
+            -1
+        ].next_lsn
 
 
 async def test_a_copy_that_finds_no_room_for_its_log_is_opened_when_there_is(
@@ -302,7 +304,7 @@ async def test_a_copy_that_finds_no_room_for_its_log_is_opened_when_there_is(
         for name in "abc":
             await w[name].start()
         assert await publish(await w.leader(), "one") == Placement(0)
-        assert w["c"].copies.status(FIRST).role == "opening"  # type: ignore[union-attr]
+        assert w["c"].replica_manager.status(FIRST).role == "opening"  # type: ignore[union-attr]
         w["c"].disk.capacity = 1 << 30
         await trio.sleep(3)
         await w.settled()
@@ -310,7 +312,7 @@ async def test_a_copy_that_finds_no_room_for_its_log_is_opened_when_there_is(
 
 
 @pytest.mark.parametrize(
-    ("reigns", "committed", "lsn", "believed"),
+    ("epoch_starts", "committed", "lsn", "believed"),
     [
         ([(1, 0), (2, 500)], 0, 300, True),  # equal, and further than the record
         ([(1, 0), (3, 500)], 0, 550, False),  # they part before it
@@ -320,9 +322,9 @@ async def test_a_copy_that_finds_no_room_for_its_log_is_opened_when_there_is(
     ],
 )
 def test_who_is_believed(
-    reigns: list[tuple[int, int]], committed: int, lsn: int, believed: bool
+    epoch_starts: list[tuple[int, int]], committed: int, lsn: int, believed: bool
 ) -> None:
     """A log of epochs 1 and 2, up to 700; a record of 100 bytes."""
     mine = Extent(0, 700, [(1, 0), (2, 500)])
-    answer = RecordAnswer(0, 900, reigns, committed, True, bytes(100))
-    assert vouches(answer, mine, lsn, lsn + 100) is believed
+    answer = RecordResponse(0, 900, epoch_starts, committed, True, bytes(100))
+    assert is_valid_source(answer, mine, lsn, lsn + 100) is believed

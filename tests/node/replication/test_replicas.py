@@ -14,7 +14,7 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.replication.messages import Begin, BeginItem, Fence, Status
+from chronosdb.node.replication.messages import BeginItem, BeginRequest, FenceRequest, Status
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.wire.errors import ChronosError, NotLeader
 from tests.node.replication.cluster import FIRST, START_MS, batch, publish, publish_to_all, world
@@ -276,7 +276,7 @@ async def test_a_follower_that_was_restarted_hears_what_is_committed(
         await trio.sleep(5)
         await w["b"].start()
         end = await w.settled(within_s=5)
-        copy = w["b"].copies._copies[1, 0]._open
+        copy = w["b"].replica_manager._copies[1, 0]._open
         assert copy is not None
         assert copy.state.applied_lsn == end
 
@@ -289,13 +289,13 @@ async def test_idle_partitions_say_nothing(autojump_clock: MockClock) -> None:
         assert w["a"].life is not None
         asked: list[str] = []
         calls = w["a"].life.calls
-        ask = calls.ask
+        ask = calls.request
 
         async def counted(peer: str, method: str, body: bytes) -> bytes:
             asked.append(method)
             return await ask(peer, method, body)
 
-        calls.ask = counted  # type: ignore[method-assign]
+        calls.request = counted  # type: ignore[method-assign]
         await trio.sleep(60)
         assert asked == []
 
@@ -324,15 +324,17 @@ async def test_copies_that_are_busy_do_not_silence_the_others(autojump_clock: Mo
     """Whose logs are opened anew: a node answers for the rest before the controller gives it up."""
     async with world(autojump_clock, "a", "b", "c", partitions=20) as w:
         await w.settled()
-        copies = w["b"].copies
+        copies = w["b"].replica_manager
         async with AsyncExitStack() as stack:
             for index in range(18):
                 await stack.enter_async_context(copies._copies[1, index]._lock)
             with trio.fail_after(0.5):
-                fenced = await copies.fence(Fence([(1, index, 2) for index in range(20)]))
+                fenced = await copies.fence(FenceRequest([(1, index, 2) for index in range(20)]))
             with trio.fail_after(0.5):
-                begun = await copies._answer_begin(Begin([BeginItem(1, p, 2) for p in range(20)]))
-        assert [partition for _, partition, _, _ in fenced.standings] == [18, 19]
+                begun = await copies._answer_begin(
+                    BeginRequest([BeginItem(1, p, 2) for p in range(20)])
+                )
+        assert [partition for _, partition, _, _ in fenced.positions] == [18, 19]
         statuses = [answer.status for answer in begun.answers]
         assert statuses == [Status.AGAIN] * 18 + [Status.OK] * 2
 
@@ -370,7 +372,7 @@ async def test_a_cluster_that_stops_in_order_begins_where_it_stopped(
         for host in w.machines.values():
             await host.start()
         for host in w.running:
-            status = host.copies.status(FIRST)
+            status = host.replica_manager.status(FIRST)
             assert status is not None
             assert status.high_watermark == status.end_lsn
         assert await w.elect()
@@ -429,7 +431,7 @@ async def test_records_of_earlier_epochs_are_committed_by_one_of_the_leader_s_ow
         seen = set()
         for _ in range(200):
             await trio.sleep(0.05)
-            status = w["a"].copies.status(FIRST)
+            status = w["a"].replica_manager.status(FIRST)
             assert status is not None
             seen.add(status.high_watermark)
         assert max(seen) > epoch.lsn

@@ -12,7 +12,7 @@ from tests.node.replication.cluster import FIRST, Host, publish, world
 
 async def _drop(host: Host) -> None:
     """As a node does that is no replica any more."""
-    await host.copies.drop(FIRST)
+    await host.replica_manager.drop(FIRST)
     directory = f"/d/{FIRST.directory}"
     for name in host.disk.listdir(directory):
         host.disk.unlink(f"{directory}/{name}")
@@ -35,7 +35,7 @@ async def test_a_copy_that_was_away_unnoticed_counts_for_nothing_it_had_before(
         w.change(FIRST, replicas=("a",), leaving=())
         await _drop(w["b"])
         back = w.change(FIRST, replicas=("a", "b"))
-        await w["b"].copies.hold(FIRST, back, w["b"].plan(FIRST))
+        await w["b"].replica_manager.hold(FIRST, back, w["b"].plan(FIRST))
         w.deaf = frozenset()
         w.tell(FIRST)
         await trio.sleep(5)
@@ -62,7 +62,7 @@ async def test_a_copy_that_is_about_to_go_is_not_taken_for_the_one_that_comes(
         await trio.sleep(1)
         await _drop(w["b"])
         w.deaf = frozenset()
-        await w["b"].copies.hold(FIRST, w.assignments[FIRST], w["b"].plan(FIRST))
+        await w["b"].replica_manager.hold(FIRST, w.assignments[FIRST], w["b"].plan(FIRST))
         await trio.sleep(5)
         assert w.assignments[FIRST].isr == ("a", "b")
         await w["a"].crash()

@@ -23,5 +23,5 @@ async def test_replicas_take_what_is_larger_than_their_segments(clock: MockClock
                 if name != info.leaders[0]:
                     await publish(nodes, 0, event(name, payload=bytes(3_000_000)))
             await publish(nodes, 0, event("small"))
-            while len((await nodes.led()).isrs[0]) < 3:  # noqa: ASYNC110 - no event says so
+            while len((await nodes.wait_for_leaders()).isrs[0]) < 3:  # noqa: ASYNC110 - no event says so
                 await trio.sleep(0.1)

@@ -9,15 +9,15 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.controller.election_rules import Seat
+from chronosdb.node.controller.election_rules import PartitionLeadership
 from chronosdb.node.controller.elections import Elections
-from chronosdb.node.controller.failure_detector import Fitness
+from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.peers.fanout_messages import PublishOccurrence
 from chronosdb.raft import AdvanceSchedules, ClusterView, Command, PutSchedule, Result
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import NotFound, Overloaded, Timeout
-from tests.support.cluster_consumer import Attached, attached
+from tests.support.cluster_consumer import ClusterConsumer, attached
 from tests.support.in_cluster import Cluster, Node, cluster
 from tests.support.raw_client import Delivery, RawClient, event
 from tests.support.schedule_owner import SECOND_MS, occurrence, spec
@@ -27,11 +27,11 @@ PARTITIONS = 4
 
 async def followers(nodes: Cluster) -> list[Node]:
     """The nodes that do not lead the metadata."""
-    chief = await nodes.chief()
-    return [node for node in nodes.running if node is not chief]
+    raft_leader = await nodes.raft_leader()
+    return [node for node in nodes.running if node is not raft_leader]
 
 
-async def begun(nodes: Cluster) -> Attached:
+async def begun(nodes: Cluster) -> ClusterConsumer:
     """A schedule of every second, put at a node that does not carry it out; and a member."""
     await nodes.topic(partitions=PARTITIONS)
     client = await (await followers(nodes))[0].connect()
@@ -112,7 +112,7 @@ async def test_another_node_goes_on_where_the_last_one_stopped(clock: MockClock)
         got = await member.drain(5_300)
         for _ in range(2):
             other = (await followers(nodes))[0]
-            await other.member.metadata.transfer(other.name)
+            await other.mode.metadata.transfer(other.name)
             got += await member.drain(10_000)
         assert_all_once(got)
         assert len(got) >= 24
@@ -126,18 +126,18 @@ async def test_what_was_made_and_not_noted_is_made_once_by_the_next(
     async with cluster(clock) as nodes:
         member = await begun(nodes)
         got = await member.drain(5_300)
-        chief = await nodes.chief()
-        change = chief.member.metadata.change
+        raft_leader = await nodes.raft_leader()
+        change = raft_leader.mode.metadata.change
 
         async def not_noted(command: Command) -> Result:
             if isinstance(command, AdvanceSchedules):
                 raise Overloaded("no")
             return await change(command)
 
-        monkeypatch.setattr(chief.member.metadata, "change", not_noted)
+        monkeypatch.setattr(raft_leader.mode.metadata, "change", not_noted)
         got += await member.drain(10_000)
         other = (await followers(nodes))[0]
-        await other.member.metadata.transfer(other.name)
+        await other.mode.metadata.transfer(other.name)
         got += await member.drain(10_000)
         assert_all_once(got)
 
@@ -149,7 +149,7 @@ async def test_a_node_whose_turn_has_passed_makes_nothing_elsewhere(clock: MockC
         impostor = next(n for n in await followers(nodes) if n.name != info.leaders[0])
         batch = memoryview(encode_batch([event("s/1/1")]))
         with pytest.raises(Overloaded, match="does not lead"):
-            await impostor.member.fanout.ask(
+            await impostor.mode.fanout.request(
                 info.leaders[0], PublishOccurrence("t", 0, batch), m.Done
             )
         client = await nodes[info.leaders[0]].connect()
@@ -163,7 +163,7 @@ async def test_changes_wait_until_the_last_node_makes_nothing_any_more(clock: Mo
         member = await begun(nodes)
         await member.drain(5_300)
         other = (await followers(nodes))[0]
-        await other.member.metadata.transfer(other.name)
+        await other.mode.metadata.transfer(other.name)
         started = trio.current_time()
         client = await other.connect()
         await client.call(m.PauseSchedule, "s", True)
@@ -179,19 +179,19 @@ async def test_an_outage_longer_than_the_dedup_window_doubles_nothing(
     """What was made and not noted is found in the partitions before their ids are forgotten."""
     async with cluster(clock, seed=3) as nodes:
         await nodes.topic(partitions=PARTITIONS, dedup_window_ms=0)
-        chief = await nodes.chief()
-        client = await chief.connect()
+        raft_leader = await nodes.raft_leader()
+        client = await raft_leader.connect()
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
         member = await attached(nodes, "a", mode="shared")
         got = await member.drain(5_000)
-        change = chief.member.metadata.change
+        change = raft_leader.mode.metadata.change
 
         async def not_noted(command: Command) -> Result:
             if isinstance(command, AdvanceSchedules):
                 raise Overloaded("no")
             return await change(command)
 
-        monkeypatch.setattr(chief.member.metadata, "change", not_noted)
+        monkeypatch.setattr(raft_leader.mode.metadata, "change", not_noted)
         got += await member.drain(4_200)
         await member.ack(*got)
         for node in nodes.running:
@@ -214,8 +214,8 @@ async def test_a_partition_without_a_leader_keeps_only_its_own_occurrences(
     """The others come punctually; once it is led again the rest is made up, each once."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS, replication=1)
-        chief = await nodes.chief()
-        client = await chief.connect()
+        raft_leader = await nodes.raft_leader()
+        client = await raft_leader.connect()
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
         lost = next(node for node in await followers(nodes) if node.name in info.leaders)
         await trio.sleep(3)
@@ -228,7 +228,7 @@ async def test_a_partition_without_a_leader_keeps_only_its_own_occurrences(
         assert 5 < len(punctual) < 20
         lost.launch()
         await lost.settled()
-        await nodes.led()
+        await nodes.wait_for_leaders()
         again = await attached(nodes, "b", mode="shared")
         got += punctual + await member.drain(10_000) + await again.drain(10_000)
         assert_all_once([*{(d.partition, d.offset): d for d in got}.values()])
@@ -239,8 +239,8 @@ async def test_what_was_made_beside_a_partition_that_is_away_is_made_once(clock:
     """Also when another node goes on, and the partitions have forgotten the ids by then."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS, replication=1, dedup_window_ms=0)
-        chief = await nodes.chief()
-        client = await chief.connect()
+        raft_leader = await nodes.raft_leader()
+        client = await raft_leader.connect()
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
         lost = next(node for node in await followers(nodes) if node.name in info.leaders)
         await trio.sleep(3)
@@ -248,8 +248,8 @@ async def test_what_was_made_beside_a_partition_that_is_away_is_made_once(clock:
         await trio.sleep(10)
         member = await attached(nodes, "a", mode="shared")
         got = await member.drain(20_000)
-        other = next(node for node in nodes.running if node is not chief)
-        await other.member.metadata.transfer(other.name)
+        other = next(node for node in nodes.running if node is not raft_leader)
+        await other.mode.metadata.transfer(other.name)
         got += await member.drain(20_000)
         places = {(d.partition, d.offset): d.message_id for d in got}
         assert len(places) > 10
@@ -263,16 +263,16 @@ async def test_a_change_that_was_asked_of_a_node_that_is_cut_off_does_not_come_l
     """Its owner has paused the schedule by way of another node meanwhile, and resumed it: it goes on."""
     async with cluster(clock) as nodes:
         await begun(nodes)
-        chief = await nodes.chief()
+        raft_leader = await nodes.raft_leader()
         others = [node.name for node in await followers(nodes)]
-        change = chief.member.metadata.change
+        change = raft_leader.mode.metadata.change
 
         async def cut_off(*args: Any, **options: Any) -> Result:
-            nodes.hosts.isolate(chief.name, others)
+            nodes.hosts.isolate(raft_leader.name, others)
             return await change(*args, **options)
 
-        monkeypatch.setattr(chief.member.metadata, "change", cut_off)
-        lost = await chief.connect()
+        monkeypatch.setattr(raft_leader.mode.metadata, "change", cut_off)
+        lost = await raft_leader.connect()
         await lost.post(m.PauseSchedule(lost.number(), "s", True))
         await trio.sleep(0.1)
         client = await nodes[others[0]].connect()
@@ -285,7 +285,7 @@ async def test_a_change_that_was_asked_of_a_node_that_is_cut_off_does_not_come_l
 
 def _unsure_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """When the metadata are this node's, it does not reach the others at first."""
-    metadata = node.member.metadata
+    metadata = node.mode.metadata
     read, failed = metadata.read, False
 
     async def reading() -> ClusterView:
@@ -301,9 +301,11 @@ def _unsure_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
 def _slow_elections(monkeypatch: pytest.MonkeyPatch) -> None:
     hold = Elections.hold
 
-    async def later(elections: Elections, seats: Sequence[Seat], fitness: Fitness) -> None:
+    async def later(
+        elections: Elections, seats: Sequence[PartitionLeadership], eligibility: LeaderEligibility
+    ) -> None:
         await trio.sleep(0.5)
-        await hold(elections, seats, fitness)
+        await hold(elections, seats, eligibility)
 
     monkeypatch.setattr(Elections, "hold", later)
 
@@ -316,16 +318,16 @@ async def test_what_is_replaced_just_when_its_node_dies_is_withdrawn_by_the_next
     """No occurrence comes for the schedule as it was and as it is."""
     async with cluster(clock) as nodes:
         # It leads the partition, too.
-        chief = nodes[(await nodes.topic(partitions=1)).leaders[0]]
-        await chief.member.metadata.transfer(chief.name)
-        start_ms = chief.now_ms
-        client = await chief.connect()
+        raft_leader = nodes[(await nodes.topic(partitions=1)).leaders[0]]
+        await raft_leader.mode.metadata.transfer(raft_leader.name)
+        start_ms = raft_leader.now_ms
+        client = await raft_leader.connect()
         old, new = (
             spec(every_ms=SECOND_MS, start_ms=start_ms, payload=what) for what in (b"old", b"new")
         )
         await client.call(m.PutSchedule, "s", old, False)
         await trio.sleep(5.3)
-        change, replaced = chief.member.metadata.change, trio.Event()
+        change, replaced = raft_leader.mode.metadata.change, trio.Event()
 
         async def nothing_more(command: Command, **options: Any) -> Result:
             result = await change(command, **options)
@@ -334,15 +336,15 @@ async def test_what_is_replaced_just_when_its_node_dies_is_withdrawn_by_the_next
                 await trio.sleep_forever()
             return result
 
-        monkeypatch.setattr(chief.member.metadata, "change", nothing_more)
+        monkeypatch.setattr(raft_leader.mode.metadata, "change", nothing_more)
         await client.post(m.PutSchedule(client.number(), "s", new, False))
         await replaced.wait()
         _slow_elections(monkeypatch)
         for node in nodes.nodes.values():
-            if node is not chief and not sure:
+            if node is not raft_leader and not sure:
                 _unsure_once(node, monkeypatch)
-        await chief.kill()
-        await nodes.led()
+        await raft_leader.kill()
+        await nodes.wait_for_leaders()
         member = await attached(nodes, "a", mode="shared")
         got = await member.drain(20_000)
         assert_all_once([*{(d.partition, d.offset): d for d in got}.values()])

@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.broker.router import Routes
+from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.sched import zones
 from chronosdb.wire import messages as m
@@ -19,7 +19,7 @@ from tests.support.schedule_owner import (
     HOUR_MS,
     MINUTE_MS,
     SECOND_MS,
-    Owner,
+    ScheduleOwner,
     occurrences,
     owner,
     spec,
@@ -30,14 +30,14 @@ async def test_a_pause_stops_what_was_made_already(clock: MockClock) -> None:
     """After the answer nothing fires; resuming goes on from then, with what is still to come."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
-        await one.comes(10 * SECOND_MS + 500)
+        await one.receive_for(10 * SECOND_MS + 500)
         paused = await one.pause()
         assert (paused.paused, paused.next_ms) == (True, None)
-        assert await one.comes(MINUTE_MS) == []
+        assert await one.receive_for(MINUTE_MS) == []
         resumed = await one.pause(paused=False)
         resumed_ms = one.node.now_ms
         assert resumed.next_ms == START_MS + 71 * SECOND_MS
-        got = await one.comes(5 * SECOND_MS)
+        got = await one.receive_for(5 * SECOND_MS)
         assert min(occurrences(got)) > resumed_ms
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(71, 76)]
 
@@ -49,13 +49,13 @@ async def test_what_was_due_before_a_change_comes_although_it_was_late(
     """Its disk took no events for twenty seconds, and the change comes as soon as there is room again."""
     async with owner(clock, segment_bytes=150_000, disk_reserve_bytes=300 * 1024) as one:
         await one.put(every_ms=SECOND_MS, catch_up="all", payload=bytes(12 * 1024))
-        got = await one.comes(2 * SECOND_MS + 500)
+        got = await one.receive_for(2 * SECOND_MS + 500)
         one.node.disk.capacity = one.node.disk.used_bytes + 200 * 1024
-        got += await one.comes(20 * SECOND_MS + 300)
+        got += await one.receive_for(20 * SECOND_MS + 300)
         assert len(got) < 15
         one.node.disk.capacity = 1 << 40
         await (one.pause() if change == "paused" else one.put(every_ms=DAY_MS))
-        got += await one.comes(30 * SECOND_MS)
+        got += await one.receive_for(30 * SECOND_MS)
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 23)]
 
 
@@ -63,23 +63,23 @@ async def test_what_a_pause_cancelled_comes_when_it_is_resumed_in_time(clock: Mo
     """The occurrence is two seconds away, was made, cancelled, and is made again."""
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS)
-        await one.comes(MINUTE_MS - 2 * SECOND_MS)
+        await one.receive_for(MINUTE_MS - 2 * SECOND_MS)
         await one.pause()
         await one.pause(paused=False)
-        assert occurrences(await one.comes(MINUTE_MS)) == [START_MS + MINUTE_MS]
+        assert occurrences(await one.receive_for(MINUTE_MS)) == [START_MS + MINUTE_MS]
 
 
 async def test_a_deleted_schedule_fires_no_more(clock: MockClock) -> None:
     """Neither what was made, nor after a restart; its name is free again."""
     async with owner(clock) as one:
         first = await one.put(every_ms=SECOND_MS)
-        await one.comes(3 * SECOND_MS + 500)
+        await one.receive_for(3 * SECOND_MS + 500)
         await one.delete()
         with pytest.raises(NotFound):
             await one.get()
-        assert await one.comes(10 * SECOND_MS) == []
-        await one.crash_and_return(0)
-        assert await one.comes(10 * SECOND_MS) == []
+        assert await one.receive_for(10 * SECOND_MS) == []
+        await one.crash_and_restart(0)
+        assert await one.receive_for(10 * SECOND_MS) == []
         second = await one.put(every_ms=MINUTE_MS)
         assert second.generation > first.generation
 
@@ -88,9 +88,9 @@ async def test_a_changed_schedule_replaces_what_was_made(clock: MockClock) -> No
     """No occurrence comes in both versions, and none is lost in between."""
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", payload=b"old")
-        got = await one.comes(10 * SECOND_MS + 500)
+        got = await one.receive_for(10 * SECOND_MS + 500)
         await one.put(cron="* * * * * *", payload=b"new")
-        got += await one.comes(10 * SECOND_MS)
+        got += await one.receive_for(10 * SECOND_MS)
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 21)]
         assert [d.payload for d in got] == [b"old"] * 10 + [b"new"] * 10
 
@@ -99,15 +99,15 @@ async def test_a_changed_schedule_replaces_what_was_made(clock: MockClock) -> No
 def refused_cancels(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """So many of the next events that are to be cancelled have no leader just then."""
     coming = [0]
-    change = Routes.change
+    change = Router.change
 
-    async def perhaps(self: Routes, *event: Any) -> Change:
+    async def perhaps(self: Router, *event: Any) -> Change:
         if coming[0]:
             coming[0] -= 1
             raise Overloaded("no leader now; try again")
         return await change(self, *event)
 
-    monkeypatch.setattr(Routes, "change", perhaps)
+    monkeypatch.setattr(Router, "change", perhaps)
     return coming
 
 
@@ -117,12 +117,12 @@ async def test_a_change_that_failed_half_way_is_finished_when_it_is_repeated(
     """Some of what the schedule before had made could not be cancelled; no occurrence comes for both."""
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", payload=b"old")
-        got = await one.comes(10 * SECOND_MS + 500)
+        got = await one.receive_for(10 * SECOND_MS + 500)
         refused_cancels[0] = 3
         with pytest.raises(Overloaded):
             await one.put(cron="* * * * * *", payload=b"new")
         await one.put(cron="* * * * * *", payload=b"new")
-        got += await one.comes(10 * SECOND_MS)
+        got += await one.receive_for(10 * SECOND_MS)
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 21)]
         assert [d.payload for d in got] == [b"old"] * 10 + [b"new"] * 10
 
@@ -133,15 +133,15 @@ async def test_what_jitter_delays_comes_although_its_schedule_was_replaced(
     """It had occurred before: the new one does not make it. Who deletes that wants nothing more of either."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS, jitter_ms=MINUTE_MS)
-        got = await one.comes(2 * MINUTE_MS + 500)
+        got = await one.receive_for(2 * MINUTE_MS + 500)
         await one.put(every_ms=DAY_MS)
-        got += await one.comes(2 * MINUTE_MS)
+        got += await one.receive_for(2 * MINUTE_MS)
         assert sorted(occurrences(got)) == [START_MS + n * SECOND_MS for n in range(1, 121)]
         await one.put(every_ms=SECOND_MS, jitter_ms=MINUTE_MS)
-        await one.comes(MINUTE_MS)
+        await one.receive_for(MINUTE_MS)
         await one.put(every_ms=DAY_MS)
         await one.delete()
-        assert await one.comes(2 * MINUTE_MS) == []
+        assert await one.receive_for(2 * MINUTE_MS) == []
 
 
 async def test_a_pause_that_failed_half_way_may_be_given_up(
@@ -150,12 +150,12 @@ async def test_a_pause_that_failed_half_way_may_be_given_up(
     """Resumed instead of repeated, the schedule does not make again what could not be cancelled."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
-        got = await one.comes(10 * SECOND_MS + 500)
+        got = await one.receive_for(10 * SECOND_MS + 500)
         refused_cancels[0] = 3
         with pytest.raises(Overloaded):
             await one.pause()
         await one.pause(paused=False)
-        got += await one.comes(10 * SECOND_MS)
+        got += await one.receive_for(10 * SECOND_MS)
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 21)]
 
 
@@ -165,13 +165,13 @@ async def test_a_deletion_that_failed_half_way_is_finished_when_it_is_repeated(
     """Until then the schedule is there, and makes nothing more."""
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", jitter_ms=MINUTE_MS)
-        await one.comes(2 * MINUTE_MS)
+        await one.receive_for(2 * MINUTE_MS)
         refused_cancels[0] = 3
         with pytest.raises(Overloaded):
             await one.delete()
         assert (await one.get()).paused
         await one.delete()
-        assert await one.comes(2 * MINUTE_MS) == []
+        assert await one.receive_for(2 * MINUTE_MS) == []
         with pytest.raises(NotFound):
             await one.delete()
 
@@ -180,9 +180,9 @@ async def test_an_equal_schedule_put_again_goes_on(clock: MockClock) -> None:
     """A client that missed the answer may repeat itself."""
     async with owner(clock) as one:
         first = await one.put(every_ms=MINUTE_MS)
-        got = await one.comes(90 * SECOND_MS)
+        got = await one.receive_for(90 * SECOND_MS)
         assert (await one.put(every_ms=MINUTE_MS)).generation == first.generation
-        got += await one.comes(MINUTE_MS)
+        got += await one.receive_for(MINUTE_MS)
         assert occurrences(got) == [START_MS + MINUTE_MS, START_MS + 2 * MINUTE_MS]
 
 
@@ -192,27 +192,27 @@ async def test_a_paused_schedule_put_again_stays_paused(clock: MockClock) -> Non
         await one.put(every_ms=SECOND_MS)
         await one.pause()
         assert (await one.put(every_ms=SECOND_MS)).paused
-        assert await one.comes(MINUTE_MS) == []
+        assert await one.receive_for(MINUTE_MS) == []
         await one.pause(paused=False)
-        assert len(await one.comes(10 * SECOND_MS + 500)) == 10
+        assert len(await one.receive_for(10 * SECOND_MS + 500)) == 10
 
 
 async def test_a_schedule_may_begin_paused(clock: MockClock) -> None:
     """And runs once it is resumed."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS, paused=True)
-        assert await one.comes(MINUTE_MS) == []
+        assert await one.receive_for(MINUTE_MS) == []
         await one.pause(paused=False)
-        assert len(await one.comes(10 * SECOND_MS + 500)) == 10
+        assert len(await one.receive_for(10 * SECOND_MS + 500)) == 10
 
 
 async def test_a_paused_schedule_with_jitter_fires_nothing_more(clock: MockClock) -> None:
     """Events whose occurrence is past and whose jitter is not are cancelled too."""
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", jitter_ms=60_000)
-        await one.comes(2 * MINUTE_MS)
+        await one.receive_for(2 * MINUTE_MS)
         await one.pause()
-        assert await one.comes(5 * MINUTE_MS) == []
+        assert await one.receive_for(5 * MINUTE_MS) == []
 
 
 async def test_a_schedule_whose_zone_is_given_up_stands_still(
@@ -223,8 +223,8 @@ async def test_a_schedule_whose_zone_is_given_up_stands_still(
         await one.put("lost", cron="* * * * *", tz="Europe/Uzhgorod")
         await one.put("fine", cron="* * * * *", tz="Europe/Kiev")
         monkeypatch.setattr(zones, "zone_names", lambda: frozenset({"Europe/Kiev"}))
-        await one.crash_and_return(0)
-        got = await one.comes(2 * MINUTE_MS)
+        await one.crash_and_restart(0)
+        got = await one.receive_for(2 * MINUTE_MS)
         assert {d.message_id.split("/")[0] for d in got} == {"fine"}
         assert (await one.get("lost")).next_ms is None
         await one.delete("lost")
@@ -233,7 +233,7 @@ async def test_a_schedule_whose_zone_is_given_up_stands_still(
 async def test_schedules_go_with_their_topic(clock: MockClock) -> None:
     """Deleting the topic deletes them."""
     async with topic_broker(clock) as (node, client):
-        one = Owner(node, client)
+        one = ScheduleOwner(node, client)
         await one.put(every_ms=SECOND_MS)
         await node.wait(3 * SECOND_MS)
         await client.call(m.DeleteTopic, "t")
@@ -263,7 +263,7 @@ async def test_a_preview_shows_what_will_come(clock: MockClock) -> None:
         schedule = await one.put(cron="*/5 * * * * *", end_ms=START_MS + 12 * SECOND_MS)
         preview = await one.client.call(m.PreviewSchedule, "s", None, 10)
         same = await one.client.call(m.PreviewSchedule, schedule.spec.timetable, None, 10)
-        got = occurrences(await one.comes(MINUTE_MS))
+        got = occurrences(await one.receive_for(MINUTE_MS))
         assert preview.occurrences == same.occurrences == got
         assert len(got) == 2
         later = await one.client.call(m.PreviewSchedule, "s", got[0], 10)
@@ -309,7 +309,7 @@ async def test_a_schedule_that_never_occurs_holds_up_nothing(clock: MockClock) -
             with trio.move_on_after(1) as patience:  # It is looked for beside the event loop.
                 await one.client.reply(request)
             assert patience.cancelled_caught
-            assert len(await one.comes(10 * SECOND_MS + 500)) == 11
+            assert len(await one.receive_for(10 * SECOND_MS + 500)) == 11
         with pytest.raises(InvalidArgument, match="never occurs"):
             await one.client.reply(request)
 

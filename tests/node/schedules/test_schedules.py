@@ -20,7 +20,7 @@ from tests.support.schedule_owner import (
     HOUR_MS,
     MINUTE_MS,
     SECOND_MS,
-    Owner,
+    ScheduleOwner,
     occurrence,
     occurrences,
     owner,
@@ -31,7 +31,7 @@ async def test_an_interval_fires_on_the_millisecond(clock: MockClock) -> None:
     """First one interval after it was put, then each interval, with the payload and a telling id."""
     async with owner(clock) as one:
         schedule = await one.put(every_ms=MINUTE_MS, key=b"k")
-        got = await one.comes(5 * MINUTE_MS + 500)
+        got = await one.receive_for(5 * MINUTE_MS + 500)
         times = [START_MS + n * MINUTE_MS for n in range(1, 6)]
         assert [d.schedule_ts for d in got] == [d.arrived_ms for d in got] == times
         assert {d.payload for d in got} == {b"tick"}
@@ -45,7 +45,7 @@ async def test_cron_fires_by_the_clock_of_its_zone(clock: MockClock) -> None:
     """Half past eight in Calcutta is three o'clock in UTC."""
     async with owner(clock) as one:
         await one.put(cron="30 8 * * *", tz="Asia/Kolkata")
-        [got] = await one.comes(DAY_MS)
+        [got] = await one.receive_for(DAY_MS)
         assert got.arrived_ms % DAY_MS == 3 * HOUR_MS
 
 
@@ -65,9 +65,9 @@ async def test_a_crash_repeats_and_loses_nothing(clock: MockClock, moment_ms: in
     """Whatever was made and fired before: each occurrence is stored once and delivered."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
-        got = await one.comes(moment_ms + 10 * SECOND_MS)
-        await one.crash_and_return(7_300)
-        got += await one.comes(10 * SECOND_MS)
+        got = await one.receive_for(moment_ms + 10 * SECOND_MS)
+        await one.crash_and_restart(7_300)
+        got += await one.receive_for(10 * SECOND_MS)
         last = occurrence(got[-1])
         assert occurrences(got) == list(range(START_MS + SECOND_MS, last + 1, SECOND_MS))
         assert len({d.offset for d in got}) == len(got)
@@ -90,10 +90,10 @@ async def test_what_was_stored_and_not_noted_is_not_stored_again(
     async with owner(clock, topic={"dedup_window_ms": window_ms}) as one:
         await one.put(every_ms=MINUTE_MS, end_ms=START_MS + 3 * MINUTE_MS)
         monkeypatch.setattr(Metadata, "submit", never_notes)
-        got = await one.comes(MINUTE_MS)
+        got = await one.receive_for(MINUTE_MS)
         monkeypatch.undo()
-        await one.crash_and_return(away_ms)
-        got += await one.comes(3 * MINUTE_MS)
+        await one.crash_and_restart(away_ms)
+        got += await one.receive_for(3 * MINUTE_MS)
         assert occurrences(got) == [START_MS + MINUTE_MS, START_MS + 2 * MINUTE_MS]
 
 
@@ -108,11 +108,11 @@ async def test_what_was_missed_is_made_up_by_policy(
     async with owner(clock) as one:
         await one.put(cron="* * * * *", catch_up=catch_up)
         # 20 seconds to the minute: away from every event that might have been made already.
-        await one.comes(MINUTE_MS - START_MS % MINUTE_MS + MINUTE_MS - 20 * SECOND_MS)
+        await one.receive_for(MINUTE_MS - START_MS % MINUTE_MS + MINUTE_MS - 20 * SECOND_MS)
         before_ms = one.node.now_ms
-        await one.crash_and_return(HOUR_MS)
+        await one.crash_and_restart(HOUR_MS)
         back_ms = one.node.now_ms
-        got = occurrences(await one.comes(2 * MINUTE_MS))
+        got = occurrences(await one.receive_for(2 * MINUTE_MS))
         late = [ms for ms in got if ms <= back_ms]
         newest = back_ms // MINUTE_MS * MINUTE_MS
         assert late == list(range(newest, before_ms, -MINUTE_MS))[:made_up][::-1]
@@ -124,10 +124,10 @@ async def test_a_great_backlog_goes_in_pieces_and_holds_up_no_other(clock: MockC
     async with owner(clock) as one:
         await one.put("busy", cron="* * * * * *", end_ms=START_MS + HOUR_MS)
         await one.put("other", cron="*/10 * * * * *", catch_up="none")
-        got = await one.comes(SECOND_MS + 500)
-        await one.crash_and_return(HOUR_MS)
+        got = await one.receive_for(SECOND_MS + 500)
+        await one.crash_and_restart(HOUR_MS)
         back_ms = one.node.now_ms
-        got += await one.comes(30 * SECOND_MS)
+        got += await one.receive_for(30 * SECOND_MS)
         busy = [occurrence(d) for d in got if d.message_id.startswith("busy/")]
         assert busy == list(range(START_MS + SECOND_MS, START_MS + HOUR_MS, SECOND_MS))
         other = [d for d in got if d.message_id.startswith("other/") and occurrence(d) > back_ms]
@@ -154,11 +154,11 @@ async def test_a_node_that_comes_back_looks_only_for_what_can_have_been_made(
 
     async with owner(clock) as one:
         await one.put(cron="* * * * *")
-        got = await one.comes(5 * MINUTE_MS)
+        got = await one.receive_for(5 * MINUTE_MS)
         monkeypatch.setattr(Scheduler, "recall", recalled)
-        await one.crash_and_return(2 * HOUR_MS)
+        await one.crash_and_restart(2 * HOUR_MS)
         assert looked[0] < 5
-        got += await one.comes(MINUTE_MS)
+        got += await one.receive_for(MINUTE_MS)
         assert len(set(occurrences(got))) == len(got) in {125, 126}
 
 
@@ -193,12 +193,12 @@ async def test_a_node_that_comes_back_does_other_things_between_its_schedules(
     async with owner(clock) as one:
         for number in range(20):
             await one.put(f"s{number}", cron="* * * * *")
-        assert len(await one.comes(MINUTE_MS)) == 20
+        assert len(await one.receive_for(MINUTE_MS)) == 20
         monkeypatch.setattr(Plan, "of", planned)
         monkeypatch.setattr(Plan, "wanted", looked)
         trio.lowlevel.add_instrument(steps)
-        await one.crash_and_return(HOUR_MS)
-        assert len(await one.comes(MINUTE_MS)) >= 20 * 60
+        await one.crash_and_restart(HOUR_MS)
+        assert len(await one.receive_for(MINUTE_MS)) >= 20 * 60
         trio.lowlevel.remove_instrument(steps)
         assert 0 < steps.most <= 2
 
@@ -208,7 +208,7 @@ async def test_start_and_end_bound_it(clock: MockClock) -> None:
     start_ms, end_ms = START_MS + HOUR_MS, START_MS + HOUR_MS + 3 * MINUTE_MS
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS, start_ms=start_ms, end_ms=end_ms)
-        got = await one.comes(2 * HOUR_MS)
+        got = await one.receive_for(2 * HOUR_MS)
         assert occurrences(got) == list(range(start_ms, end_ms, MINUTE_MS))
         assert (await one.get()).next_ms is None
 
@@ -217,16 +217,16 @@ async def test_nothing_is_made_up_from_before_it_was_put(clock: MockClock) -> No
     """A start in the past only places the interval."""
     async with owner(clock) as one:
         await one.put(every_ms=HOUR_MS, start_ms=START_MS - DAY_MS - MINUTE_MS)
-        assert occurrences(await one.comes(HOUR_MS)) == [START_MS + HOUR_MS - MINUTE_MS]
+        assert occurrences(await one.receive_for(HOUR_MS)) == [START_MS + HOUR_MS - MINUTE_MS]
 
 
 async def test_jitter_delays_each_event_and_is_the_same_after_a_crash(clock: MockClock) -> None:
     """Never early, never by more than it says, and not redrawn."""
     async with owner(clock) as one:
         await one.put(cron="* * * * *", jitter_ms=30_000)
-        await one.comes(5 * MINUTE_MS)
-        await one.crash_and_return(0)
-        got = await one.comes(20 * MINUTE_MS)
+        await one.receive_for(5 * MINUTE_MS)
+        await one.crash_and_restart(0)
+        got = await one.receive_for(20 * MINUTE_MS)
         delays = [d.schedule_ts - occurrence(d) for d in got]
         assert all(0 <= delay <= 30_000 for delay in delays)
         assert len(set(delays)) > 10
@@ -236,9 +236,9 @@ async def test_a_clock_set_forward_is_a_downtime(clock: MockClock) -> None:
     """What lies in between was missed: the policy decides."""
     async with owner(clock) as one:
         await one.put(cron="0 * * * *", catch_up="latest")
-        await one.comes(MINUTE_MS)
+        await one.receive_for(MINUTE_MS)
         one.node.step_clock(DAY_MS)
-        got = await one.comes(SECOND_MS)
+        got = await one.receive_for(SECOND_MS)
         assert occurrences(got) == [one.node.now_ms // HOUR_MS * HOUR_MS]
 
 
@@ -246,9 +246,9 @@ async def test_a_clock_set_back_fires_nothing_twice(clock: MockClock) -> None:
     """What was done is done; it goes on when the clock is there again."""
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS)
-        got = await one.comes(10 * MINUTE_MS + 500)
+        got = await one.receive_for(10 * MINUTE_MS + 500)
         one.node.step_clock(-5 * MINUTE_MS)
-        got += await one.comes(10 * MINUTE_MS)
+        got += await one.receive_for(10 * MINUTE_MS)
         assert occurrences(got) == [START_MS + n * MINUTE_MS for n in range(1, 16)]
 
 
@@ -256,7 +256,7 @@ async def test_many_schedules_share_rounds(clock: MockClock) -> None:
     """A few hundred of them at the same instant all fire at it, over several partitions."""
     async with topic_broker(clock, partitions=3) as (node, client):
         await client.subscribe()
-        one = Owner(node, client)
+        one = ScheduleOwner(node, client)
         for n in range(300):
             await one.put(f"s{n}", cron="0 * * * *")
         hour_ms = (START_MS // HOUR_MS + 1) * HOUR_MS
@@ -279,14 +279,14 @@ async def test_what_is_refused_is_tried_again(
 
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
-        got = await one.comes(5 * SECOND_MS)
+        got = await one.receive_for(5 * SECOND_MS)
         with monkeypatch.context() as patch:
             patch.setattr(NodeBroker, "partition", nothing)
-            got += await one.comes(10 * SECOND_MS)
+            got += await one.receive_for(10 * SECOND_MS)
         with monkeypatch.context() as patch:
             patch.setattr(Metadata, "change", no_change)
-            got += await one.comes(10 * SECOND_MS)
-        got += await one.comes(10 * SECOND_MS + 500)
+            got += await one.receive_for(10 * SECOND_MS)
+        got += await one.receive_for(10 * SECOND_MS + 500)
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 36)]
         assert len({d.offset for d in got}) == 35
         # Partitions that took nothing made events late; metadata that noted nothing did not.

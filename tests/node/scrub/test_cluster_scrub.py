@@ -14,13 +14,13 @@ async def filled(clock):
     """Yield a client, and the nodes of a filled topic with its leader first."""
     async with cluster(clock, **SCRUB) as nodes, nodes.library() as db:
         await fill(db)
-        [leader] = (await nodes.led()).leaders
+        [leader] = (await nodes.wait_for_leaders()).leaders
         await trio.sleep(0.5)
         yield db, sorted(nodes.running, key=lambda node: node.name != leader)
 
 
 def replica(node):
-    return node.member.copies.replicas()[0]
+    return node.mode.replica_manager.replicas()[0]
 
 
 def last_byte(node):
@@ -62,7 +62,7 @@ async def test_a_bad_sector_at_the_end_of_the_log_is_repaired_while_running(
         node = nodes[victim]
         node.disk.break_sector(segments(node)[-1], last_byte(node))
         await repaired(node, nodes[2])
-        assert node.member.copies.mended.set_aside == 0
+        assert node.mode.replica_manager.repairs.quarantined == 0
         assert "no replica could repair" not in caplog.text
         assert (await db.publish("t", b"")).offset == EVENTS
 
@@ -73,7 +73,7 @@ async def test_a_bad_sector_in_the_newest_segment_is_repaired_at_start(autojump_
         node.disk.break_sector(segments(node)[-1], 5000)
         await node.start()
         await repaired(node, intact)
-        assert node.member.copies.mended.set_aside == 0
+        assert node.mode.replica_manager.repairs.quarantined == 0
 
 
 async def test_a_replica_with_an_unreadable_end_is_no_witness_until_copied_again(autojump_clock):
@@ -82,11 +82,11 @@ async def test_a_replica_with_an_unreadable_end_is_no_witness_until_copied_again
         await node.kill()
         node.disk.break_sector(segments(node)[-1], position)
         await node.start()
-        assert await replica(node).standing(0) is None
+        assert await replica(node).position(0) is None
         with node.threads.held("_write"):
             await until(lambda: replica(node).log is not None)
             assert replica(node).log.end_lsn < end_lsn
-            assert node.member.copies._fences.is_part("1-0")
+            assert node.mode.replica_manager._fences.is_incomplete("1-0")
         await repaired(node, leader)
 
 
@@ -99,7 +99,7 @@ async def test_a_read_error_that_goes_away_costs_no_replica(autojump_clock):
         await trio.sleep(5)
         node.disk._inode(path).bad_blocks.clear()
         await repaired(node, leader)
-        assert node.member.copies.mended.set_aside == 0
+        assert node.mode.replica_manager.repairs.quarantined == 0
 
 
 async def test_corruption_is_reported_until_an_intact_replica_returns(autojump_clock):

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from chronosdb.node.scrub.progress import CorruptRange, Progress
-from chronosdb.wal import ViewsDamaged
+from chronosdb.wal import ViewsCorrupt
 from chronosdb.wal.scrub import STEP_BYTES
 from chronosdb.wire.errors import ChronosError
 from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, progress, segments, until
@@ -139,7 +139,7 @@ async def test_a_lost_timer_ends_in_a_rebuild_of_the_views(autojump_clock):
         node.views.store.write((), [rows[7]])
         await until(lambda: node.died)
         [error] = await node.failure()
-        assert isinstance(error, ViewsDamaged)
+        assert isinstance(error, ViewsCorrupt)
         assert "1 pending events have no timer" in str(error)
         await node.start()
         await trio.sleep(3)

@@ -7,9 +7,9 @@ import trio
 from trio.testing import memory_stream_pair
 
 from chronosdb.node.runtime.environment import Listeners
-from chronosdb.node.workers.endpoints import WorkerPages, fetch
-from chronosdb.node.workers.process import Supervised
-from chronosdb.node.workers.ready_message import Serving
+from chronosdb.node.workers.endpoints import WorkerEndpoints, fetch
+from chronosdb.node.workers.process import WorkerProcess
+from chronosdb.node.workers.ready_message import ReadyMessage
 
 OK = b"HTTP/1.1 200 \r\ncontent-type: text/plain\r\n\r\n"
 LEASELESS = b"HTTP/1.1 503 \r\n\r\nNO LEASE"
@@ -34,24 +34,24 @@ class Answers:
         return here
 
 
-def worker(name: str, *, serves: bool = True) -> Supervised:
+def worker(name: str, *, serves: bool = True) -> WorkerProcess:
     """A worker whose pages are at a host of its name."""
-    one = Supervised(name, lambda _before: (), 0.0)
-    one.serving = Serving(f"{name}:1", f"{name}:80") if serves else None
+    one = WorkerProcess(name, lambda _before: (), 0.0)
+    one.serving = ReadyMessage(f"{name}:1", f"{name}:80") if serves else None
     return one
 
 
-def pages(network: Answers, *workers: Supervised) -> WorkerPages:
+def pages(network: Answers, *workers: WorkerProcess) -> WorkerEndpoints:
     """The pages of these workers."""
-    return WorkerPages(workers, network)
+    return WorkerEndpoints(workers, network)
 
 
 async def test_ready_needs_all_and_says_who_is_not() -> None:
     """One that is down, one without a lease, one that does not answer."""
     network = Answers(a=OK + b"READY", b=LEASELESS)
-    assert (await pages(network, worker("a")).answer("/ready"))[::2] == (200, b"READY")
+    assert (await pages(network, worker("a")).respond("/ready"))[::2] == (200, b"READY")
     them = [worker("a"), worker("b"), worker("c"), worker("d", serves=False)]
-    status, _, body = await pages(network, *them).answer("/ready")
+    status, _, body = await pages(network, *them).respond("/ready")
     assert (status, body) == (503, b"b: NO LEASE\nc: NO ANSWER\nd: DOWN\n")
 
 
@@ -59,7 +59,7 @@ async def test_metrics_are_of_those_that_answer() -> None:
     """Who does not is seen by that."""
     network = Answers(a=OK + b"# HELP x X.\n# TYPE x gauge\nx 1.0\n")
     them = pages(network, worker("a"), worker("b", serves=False))
-    status, _, body = await them.answer("/metrics")
+    status, _, body = await them.respond("/metrics")
     assert status == 200
     lines = body.decode().splitlines()
     assert 'x{worker="a"} 1.0' in lines
@@ -70,8 +70,8 @@ async def test_metrics_are_of_those_that_answer() -> None:
 async def test_health_is_the_supervisors_and_other_pages_are_not_there() -> None:
     """Nobody is asked."""
     them = pages(Answers(), worker("a"))
-    assert (await them.answer("/health"))[::2] == (200, b"OK")
-    assert (await them.answer("/"))[0] == 404
+    assert (await them.respond("/health"))[::2] == (200, b"OK")
+    assert (await them.respond("/"))[0] == 404
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP", b"HTTP/1.1 200", b"HTTP/1.1 two\r\n\r\n"])

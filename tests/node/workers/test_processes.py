@@ -122,7 +122,7 @@ async def test_what_two_workers_took_is_read_back_and_counted(two: Workers) -> N
     assert sum(published.values()) == 400
     assert await two.stop() == 0
     assert two.pids() == {}
-    assert {name for name in NAMES if f"{name} chronosdb.node.app.node: " in two.said()} == set(
+    assert {name for name in NAMES if f"{name} chronosdb.node.app.node: " in two.log_text()} == set(
         NAMES
     )
 
@@ -163,7 +163,7 @@ async def kill_and_go_on(two: Workers, db: Client, victim: str, first: int) -> N
                     await publish_one(other, key)
                 served += 1
             assert served > 0
-    assert "lost its lease" not in two.said()
+    assert "lost its lease" not in two.log_text()
     after = two.pids()
     assert {name for name in NAMES if after[name] != before[name]} == {victim}
 

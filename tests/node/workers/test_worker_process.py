@@ -10,7 +10,7 @@ import trio
 
 from chronosdb.node.configuration.config import ConfigError
 from chronosdb.node.workers import process
-from chronosdb.node.workers.process import Supervised, WorkerFailed
+from chronosdb.node.workers.process import WorkerFailed, WorkerProcess
 
 #: Says that it serves, and where it was told to listen.
 SERVES = """
@@ -21,7 +21,7 @@ STAYS = "import time; time.sleep(600)"
 DEAF = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)"
 
 
-class Worker(Supervised):
+class Worker(WorkerProcess):
     """Runs a script instead of a node."""
 
     def __init__(self, *lines: str) -> None:

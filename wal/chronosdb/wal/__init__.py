@@ -8,11 +8,11 @@ from chronosdb.wal.crc import crc32c
 from chronosdb.wal.disk import Disk, File, Lock
 from chronosdb.wal.errors import (
     BadCopy,
-    DamagedRecord,
+    CorruptRecord,
     DiskFull,
     Locked,
     LogClosed,
-    LogDamaged,
+    LogCorrupt,
     LogFailed,
     LogMissing,
     OutOfFiles,
@@ -21,7 +21,7 @@ from chronosdb.wal.errors import (
     TooLarge,
     UnreadableRecord,
     UnreadableTail,
-    ViewsDamaged,
+    ViewsCorrupt,
     ViewsUnavailable,
     WalError,
     WrongLog,
@@ -38,9 +38,15 @@ from chronosdb.wal.recovery import Recovery
 from chronosdb.wal.segment import SegmentInfo
 from chronosdb.wal.verify import Problem, VerifyReport, verify
 
+# Former names, kept for compatibility.
+DamagedRecord = CorruptRecord
+LogDamaged = LogCorrupt
+ViewsDamaged = ViewsCorrupt
+
 __all__ = [
     "HEADER_BYTES",
     "BadCopy",
+    "CorruptRecord",
     "DamagedRecord",
     "DataDir",
     "Disk",
@@ -53,6 +59,7 @@ __all__ = [
     "Locked",
     "Log",
     "LogClosed",
+    "LogCorrupt",
     "LogDamaged",
     "LogFailed",
     "LogMissing",
@@ -71,6 +78,7 @@ __all__ = [
     "UnreadableRecord",
     "UnreadableTail",
     "VerifyReport",
+    "ViewsCorrupt",
     "ViewsDamaged",
     "ViewsUnavailable",
     "WalError",

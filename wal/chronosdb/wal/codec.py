@@ -6,7 +6,7 @@ import struct
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.crc import crc32c
-from chronosdb.wal.errors import DamagedRecord
+from chronosdb.wal.errors import CorruptRecord
 from chronosdb.wal.record import HEADER_BYTES, Point, Record
 
 if TYPE_CHECKING:
@@ -66,16 +66,16 @@ def body_bytes(header: bytes, lsn: int, room: int) -> int:
         DamagedRecord: the bytes cannot be the header of the record at ``lsn``.
     """
     if len(header) < HEADER_BYTES or room < HEADER_BYTES:
-        raise DamagedRecord(lsn, "the file ends inside its header")
+        raise CorruptRecord(lsn, "the file ends inside its header")
     length, own_lsn = struct.unpack_from("<IQ", header, _CRC.size)
     if length == 0:
-        raise DamagedRecord(lsn, "nothing is written here")
+        raise CorruptRecord(lsn, "nothing is written here")
     if own_lsn != lsn:
-        raise DamagedRecord(lsn, f"these bytes say they are of lsn {own_lsn}")
+        raise CorruptRecord(lsn, f"these bytes say they are of lsn {own_lsn}")
     if not HEADER_BYTES <= length <= HEADER_BYTES + BODY_BYTES_MAX:
-        raise DamagedRecord(lsn, f"its length {length} is impossible")
+        raise CorruptRecord(lsn, f"its length {length} is impossible")
     if length > room:
-        raise DamagedRecord(lsn, f"its length is {length}, but only {room} bytes are left")
+        raise CorruptRecord(lsn, f"its length is {length}, but only {room} bytes are left")
     result: int = length - HEADER_BYTES
     return result
 
@@ -103,11 +103,11 @@ def decode(header: bytes, body: bytes, lsn: int) -> Record:
     ) = _FIELDS.unpack(fields)
     assert own_lsn == lsn, "body_bytes comes first"
     if length != HEADER_BYTES + len(body):
-        raise DamagedRecord(lsn, "the file ends inside its body")
+        raise CorruptRecord(lsn, "the file ends inside its body")
     if crc32c(body, crc32c(fields)) != crc:
-        raise DamagedRecord(lsn, "its checksum does not match its bytes")
+        raise CorruptRecord(lsn, "its checksum does not match its bytes")
     if kind == 0 or zero != 0 or synced_lsn > lsn:
-        raise DamagedRecord(
+        raise CorruptRecord(
             lsn, "its fields are not of this format: was it written by a newer one?"
         )
     view = memoryview(body)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.codec import body_bytes
-from chronosdb.wal.errors import BadCopy, DamagedRecord, UnreadableRecord
+from chronosdb.wal.errors import BadCopy, CorruptRecord, UnreadableRecord
 from chronosdb.wal.record import HEADER_BYTES
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import SegmentReader
@@ -35,7 +35,7 @@ def cut_out(read: Callable[[int], bytes], lsn: int, stop: int, max_bytes: int) -
     try:
         for record in scan_bytes(data, lsn):
             end = record.next_lsn
-    except DamagedRecord:
+    except CorruptRecord:
         if end == lsn:
             raise
     return data[: end - lsn]
@@ -56,7 +56,7 @@ def records_in(raw: bytes, point: Point, epoch: int) -> list[Record]:
                 )
             epoch = record.epoch
             records.append(record)
-    except DamagedRecord as error:
+    except CorruptRecord as error:
         raise BadCopy(
             f"cannot continue the log at lsn {point.lsn} with this copy: {error}"
         ) from error
@@ -72,7 +72,7 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
     chunk = max(len(data), HEADER_BYTES)
     for record in _in_memory(data, lsn).scan(lsn, lsn + len(data), chunk):
         if point is not None and (why := point.misfit(record)):
-            raise DamagedRecord(record.lsn, why)
+            raise CorruptRecord(record.lsn, why)
         yield record
         point = record.end
 

@@ -43,7 +43,7 @@ class WrongLog(WalError):
     """The directory holds the log of another cluster or partition."""
 
 
-class LogDamaged(WalError):
+class LogCorrupt(WalError):
     """Bytes that were durable are gone or wrong; nothing was changed. ``recovery`` is the report."""
 
     def __init__(self, recovery: Recovery) -> None:
@@ -51,7 +51,7 @@ class LogDamaged(WalError):
         self.recovery = recovery
 
 
-class DamagedRecord(WalError):
+class CorruptRecord(WalError):
     """There is no valid record at ``lsn``; ``why`` says which check failed."""
 
     def __init__(self, lsn: int, why: str) -> None:
@@ -60,7 +60,7 @@ class DamagedRecord(WalError):
         self.why = why
 
 
-class UnreadableRecord(DamagedRecord):
+class UnreadableRecord(CorruptRecord):
     """The disk failed to read what lies at ``lsn`` (see ``__cause__``); it may be whole."""
 
 
@@ -89,7 +89,7 @@ class OutOfRange(WalError):
     """The log does not hold the asked lsn, offset, position or time."""
 
 
-class ViewsDamaged(WalError):
+class ViewsCorrupt(WalError):
     """A LevelDB view failed: close it, and rebuild it from the log."""
 
 

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout
 from chronosdb.wal.disk import BLOCK_BYTES
-from chronosdb.wal.errors import LogDamaged, LogMissing, UnreadableRecord, WrongLog
+from chronosdb.wal.errors import LogCorrupt, LogMissing, UnreadableRecord, WrongLog
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inventory import take_inventory
-from chronosdb.wal.recovery import Behind, Ending, Recovery
+from chronosdb.wal.recovery import Ending, Recovery, TailContent
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from chronosdb.wal.segment_reader import Gap, SegmentReader
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class Inspection:
     """A log as it was found."""
 
     files: Inventory
@@ -47,9 +47,9 @@ class Survey:
     recovery: Recovery
 
 
-def survey(
+def inspect_log(
     disk: Disk, directory: str, log_id: bytes | None, durable_lsn: int, options: LogOptions
-) -> Survey:
+) -> Inspection:
     """Looks at the log in ``directory``; ``durable_lsn`` is how far the caller knows it was durable.
 
     Raises:
@@ -91,14 +91,14 @@ def survey(
     recovery = Recovery(
         directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(damage), unreadable
     )
-    return Survey(files, headers, index, tail, max(proven_lsn, durable_lsn), recovery)
+    return Inspection(files, headers, index, tail, max(proven_lsn, durable_lsn), recovery)
 
 
 def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:
     if durable_lsn > 0:
         missing = [f"the log was durable up to lsn {durable_lsn}, but is gone", *missing]
     if missing:
-        raise LogDamaged(Recovery(directory, 0, 0, 0, 0, tuple(missing)))
+        raise LogCorrupt(Recovery(directory, 0, 0, 0, 0, tuple(missing)))
     raise LogMissing(f"there is no log in {directory}")
 
 
@@ -113,7 +113,7 @@ def _read_headers(disk: Disk, directory: str, bases: Sequence[int]) -> list[Segm
             damage.append(f"{layout.segment_path(directory, base)}: {error}")
             unreadable |= isinstance(error.__cause__, UnreadableRecord)
     if damage:
-        raise LogDamaged(
+        raise LogCorrupt(
             Recovery(directory, len(bases), bases[0], bases[-1], 0, tuple(damage), unreadable)
         )
     return headers
@@ -191,23 +191,23 @@ def examine(
     for item in items:
         if isinstance(item, Gap):
             written_end = reader.written_end(point.lsn, stop, chunk)
-            behind = Behind.NOTHING if written_end == point.lsn else _behind(point.lsn, items)
+            behind = TailContent.NOTHING if written_end == point.lsn else _behind(point.lsn, items)
             return point, proven_lsn, Ending(point.lsn, behind, written_end, item.why)
         if why := point.misfit(item):
             written_end = reader.written_end(point.lsn, stop, chunk)
-            return point, proven_lsn, Ending(point.lsn, Behind.MISFIT, written_end, why)
+            return point, proven_lsn, Ending(point.lsn, TailContent.MISFIT, written_end, why)
         index.add(item)
         point, proven_lsn = item.end, item.synced_lsn
-    return point, proven_lsn, Ending(point.lsn, Behind.NOTHING, point.lsn, "the file ends")
+    return point, proven_lsn, Ending(point.lsn, TailContent.NOTHING, point.lsn, "the file ends")
 
 
-def _behind(lsn: int, items: Iterator[Record | Gap]) -> Behind:
+def _behind(lsn: int, items: Iterator[Record | Gap]) -> TailContent:
     """What the rest of a walk says about the bad place at ``lsn``."""
-    found = Behind.RUBBISH
+    found = TailContent.RUBBISH
     for item in items:
         if isinstance(item, Gap):
             continue
         if item.synced_lsn > lsn:
-            return Behind.WITNESS
-        found = Behind.UNSYNCED
+            return TailContent.WITNESS
+        found = TailContent.UNSYNCED
     return found

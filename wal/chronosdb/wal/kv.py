@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from chronosdb.wal.errors import ViewsDamaged
+    from chronosdb.wal.errors import ViewsCorrupt
 
 
 class KeyValue(Protocol):
@@ -39,7 +39,7 @@ class KeyValue(Protocol):
     def namespaced(self, prefix: bytes) -> KeyValue:
         """The part of this view whose keys begin with ``prefix``, which callers of it never see."""
 
-    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
+    def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
         """Calls ``listener``, in the failing thread, before any namespace raises ViewsDamaged."""
 
     def close(self) -> None:

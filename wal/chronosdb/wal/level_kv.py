@@ -16,7 +16,7 @@ try:  # The same binding under two names; the platform decides which is installe
 except ModuleNotFoundError:
     import plyvel
 
-from chronosdb.wal.errors import ViewsDamaged, ViewsUnavailable
+from chronosdb.wal.errors import ViewsCorrupt, ViewsUnavailable
 from chronosdb.wal.kv import after_prefix
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class LevelKV:
         self._prefix = prefix
         self._owner = owner
         #: One list for a database and all its namespaces.
-        self._damage_listeners: list[Callable[[ViewsDamaged], None]] = []
+        self._damage_listeners: list[Callable[[ViewsCorrupt], None]] = []
         self.rebuilt = rebuilt
         """Whether opening threw damaged files away: what was in the view is gone."""
 
@@ -167,8 +167,8 @@ class LevelKV:
         part._damage_listeners = self._damage_listeners
         return part
 
-    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
-        """See `KeyValue.on_damage`."""
+    def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
+        """See `KeyValue.on_corruption`."""
         self._damage_listeners.append(listener)
 
     def close(self) -> None:
@@ -188,10 +188,10 @@ class LevelKV:
             if shutil.disk_usage(self._db.name).free >= _COMPACT_MIN_FREE_BYTES:
                 self._db.compact_range(start=self._prefix + first, stop=self._prefix + last)
 
-    def _report(self, error: Exception, action: str) -> ViewsDamaged | ViewsUnavailable:
+    def _report(self, error: Exception, action: str) -> ViewsCorrupt | ViewsUnavailable:
         """Translate an error, and notify the listeners if it means damage."""
         translated = _translate(error, action)
-        if isinstance(translated, ViewsDamaged):
+        if isinstance(translated, ViewsCorrupt):
             for listener in self._damage_listeners:
                 listener(translated)
         return translated
@@ -223,14 +223,14 @@ def _open(path: str, write_buffer_bytes: int, *, create: bool) -> Any:
     )
 
 
-def _translate(error: Exception, action: str) -> ViewsDamaged | ViewsUnavailable:
+def _translate(error: Exception, action: str) -> ViewsCorrupt | ViewsUnavailable:
     """Convert a plyvel error: none leaves this module."""
     problem = f"cannot {action} the views: {_message(error)}"
     if problem.endswith(_OUT_OF_RESOURCES):
         return ViewsUnavailable(
             f"{problem}; they are intact: remove the cause and restart the node"
         )
-    return ViewsDamaged(f"{problem}; the next start of the node rebuilds them from the logs")
+    return ViewsCorrupt(f"{problem}; the next start of the node rebuilds them from the logs")
 
 
 def _message(error: Exception) -> str:

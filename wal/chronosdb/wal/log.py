@@ -15,14 +15,14 @@ from chronosdb.wal.copying import next_piece, records_in
 from chronosdb.wal.errors import (
     DiskFull,
     LogClosed,
-    LogDamaged,
+    LogCorrupt,
     LogMissing,
     OutOfRange,
     UnreadableTail,
 )
 from chronosdb.wal.fail_stop import FailStop
 from chronosdb.wal.index import SparseIndex
-from chronosdb.wal.inspection import survey
+from chronosdb.wal.inspection import inspect_log
 from chronosdb.wal.inventory import mark_start, remove_dropped, take_inventory
 from chronosdb.wal.log_reader import LogReader
 from chronosdb.wal.readable import ReadableLog
@@ -37,14 +37,20 @@ from chronosdb.wal.scrub import scrub_step
 from chronosdb.wal.segment import LOG_ID_BYTES, SegmentHeader, create_segment
 from chronosdb.wal.segment_writer import SegmentWriter
 from chronosdb.wal.sidecar import write_sidecar
-from chronosdb.wal.truncation import begin_reset, finish_reset, forget_cut, mark_cut, remove_above
+from chronosdb.wal.truncation import (
+    begin_reset,
+    clear_cut_marks,
+    finish_reset,
+    mark_cut,
+    remove_above,
+)
 from chronosdb.wal.view import Segment, View
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from chronosdb.wal.disk import Disk
-    from chronosdb.wal.inspection import Survey
+    from chronosdb.wal.inspection import Inspection
     from chronosdb.wal.options import LogOptions
     from chronosdb.wal.record import Draft, Record
     from chronosdb.wal.recovery import Recovery
@@ -57,7 +63,7 @@ class Log(ReadableLog):
     """An append-only log in one directory. Make one with :meth:`open`."""
 
     def __init__(
-        self, disk: Disk, directory: str, options: LogOptions, found: Survey, *, writable: bool
+        self, disk: Disk, directory: str, options: LogOptions, found: Inspection, *, writable: bool
     ) -> None:
         self.recovery: Recovery = found.recovery
         """What opening found and did."""
@@ -122,15 +128,15 @@ class Log(ReadableLog):
             if writable:
                 disk.mkdir(directory)
                 finish_reset(disk, directory, log_id)
-            found = survey(disk, directory, log_id, durable_lsn, options)
+            found = inspect_log(disk, directory, log_id, durable_lsn, options)
         except LogMissing:
             if not writable:
                 raise
             assert log_id is not None, "a new log needs an id"
             create_segment(disk, directory, SegmentHeader(log_id, _ORIGIN))
-            found = survey(disk, directory, log_id, durable_lsn, options)
+            found = inspect_log(disk, directory, log_id, durable_lsn, options)
         if writable and found.recovery.damage:
-            raise LogDamaged(found.recovery)
+            raise LogCorrupt(found.recovery)
         return cls(disk, directory, options, found, writable=writable)
 
     @property
@@ -419,7 +425,7 @@ class Log(ReadableLog):
             segment.rewrite(self._synced_lsn)
             segment.trim()
             self._disk.fsync_dir(self._directory)
-            forget_cut(self._disk, self._directory, files)
+            clear_cut_marks(self._disk, self._directory, files)
         self._segment = segment
         self._synced_lsn = self.end_lsn
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from chronosdb.wal import layout
 from chronosdb.wal.copying import cut_out
-from chronosdb.wal.errors import DamagedRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
+from chronosdb.wal.errors import CorruptRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
 from chronosdb.wal.repair import Surroundings
 from chronosdb.wal.sectors import SectorReader
@@ -61,7 +61,7 @@ class LogReader:
         # Invariant: replaced whole, and only by the writer.
         self.view = view
         # What some read failed of last. Set by any thread, forgotten by whoever mends it.
-        self.damage: DamagedRecord | None = None
+        self.damage: CorruptRecord | None = None
         # The LSN of that failure, kept until the scrub has looked at it.
         self.suspect_lsn: int | None = None
         # Sidecars that were missing, of segments in the view of that number, from start to end.
@@ -116,7 +116,7 @@ class LogReader:
         self._file = lru_cache(self.options.open_files_max)(self._open_file)
         self._sealed_index = lru_cache(self.options.open_files_max)(self._load_index)
 
-    def rest(self) -> None:
+    def release_files(self) -> None:
         """Closes every file when the last read of it is done; indexes of sealed segments are kept."""
         self._file.cache_clear()
 
@@ -228,10 +228,10 @@ class LogReader:
     def _indexed_before(self, view: View, i: int, lsn: int) -> int:
         try:
             return self._index(view, i).last_before(lsn)
-        except DamagedRecord:  # a lost sidecar cannot be built again from damaged records
+        except CorruptRecord:  # a lost sidecar cannot be built again from damaged records
             return view.segments[i].start.lsn
 
-    def sound_behind(self, lsn: int) -> Iterator[Record]:
+    def valid_records_after(self, lsn: int) -> Iterator[Record]:
         """The valid records behind damage at ``lsn``, up to the end of its segment. Raises OutOfRange."""
         items = self.surroundings(lsn, end_is_lost=True).items
         return (item for item in items if item.lsn > lsn and not isinstance(item, Gap))
@@ -256,7 +256,7 @@ class LogReader:
             view = self.view
             try:
                 return find(view)
-            except DamagedRecord as damage:
+            except CorruptRecord as damage:
                 if self.view.cuts == view.cuts:
                     self.damage, self.suspect_lsn = damage, damage.lsn
                     raise
@@ -264,7 +264,7 @@ class LogReader:
     def _scan_unless_cut(self, view: View, start: int, stop: int, chunk: int) -> Iterator[Record]:
         try:
             yield from self._scan(view, start, stop, chunk)
-        except DamagedRecord as damage:
+        except CorruptRecord as damage:
             if self.view.cuts == view.cuts:
                 self.damage, self.suspect_lsn = damage, damage.lsn
                 raise
@@ -358,7 +358,7 @@ class LogReader:
         for record in self._scan(view, lsn, view.tail.lsn, _READ_BYTES):
             if hit(record):
                 return record
-        raise DamagedRecord(lsn, f"the records from here on do not lead to {column} {at_most}")
+        raise CorruptRecord(lsn, f"the records from here on do not lead to {column} {at_most}")
 
     def _scan(self, view: View, lsn: int, stop: int, chunk: int) -> Iterator[Record]:
         point: Point | None = None
@@ -372,7 +372,7 @@ class LogReader:
             ):
                 why = point.misfit(record) if point else None
                 if why:
-                    raise DamagedRecord(record.lsn, why)
+                    raise CorruptRecord(record.lsn, why)
                 yield record
                 point = record.end
                 lsn = record.next_lsn
@@ -440,5 +440,5 @@ def _continued(point: Point | None, segment: Segment) -> Point:
     """Where `segment` begins, if that is `point`, should that be known; raises DamagedRecord."""
     if point is not None and point != segment.start:
         why = "this segment does not continue the one before it"
-        raise DamagedRecord(segment.start.lsn, why)
+        raise CorruptRecord(segment.start.lsn, why)
     return segment.start

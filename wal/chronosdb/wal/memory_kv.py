@@ -10,7 +10,7 @@ from chronosdb.wal.kv import after_prefix
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from chronosdb.wal.errors import ViewsDamaged
+    from chronosdb.wal.errors import ViewsCorrupt
 
 
 @final
@@ -59,7 +59,7 @@ class MemoryKV:
         """The part of this view whose keys begin with ``prefix``."""
         return _Namespace(self, prefix)
 
-    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
+    def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
         """Does nothing: this store never raises ViewsDamaged."""
 
     def close(self) -> None:
@@ -116,7 +116,7 @@ class _Namespace:
         """A part of this part."""
         return _Namespace(self._whole, self._prefix + prefix)
 
-    def on_damage(self, listener: Callable[[ViewsDamaged], None]) -> None:
+    def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
         """Does nothing: this store never raises ViewsDamaged."""
 
     def close(self) -> None:

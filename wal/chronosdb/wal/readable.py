@@ -10,7 +10,7 @@ from chronosdb.wal.segment import SegmentInfo
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from chronosdb.wal.errors import DamagedRecord
+    from chronosdb.wal.errors import CorruptRecord
     from chronosdb.wal.log_reader import LogReader
     from chronosdb.wal.record import Point, Record
 
@@ -25,11 +25,11 @@ class ReadableLog:
         self.options = reader.options
 
     @property
-    def damage(self) -> DamagedRecord | None:
+    def damage(self) -> CorruptRecord | None:
         """The last damage that somebody met while reading, until it is forgotten."""
         return self._reader.damage
 
-    def forget_damage(self) -> None:
+    def clear_corruption(self) -> None:
         """Nobody has met any, from now on."""
         self._reader.damage = None
 
@@ -73,12 +73,12 @@ class ReadableLog:
         view = self._reader.view
         return [SegmentInfo(segment.start, view.end(i)) for i, segment in enumerate(view.segments)]
 
-    def rest(self) -> None:
+    def release_files(self) -> None:
         """Keeps no file open for reading; whoever reads on opens it again. A log may rest at any time.
 
         Of thousands of logs in one process most are idle: one file each, to write to, is enough.
         """
-        self._reader.rest()
+        self._reader.release_files()
 
     def read(self, lsn: int) -> Record:
         """The record at ``lsn``, its checksum verified.
@@ -145,13 +145,13 @@ class ReadableLog:
         except (UnreadableRecord, OSError):  # nothing more can be read of this file
             return view.end(view.at(lsn)).lsn
 
-    def sound_behind(self, lsn: int) -> Iterator[Record]:
+    def valid_records_after(self, lsn: int) -> Iterator[Record]:
         """The valid records behind damage at ``lsn``, up to the end of its segment.
 
         Raises:
             OutOfRange: the log does not reach there.
         """
-        return self._reader.sound_behind(lsn)
+        return self._reader.valid_records_after(lsn)
 
     def scan(
         self, start_lsn: int | None = None, stop_lsn: int | None = None, *, read_bytes: int = 0

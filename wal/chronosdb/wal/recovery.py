@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 
-class Behind(Enum):
+class TailContent(Enum):
     """What lies at and behind the first place without a valid record."""
 
     NOTHING = "nothing: the file ends, or only zeros follow"
@@ -32,18 +32,18 @@ class Verdict(Enum):
 
 
 # (the caller knows that the log was durable beyond this place, what lies behind) -> verdict
-VERDICTS: dict[tuple[bool, Behind], Verdict] = {
-    (False, Behind.NOTHING): Verdict.CLEAN,
-    (False, Behind.RUBBISH): Verdict.TORN,
-    (False, Behind.UNSYNCED): Verdict.TORN,
-    (False, Behind.WITNESS): Verdict.DAMAGED,
+VERDICTS: dict[tuple[bool, TailContent], Verdict] = {
+    (False, TailContent.NOTHING): Verdict.CLEAN,
+    (False, TailContent.RUBBISH): Verdict.TORN,
+    (False, TailContent.UNSYNCED): Verdict.TORN,
+    (False, TailContent.WITNESS): Verdict.DAMAGED,
     # No crash makes a whole record in its own place with the wrong numbers.
-    (False, Behind.MISFIT): Verdict.DAMAGED,
-    (True, Behind.NOTHING): Verdict.DAMAGED,
-    (True, Behind.RUBBISH): Verdict.DAMAGED,
-    (True, Behind.UNSYNCED): Verdict.DAMAGED,
-    (True, Behind.WITNESS): Verdict.DAMAGED,
-    (True, Behind.MISFIT): Verdict.DAMAGED,
+    (False, TailContent.MISFIT): Verdict.DAMAGED,
+    (True, TailContent.NOTHING): Verdict.DAMAGED,
+    (True, TailContent.RUBBISH): Verdict.DAMAGED,
+    (True, TailContent.UNSYNCED): Verdict.DAMAGED,
+    (True, TailContent.WITNESS): Verdict.DAMAGED,
+    (True, TailContent.MISFIT): Verdict.DAMAGED,
 }
 
 
@@ -53,7 +53,7 @@ class Ending:
 
     lsn: int
     """The first place without a valid record."""
-    behind: Behind
+    behind: TailContent
     written_end: int
     """LSN after the last byte that is not zero; ``lsn`` if there is none."""
     why: str

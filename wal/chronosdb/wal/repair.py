@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from chronosdb.wal import layout
 from chronosdb.wal.copying import scan_bytes
 from chronosdb.wal.disk import BLOCK_BYTES
-from chronosdb.wal.errors import BadCopy, DamagedRecord, PartialRepair
+from chronosdb.wal.errors import BadCopy, CorruptRecord, PartialRepair
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap
 
@@ -29,7 +29,7 @@ def replacement_records(raw: bytes, lsn: int) -> list[Record]:
     """
     try:
         records = list(scan_bytes(raw, lsn))
-    except DamagedRecord as error:
+    except CorruptRecord as error:
         raise BadCopy(f"cannot repair the log with this copy: {error}") from error
     if not records:
         raise BadCopy("a repair takes at least one record")
@@ -90,7 +90,7 @@ def _check_begins(record: Record, hole: Gap, before: Point | None) -> None:
 
 
 def _check_following(record: Record, hole: Gap, following: Record | Gap) -> None:
-    _check_room(record, hole)
+    _check_capacity(record, hole)
     if isinstance(following, Gap):
         return
     _check_epochs(record.epoch, following.epoch)
@@ -101,7 +101,7 @@ def _check_following(record: Record, hole: Gap, following: Record | Gap) -> None
 
 
 def _check_end(record: Record, hole: Gap, end: Point | None) -> None:
-    _check_room(record, hole)
+    _check_capacity(record, hole)
     if end is not None and record.next_lsn == end.lsn and record.end != end:
         raise BadCopy(f"the copy of lsn {record.lsn} does not lead to where the log goes on")
 
@@ -111,7 +111,7 @@ def _check_epochs(earlier: int, later: int) -> None:
         raise BadCopy(f"with this copy a record of epoch {later} would follow one of {earlier}")
 
 
-def _check_room(record: Record, hole: Gap) -> None:
+def _check_capacity(record: Record, hole: Gap) -> None:
     if record.next_lsn > hole.next_lsn:
         raise BadCopy(
             f"the copy of lsn {record.lsn} would reach to {record.next_lsn}, but only what lies "

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from chronosdb.wal.errors import DamagedRecord, UnreadableRecord
+from chronosdb.wal.errors import CorruptRecord, UnreadableRecord
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import SegmentReader
 
@@ -37,7 +37,7 @@ def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int
     """
     pread = partial(_pread, disk, path, lsn)
     if lsn == header.start.lsn and pread(SEGMENT_HEADER_BYTES, 0) != header.encode():
-        raise DamagedRecord(lsn, "the header of its segment is corrupt")
+        raise CorruptRecord(lsn, "the header of its segment is corrupt")
     records = SegmentReader(pread, header.start.lsn).scan(lsn, stop, STEP_BYTES)
     verified = lsn
     try:
@@ -46,7 +46,7 @@ def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int
             # Another record of this size would need a second read.
             if verified - lsn + record.nbytes > STEP_BYTES:
                 break
-    except DamagedRecord:
+    except CorruptRecord:
         if verified == lsn:
             raise
     return verified

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.codec import body_bytes, decode
-from chronosdb.wal.errors import DamagedRecord, UnreadableRecord
+from chronosdb.wal.errors import CorruptRecord, UnreadableRecord
 from chronosdb.wal.record import HEADER_BYTES, Record
 from chronosdb.wal.sectors import read_or_zeros
 from chronosdb.wal.segment import file_position
@@ -113,7 +113,7 @@ class SegmentReader:
                 for record in self.scan(lsn, stop, chunk):
                     yield record
                     lsn = record.next_lsn
-            except DamagedRecord as damage:
+            except CorruptRecord as damage:
                 found = self.find(lsn + 1, stop)
                 item = self._written_late(lsn, stop) or Gap(
                     lsn, found.lsn if found else stop, damage.why
@@ -124,7 +124,7 @@ class SegmentReader:
     def _written_late(self, lsn: int, stop: int) -> Record | None:
         try:
             return self.read(lsn, stop, HEADER_BYTES)
-        except DamagedRecord:
+        except CorruptRecord:
             return None
 
     def find(self, lsn: int, stop: int) -> Record | None:
@@ -140,7 +140,7 @@ class SegmentReader:
             for candidate in candidates(data, lsn, end):
                 try:
                     return self.read(candidate, stop, HEADER_BYTES)
-                except DamagedRecord:
+                except CorruptRecord:
                     continue
             lsn = next_stretch
         return None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout
 from chronosdb.wal.disk import full_disk_is_clean
-from chronosdb.wal.errors import LogDamaged, WrongLog
+from chronosdb.wal.errors import LogCorrupt, WrongLog
 from chronosdb.wal.inventory import take_inventory
 from chronosdb.wal.recovery import Recovery
 from chronosdb.wal.segment import SegmentHeader
@@ -39,7 +39,7 @@ def remove_above(disk: Disk, directory: str, files: Inventory) -> None:
             disk.unlink(layout.join(directory, name))
 
 
-def forget_cut(disk: Disk, directory: str, files: Inventory) -> None:
+def clear_cut_marks(disk: Disk, directory: str, files: Inventory) -> None:
     """Ends a cut: what lay above is durably gone. Else the mark might take what is written next."""
     if files.cut_marks:
         for name in files.cut_marks:
@@ -97,5 +97,5 @@ def _check_reset(disk: Disk, directory: str, name: str, log_id: bytes | None) ->
     return start_lsn
 
 
-def _damaged(directory: str, problem: str) -> LogDamaged:
-    return LogDamaged(Recovery(directory, 0, 0, 0, 0, (problem,)))
+def _damaged(directory: str, problem: str) -> LogCorrupt:
+    return LogCorrupt(Recovery(directory, 0, 0, 0, 0, (problem,)))

@@ -12,7 +12,7 @@ from chronosdb.wal.errors import LogMissing
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inspection import examine, line_up, read_header
 from chronosdb.wal.inventory import take_inventory
-from chronosdb.wal.recovery import Behind, Verdict
+from chronosdb.wal.recovery import TailContent, Verdict
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import Gap, SegmentReader
 from chronosdb.wal.sidecar import read_sidecar
@@ -180,7 +180,7 @@ class _Walk:
         if ending.verdict(durable_lsn) is not Verdict.DAMAGED:
             self._report.torn_bytes = ending.written_end - ending.lsn
             return ending.lsn
-        if ending.behind is Behind.NOTHING:
+        if ending.behind is TailContent.NOTHING:
             self._report.add(path, ending.lsn, ending.damage(durable_lsn) or ending.why)
         return stop
 

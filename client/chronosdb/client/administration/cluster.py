@@ -13,7 +13,7 @@ from chronosdb.wire.limits import (
 from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
 
 
-class Operating:
+class ClusterAdmin:
     """Every method may be called again: what is done or under way already is not done twice.
 
     What moves data returns at once with how many partitions are still to be moved for it;

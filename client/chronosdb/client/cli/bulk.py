@@ -13,7 +13,7 @@ from chronosdb.client.cli.exits import Exit, Failure, outcome
 from chronosdb.client.cli.jsonl import LineSplitter, NumberedLine, parse_line
 from chronosdb.client.cli.output import Advance, counted
 from chronosdb.client.publishing.columns import columns_of
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.outcomes import PublishMany, taken_ids
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire.errors import Conflict, InvalidArgument
@@ -26,7 +26,7 @@ NumberedEvent = tuple[int, Event]
 
 
 @dataclass(slots=True)
-class Tally:
+class BulkCounters:
     """How many events were stored or found stored already, and how many lines were skipped."""
 
     published: int = 0
@@ -49,12 +49,12 @@ class BulkPublisher:
         *,
         partitions: int,
     ) -> None:
-        self.tally = Tally()
+        self.tally = BulkCounters()
         self._publish = publish
         self._on_bad_line = on_bad_line
         self._seams = seams
         self._partitions = partitions
-        self._ids = IdMaker(seams)
+        self._ids = IdGenerator(seams)
         #: Lines that were skipped and not told of yet: they are found in any order.
         self._skipped: dict[int, Exception] = {}
 

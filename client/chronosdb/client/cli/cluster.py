@@ -125,7 +125,7 @@ def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) ->
         db: Client,
     ) -> tuple[ClusterState, list[PartitionState] | None, NodeStats | None]:
         cluster = await db.cluster.status()
-        if _is_alone(cluster):
+        if _is_standalone(cluster):
             return cluster, None, await db.stats()
         return cluster, None if topic is None else await db.cluster.topic(topic), None
 
@@ -318,7 +318,7 @@ def _tell(app: App, left: int, **facts: object) -> None:
         app.output.text(["done"])
 
 
-def _is_alone(state: ClusterState) -> bool:
+def _is_standalone(state: ClusterState) -> bool:
     return all(not node.peer_address for node in state.nodes)
 
 

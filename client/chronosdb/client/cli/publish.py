@@ -12,7 +12,7 @@ import click
 
 from chronosdb.client import Client, PublishResult
 from chronosdb.client.arguments import ACKS
-from chronosdb.client.cli.bulk import BulkPublisher, Tally
+from chronosdb.client.cli.bulk import BulkCounters, BulkPublisher
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Failure
 from chronosdb.client.cli.output import counted
@@ -161,7 +161,7 @@ def _publish_file(
 ) -> None:
     on_bad_line = app.output.note if skip else None
 
-    async def send(db: Client) -> Tally:
+    async def send(db: Client) -> BulkCounters:
         # A topic that does not exist is no fault of the first line.
         partitions = (await db.topic(topic)).partitions
         store = partial(db.publish_many, topic, acks=acks)
@@ -178,7 +178,7 @@ def _publish_file(
         raise Failure(f"{counted(skipped, 'line')} refused and skipped, as named above")
 
 
-def _report(app: App, topic: str, tally: Tally) -> None:
+def _report(app: App, topic: str, tally: BulkCounters) -> None:
     if app.json:
         app.output.json({"topic": topic, **asdict(tally)})
         return

@@ -9,7 +9,7 @@ from typing import Final
 PATIENCE: Final = 10
 
 
-class Presence:
+class ActivityTracker:
     """Of the application that holds a subscription."""
 
     def __init__(self) -> None:

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from chronosdb.client.consuming.credits import Line
+from chronosdb.client.consuming.credits import NodeCredits
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.network.connection import Connection, Sink
-from chronosdb.client.network.future import Reply
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
 
 #: Runs in one Ack (16 bytes each); more of them leave in several.
@@ -21,7 +21,7 @@ MAX_RUNS: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class SubscriptionOptions:
     """What a member asks for when it joins a group."""
 
     topic: str
@@ -42,17 +42,17 @@ class Source(NamedTuple):
 class Attachment:
     """A subscription as one connection knows it, under the number `subscription`."""
 
-    def __init__(self, connection: Connection, subscription: int, line: Line) -> None:
+    def __init__(self, connection: Connection, subscription: int, line: NodeCredits) -> None:
         self.connection = connection
         #: Where its deliveries are counted.
         self.line = line
         self._subscription = subscription
         #: The Acks that are queued and not yet made: their runs and their answers.
-        self._gathering: dict[Source, tuple[list[Run], Reply]] = {}
+        self._batcher: dict[Source, tuple[list[Run], ResponseFuture]] = {}
         #: Credits in the Credit that is queued and not yet made.
         self._granting = 0
 
-    def subscribe(self, terms: Terms, credits_: int, sink: Sink) -> Reply:
+    def subscribe(self, terms: SubscriptionOptions, credits_: int, sink: Sink) -> ResponseFuture:
         """Join; deliveries go to `sink` from now on."""
         self.connection.bind(self._subscription, sink)
         return self.connection.ask(
@@ -68,7 +68,7 @@ class Attachment:
             )
         )
 
-    def unsubscribe(self) -> Reply:
+    def unsubscribe(self) -> ResponseFuture:
         """Leave. Deliveries that still arrive are dropped: the node takes them back."""
         self.connection.unbind(self._subscription)
         return self.connection.ask(lambda request: m.Unsubscribe(request, self._subscription))
@@ -79,16 +79,16 @@ class Attachment:
             self.connection.tell(self._make_credit)
         self._granting += count
 
-    def recall(self, count: int) -> Reply:
+    def recall(self, count: int) -> ResponseFuture:
         """Ask the node to return up to `count` credits that it has not spent."""
         return self.connection.ask(lambda request: m.Recall(request, self._subscription, count))
 
-    def ack(self, source: Source, runs: list[Run]) -> list[Reply]:
+    def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
         """Settle `runs`; they are when every reply is there."""
         replies = []
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
-            gathered, reply = self._gathering.get(source) or self._gather(source)
+            gathered, reply = self._batcher.get(source) or self._gather(source)
             if len(gathered) + len(part) > MAX_RUNS:
                 gathered, reply = self._gather(source)
             gathered += part
@@ -97,7 +97,7 @@ class Attachment:
 
     def nack(
         self, partition: int, position: int, attempt: int, delay_ms: int | None, reason: str
-    ) -> Reply:
+    ) -> ResponseFuture:
         """Give one delivery back."""
         return self.connection.ask(
             lambda request: m.Nack(
@@ -105,7 +105,9 @@ class Attachment:
             )
         )
 
-    def extend(self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int) -> Reply:
+    def extend(
+        self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int
+    ) -> ResponseFuture:
         """Move the deadline of deliveries that have the same number of attempts."""
         return self.connection.ask(
             lambda request: m.Extend(
@@ -117,17 +119,17 @@ class Attachment:
         granting, self._granting = self._granting, 0
         return m.Credit(self._subscription, granting)
 
-    def _gather(self, source: Source) -> tuple[list[Run], Reply]:
+    def _gather(self, source: Source) -> tuple[list[Run], ResponseFuture]:
         """Queue a new Ack that takes runs until the writer gets there."""
         gathered: list[Run] = []
 
         def make(request: int) -> m.Ack:
-            if (current := self._gathering.get(source)) and current[0] is gathered:
-                del self._gathering[source]
+            if (current := self._batcher.get(source)) and current[0] is gathered:
+                del self._batcher[source]
             runs = encode_runs(merged(gathered))
             return m.Ack(request, self._subscription, source.partition, runs, source.since_ms)
 
         reply = self.connection.ask_late(make)
         if not reply.resolved:  # else it was refused at once and will never be made
-            self._gathering[source] = gathered, reply
+            self._batcher[source] = gathered, reply
         return gathered, reply

@@ -12,7 +12,7 @@ from __future__ import annotations
 from chronosdb.wire.errors import ProtocolError
 
 
-class Line:
+class NodeCredits:
     """The credits of one node. Invariant: the three counts are ≥ 0; the first two are 0 while detached."""
 
     __slots__ = ("buffered", "granted", "held", "place")
@@ -48,7 +48,7 @@ class Credits:
         self.granted = 0
         self.buffered = 0
         self.held = 0
-        self._lines: list[Line] = []
+        self._lines: list[NodeCredits] = []
         #: Moves on to let others have the larger shares, when shares cannot be equal.
         self._turn = 0
 
@@ -69,14 +69,14 @@ class Credits:
             return False
         return any(not line.stock for line in self._lines)
 
-    def add(self) -> Line:
+    def add(self) -> NodeCredits:
         """One more node is to send events."""
-        line = Line()
+        line = NodeCredits()
         self._lines.append(line)
         self._place()
         return line
 
-    def remove(self, line: Line) -> None:
+    def remove(self, line: NodeCredits) -> None:
         """A node will send no more. What the application holds of it still counts."""
         self.detach(line)
         self._lines.remove(line)
@@ -86,25 +86,25 @@ class Credits:
         """Let the next lines have what there is not enough of for all."""
         self._turn += 1
 
-    def share(self, line: Line) -> int:
+    def share(self, line: NodeCredits) -> int:
         """The stock that a line should have."""
         count = len(self._lines)
         return (self.capacity - self.held + (line.place - self._turn) % count) // count
 
-    def attach(self, line: Line) -> int:
+    def attach(self, line: NodeCredits) -> int:
         """A subscription begins; what to grant it. What is held stays so across connections."""
         assert line.granted == line.buffered == 0, "attached twice"
         line.granted = min(self.share(line), self.spare)
         self.granted += line.granted
         return line.granted
 
-    def detach(self, line: Line) -> None:
+    def detach(self, line: NodeCredits) -> None:
         """The node took back everything it had sent that was not handed out."""
         self.granted -= line.granted
         self.buffered -= line.buffered
         line.granted = line.buffered = 0
 
-    def receive(self, line: Line, count: int) -> None:
+    def receive(self, line: NodeCredits, count: int) -> None:
         """The node sent events.
 
         Raises:
@@ -117,7 +117,7 @@ class Credits:
         self.granted -= count
         self.buffered += count
 
-    def hand_out(self, line: Line, count: int) -> None:
+    def hand_out(self, line: NodeCredits, count: int) -> None:
         """Buffered events went to the application."""
         assert count <= line.buffered, "more events than there are"
         line.buffered -= count
@@ -125,13 +125,13 @@ class Credits:
         self.buffered -= count
         self.held += count
 
-    def settle(self, line: Line, count: int) -> None:
+    def settle(self, line: NodeCredits, count: int) -> None:
         """The application acked or nacked events."""
         assert count <= line.held, "settled twice"
         line.held -= count
         self.held -= count
 
-    def give_back(self, line: Line) -> int:
+    def give_back(self, line: NodeCredits) -> int:
         """The credits to grant a node now; 0 while it is better to let more gather.
 
         They go back by halves, so that the node delivers in batches; but at once when nothing is
@@ -150,14 +150,14 @@ class Credits:
         self.granted += due
         return due
 
-    def excess(self, line: Line) -> int:
+    def excess(self, line: NodeCredits) -> int:
         """How many credits to ask back from a node, because others want for them."""
         wanting = sum(max(0, self.share(other) - other.stock) for other in self._lines)
         if wanting <= self.spare:
             return 0
         return max(0, min(line.granted, line.stock - self.share(line)))
 
-    def recalled(self, line: Line, count: int) -> None:
+    def recalled(self, line: NodeCredits, count: int) -> None:
         """A node has returned credits.
 
         Raises:

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import anyio
 
-from chronosdb.client.consuming.activity import Presence
+from chronosdb.client.consuming.activity import ActivityTracker
 from chronosdb.client.consuming.chunk import Chunk, Slice
-from chronosdb.client.consuming.credits import Credits, Line
+from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.leases import Leases
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
@@ -22,7 +22,7 @@ class Inbox:
     def __init__(self, capacity: int) -> None:
         self.credits = Credits(capacity)
         self.leases = Leases()
-        self.presence = Presence()
+        self.activity = ActivityTracker()
         #: Invariant: `credits.buffered` of their events are not handed out, and at least one of each.
         self._chunks: deque[Chunk] = deque()
         #: There will be no more deliveries: `_failure` says why, None: the application left.
@@ -35,7 +35,7 @@ class Inbox:
         #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
         self._shortened = Signal()
 
-    def drop(self, line: Line) -> None:
+    def drop(self, line: NodeCredits) -> None:
         """Forget what a node has sent and was not handed out: it is delivered again."""
         dropped = [chunk for chunk in self._chunks if chunk.attachment.line is line]
         self._chunks = deque(c for c in self._chunks if c.attachment.line is not line)
@@ -78,7 +78,7 @@ class Inbox:
             self.check()
             if self.ended:
                 return False
-            self.presence.show()
+            self.activity.show()
             if self.leases.stale:  # their credits are missed now
                 self.leases.stale = False
                 self._announce()
@@ -87,7 +87,7 @@ class Inbox:
 
     def take(self, limit: int) -> list[Slice]:
         """Hand out at most `limit` of the deliveries that are there."""
-        self.presence.show()
+        self.activity.show()
         taken: list[Slice] = []
         while limit and self._chunks:
             chunk = self._chunks[0]
@@ -103,14 +103,14 @@ class Inbox:
 
     def settle(self, slices: Sequence[Slice]) -> None:
         """The application has decided about these; deciding twice counts once."""
-        self.presence.show()
+        self.activity.show()
         for part in slices:
             self.credits.settle(part.chunk.attachment.line, part.settle())
             self.leases.check(part.chunk)
 
     def extend(self, chunk: Chunk, until_s: float) -> None:
         """The application may work on an event until then."""
-        self.presence.expect(until_s)
+        self.activity.expect(until_s)
         self.leases.extend(chunk, until_s)
 
     async def until_next_look(self) -> None:
@@ -128,7 +128,7 @@ class Inbox:
         for more, and one that hangs is not to be sent more.
         """
         if self._chunks:  # else it may be waiting
-            self.presence.look(now_s, self._chunks[0].lease_s)
+            self.activity.look(now_s, self._chunks[0].lease_s)
         waited_for = self._news.statistics().tasks_waiting > 0
         for chunk in self.leases.over(now_s):
             line, buffered = chunk.attachment.line, chunk in self._chunks

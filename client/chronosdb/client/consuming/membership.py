@@ -16,13 +16,13 @@ from typing import Final, TypeVar
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.consuming.attachment import MAX_RUNS, Attachment, Terms
+from chronosdb.client.consuming.attachment import MAX_RUNS, Attachment, SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.leases import Renewal
-from chronosdb.client.consuming.node_subscription import Seat
+from chronosdb.client.consuming.node_subscription import NodeSubscription
 from chronosdb.client.consuming.runs import merged
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.future import Reply
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.client.runtime.errors import client_closed
@@ -47,7 +47,11 @@ class Membership:
     """One member of a group. Its deliveries go to `inbox`."""
 
     def __init__(
-        self, cluster: Cluster, next_number: Callable[[], int], terms: Terms, inbox: Inbox
+        self,
+        cluster: Cluster,
+        next_number: Callable[[], int],
+        terms: SubscriptionOptions,
+        inbox: Inbox,
     ) -> None:
         self._cluster = cluster
         self._next_number = next_number
@@ -56,12 +60,12 @@ class Membership:
         self._pause = partial(cluster.pause, Partition(terms.topic, 0))
         self._keeping = anyio.CancelScope()
         #: By the node's address, "" for any node.
-        self._seats: dict[str, Seat] = {}
+        self._seats: dict[str, NodeSubscription] = {}
         #: Fires when a seat was confirmed, lost, taken or given up; when leaders changed; at the end.
         self._changed = Signal()
         #: Fires when a node has no credits, while others do.
         self._starved = Signal()
-        inbox.presence.on_return = self._changed.fire
+        inbox.activity.on_return = self._changed.fire
 
     def begin(self, tasks: TaskGroup) -> None:
         """Join, and stay a member until `leave`, in a task beside the application.
@@ -135,7 +139,7 @@ class Membership:
             await self._changed.wait()
         return attachment
 
-    async def settled(self, number: int, attachment: Attachment, reply: Reply) -> None:
+    async def settled(self, number: int, attachment: Attachment, reply: ResponseFuture) -> None:
         """Return when the leader of a partition has done what was asked; see `Cluster.answer`."""
         if not self._cluster.clustered:
             await reply.wait(m.Done)
@@ -168,7 +172,7 @@ class Membership:
         calm, waits_s = False, self._waits_s(calm=False)
         while not self._inbox.ended:
             self._match(tasks)
-            if not self._cluster.clustered or self._inbox.presence.away:
+            if not self._cluster.clustered or self._inbox.activity.away:
                 await self._changed.wait()
                 continue
             was_calm, calm = calm, self._confirmed(all) and "" not in self._leaders()
@@ -183,12 +187,12 @@ class Membership:
         leaders = [address for address in self._leaders() if address]
         # If nobody leads now, as far as is known, those who did may do so again.
         wanted = dict.fromkeys(leaders or self._seats or [""])
-        if self._inbox.presence.away:
+        if self._inbox.activity.away:
             wanted.clear()
         for address in [address for address in self._seats if address not in wanted]:
             self._seats.pop(address).leave()
         for address in [address for address in wanted if address not in self._seats]:
-            self._seats[address] = seat = Seat(
+            self._seats[address] = seat = NodeSubscription(
                 self._cluster,
                 address,
                 number=self._next_number(),
@@ -199,7 +203,7 @@ class Membership:
             tasks.start_soon(self._occupy, seat)
         self._level(tasks)
 
-    async def _occupy(self, seat: Seat) -> None:
+    async def _occupy(self, seat: NodeSubscription) -> None:
         try:
             await seat.keep()
         except ChronosError as error:
@@ -220,7 +224,7 @@ class Membership:
             now_s = anyio.current_time()
             self._inbox.look(now_s)
             self.return_credits()
-            if self._inbox.presence.away:
+            if self._inbox.activity.away:
                 self._changed.fire()
             for renewal in self._inbox.leases.due(now_s):
                 with suppress(LeaseLost):
@@ -259,7 +263,7 @@ class Membership:
                 tasks.start_soon(self._recall, seat)
         self.return_credits()
 
-    async def _recall(self, seat: Seat) -> None:
+    async def _recall(self, seat: NodeSubscription) -> None:
         with suppress(ChronosError):
             await seat.recall()
         self.return_credits()
@@ -277,7 +281,7 @@ class Membership:
     def _confirmed(self, how: Callable[[Iterable[bool]], bool]) -> bool:
         return bool(self._seats) and how(seat.confirmed for seat in self._seats.values())
 
-    def _end(self, failure: ChronosError | None) -> list[Reply | None]:
+    def _end(self, failure: ChronosError | None) -> list[ResponseFuture | None]:
         """No more deliveries; what the nodes answer to that."""
         self._inbox.end(failure)
         replies = [seat.leave() for seat in self._seats.values()]
@@ -286,7 +290,7 @@ class Membership:
         return replies
 
 
-async def _confirmed(reply: Reply | None) -> None:
+async def _confirmed(reply: ResponseFuture | None) -> None:
     if reply is not None:
         with suppress(ChronosError):
             await reply.wait(m.Done)

@@ -7,17 +7,17 @@ from collections.abc import Callable
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
 
-from chronosdb.client.consuming.attachment import Attachment, Terms
+from chronosdb.client.consuming.attachment import Attachment, SubscriptionOptions
 from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.future import Reply
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
 
-class Seat:
+class NodeSubscription:
     """One subscription at the node at `address`, "" for any node. Its deliveries go to `inbox`.
 
     What waits in the inbox when its connection is lost is dropped, because it is delivered again.
@@ -29,7 +29,7 @@ class Seat:
         address: str,
         *,
         number: int,
-        terms: Terms,
+        terms: SubscriptionOptions,
         inbox: Inbox,
         changed: Callable[[], None],
     ) -> None:
@@ -71,7 +71,7 @@ class Seat:
             self.confirmed = False
             self._changed()
 
-    def leave(self) -> Reply | None:
+    def leave(self) -> ResponseFuture | None:
         """Give up the place, and give everything back that was not handed out."""
         attachment = self.attachment
         self.scope.cancel()

@@ -17,7 +17,7 @@ from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.runs import Run
-from chronosdb.client.network.future import Reply
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import LeaseLost, NotLeader
 from chronosdb.wire.limits import MAX_CREDITS
@@ -100,7 +100,7 @@ class Subscription:
     async def _ack_once(self, runs: dict[Source, list[Run]]) -> None:
         # What can be sent now does not wait for a partition that has no leader. Usually that is all of
         # it, without a pause, so that more acks share a frame.
-        asked: list[tuple[int, Attachment, Reply]] = []
+        asked: list[tuple[int, Attachment, ResponseFuture]] = []
         later: list[Source] = []
         for source, its in runs.items():
             number = source.partition
@@ -120,7 +120,7 @@ class Subscription:
         self, slices: Sequence[Slice], delay_ms: int | None, reason: str
     ) -> list[LeaseLost]:
         lost: list[LeaseLost] = []
-        replies: list[Reply] = []
+        replies: list[ResponseFuture] = []
         for part in slices:
             try:
                 replies += self._ask_nacks(part, delay_ms, reason)
@@ -133,7 +133,7 @@ class Subscription:
                 lost.append(error)
         return lost
 
-    def _ask_nacks(self, part: Slice, delay_ms: int | None, reason: str) -> list[Reply]:
+    def _ask_nacks(self, part: Slice, delay_ms: int | None, reason: str) -> list[ResponseFuture]:
         attachment, chunk = self._membership.lessee(part.chunk.attachment), part.chunk
         return [
             attachment.nack(
@@ -182,7 +182,7 @@ def _lots(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
     yield lot
 
 
-async def _kept(reply: Reply) -> None:
+async def _kept(reply: ResponseFuture) -> None:
     """Wait until the node has done what only the holder of a lease may ask; raises LeaseLost."""
     try:
         await reply.wait(m.Done)

@@ -1,8 +1,8 @@
 """Requests to the node that can answer them.
 
 What names a partition goes to the node that leads it; everything else to any node. Who leads is what
-the nodes said last (`Leaders`), which may be out of date: a request that fails for that reason is the
-reason to ask again (`Lookout`), and goes to the new leader within its one deadline. A client of a
+the nodes said last (`LeaderCache`), which may be out of date: a request that fails for that reason is the
+reason to ask again (`MetadataRefresher`), and goes to the new leader within its one deadline. A client of a
 single node does none of this: nobody leads anything by name there, and any node is the one there is.
 """
 
@@ -17,11 +17,11 @@ from typing import Final, TypeAlias, TypeVar
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.network.connection import Ask, Connection
-from chronosdb.client.network.future import Reply
-from chronosdb.client.network.leader_cache import Leaders, Partition
-from chronosdb.client.network.metadata_refresher import Lookout
-from chronosdb.client.network.pool import REACH_S, Nodes
+from chronosdb.client.network.connection import Connection, RequestFactory
+from chronosdb.client.network.future import ResponseFuture
+from chronosdb.client.network.leader_cache import LeaderCache, Partition
+from chronosdb.client.network.metadata_refresher import MetadataRefresher
+from chronosdb.client.network.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from chronosdb.client.network.retry import Retry
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
@@ -41,18 +41,18 @@ LOOK_S: Final = 0.25
 DOUBT_S: Final = 1.0
 
 #: A request under way: whom it was sent to, and its answer.
-Asked: TypeAlias = tuple[Connection, Reply]
+Asked: TypeAlias = tuple[Connection, ResponseFuture]
 
 
 class Cluster:
     """The nodes as one: requests, each with one deadline over all its attempts."""
 
-    def __init__(self, nodes: Nodes, retry: Retry, tasks: TaskGroup) -> None:
+    def __init__(self, nodes: ConnectionPool, retry: Retry, tasks: TaskGroup) -> None:
         self.retry = retry
-        self.leaders = Leaders()
+        self.leaders = LeaderCache()
         self._nodes = nodes
-        self._lookout = Lookout(self.leaders, nodes, tasks)
-        nodes.on_leaders_changed = self._lookout.told
+        self._refresher = MetadataRefresher(self.leaders, nodes, tasks)
+        nodes.on_leaders_changed = self._refresher.told
         nodes.on_return = self.leaders.doubt
 
     @property
@@ -67,7 +67,9 @@ class Cluster:
 
     # ---- requests ----------------------------------------------------------------------------
 
-    async def call(self, ask: Ask, expected: type[R], partition: Partition | None = None) -> R:
+    async def call(
+        self, ask: RequestFactory, expected: type[R], partition: Partition | None = None
+    ) -> R:
         """The answer to one request, of the leader of `partition`, or without one of any node.
 
         It is asked again within the deadline where that may help.
@@ -79,7 +81,7 @@ class Cluster:
             return await self.finish(partition, ask, None, expected)
         return await self._by_any(lambda connection: connection.ask(ask).wait(expected))
 
-    async def call_upgraded(self, level: int, ask: Ask, expected: type[R]) -> R:
+    async def call_upgraded(self, level: int, ask: RequestFactory, expected: type[R]) -> R:
         """As `call`, to a node that supports feature level `level`. An older one would disconnect.
 
         Raises:
@@ -97,7 +99,7 @@ class Cluster:
         if self.clustered:
             reply = await older.ask(lambda r: m.DescribeCluster(r, None)).wait(m.ClusterReply)
             for node in reply.cluster.nodes:
-                with suppress(ChronosError), anyio.move_on_after(REACH_S):
+                with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
                     connection = await self.node(node.address)
                     if connection.welcome.feature_level >= level:
                         return connection
@@ -106,7 +108,7 @@ class Cluster:
             " upgrade ChronosDB on the nodes"
         )
 
-    async def delete(self, ask: Ask) -> None:
+    async def delete(self, ask: RequestFactory) -> None:
         """Have something deleted, by any node.
 
         Raises:
@@ -145,7 +147,7 @@ class Cluster:
             raise
 
     async def call_all(
-        self, asks: Iterable[tuple[Partition, Ask, int]], expected: type[R], budget: int
+        self, asks: Iterable[tuple[Partition, RequestFactory, int]], expected: type[R], budget: int
     ) -> list[R]:
         """The answers of the partitions' leaders to many requests, in order; each comes with its size.
 
@@ -156,10 +158,10 @@ class Cluster:
             ChronosError: of the first request that failed. Later ones may have succeeded.
         """
         answers: list[R] = []
-        flying: deque[tuple[Partition, Ask, Asked | None, int]] = deque()
+        flying: deque[tuple[Partition, RequestFactory, Asked | None, int]] = deque()
         size, over = 0, False
 
-        def unless_over(ask: Ask, request: int) -> m.Message:
+        def unless_over(ask: RequestFactory, request: int) -> m.Message:
             # What waits for a slow line would else pile up there, when its callers are long gone.
             if over:
                 raise ConnectionLost("nobody waits for an answer any more")
@@ -205,18 +207,18 @@ class Cluster:
         return await self._nodes.any()
 
     async def node(self, address: str) -> Connection:
-        """A connection to the node at `address`; see `Nodes.node`."""
+        """A connection to the node at `address`; see `ConnectionPool.node`."""
         return await self._nodes.node(address)
 
     # ---- who leads ---------------------------------------------------------------------------
 
     def learn(self, reply: m.TopicReply) -> None:
         """A node has described a topic."""
-        self._lookout.learn(reply)
+        self._refresher.learn(reply)
 
     async def refresh(self, topic: str) -> None:
-        """Find out who leads a topic's partitions now, if that can be done; see `Lookout.refresh`."""
-        await self._lookout.refresh(topic)
+        """Find out who leads a topic's partitions now, if that can be done; see `MetadataRefresher.refresh`."""
+        await self._refresher.refresh(topic)
 
     async def pause(self, partition: Partition, error: ChronosError, delay_s: float) -> None:
         """Wait before another attempt after `error`, and find out meanwhile where to make it."""
@@ -239,13 +241,13 @@ class Cluster:
     # ---- attempts ----------------------------------------------------------------------------
 
     async def answer(
-        self, partition: Partition, asked: Connection, reply: Reply, expected: type[R]
+        self, partition: Partition, asked: Connection, reply: ResponseFuture, expected: type[R]
     ) -> R:
         """The answer of the node behind `asked`, as long as it may be the one to give it.
 
         Raises:
             NotLeader: it is silent, and others say that it leads this partition no more.
-            ChronosError: see `Reply.wait`.
+            ChronosError: see `ResponseFuture.wait`.
         """
         if not self.clustered:
             return await reply.wait(expected)
@@ -273,12 +275,12 @@ class Cluster:
 
     async def _soon(self, partition: Partition) -> Connection | None:
         """As `open`, but waits for a connection that is just being made."""
-        with suppress(ChronosError), anyio.move_on_after(REACH_S):
+        with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
             return await self.connection(partition)
         return None
 
     async def finish(
-        self, partition: Partition, ask: Ask, first: Asked | None, expected: type[R]
+        self, partition: Partition, ask: RequestFactory, first: Asked | None, expected: type[R]
     ) -> R:
         """The answer to one request; `first` is an attempt that is already under way."""
         attempts = iter((first,))
@@ -297,7 +299,7 @@ class Cluster:
         return await self.retry.run(attempt, partial(self.pause, partition))
 
     async def _attempt(
-        self, partition: Partition, ask: Ask, asked: Asked | None, expected: type[R]
+        self, partition: Partition, ask: RequestFactory, asked: Asked | None, expected: type[R]
     ) -> R:
         connection, reply = asked or _asked(await self.connection(partition), ask)
         try:
@@ -321,11 +323,11 @@ class Cluster:
         hint = error.details.get("leader")
         if isinstance(hint, str) and hint:
             # Who does not lead says who does. It may know better than we do, or worse.
-            self._lookout.told(partition.topic)
+            self._refresher.told(partition.topic)
             return hint
         leader = self.leaders.of(partition)
         return "" if leader == asked else leader
 
 
-def _asked(connection: Connection, ask: Ask) -> Asked:
+def _asked(connection: Connection, ask: RequestFactory) -> Asked:
     return connection, connection.ask(ask)

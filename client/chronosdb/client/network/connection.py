@@ -15,10 +15,10 @@ import anyio
 from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import Address
-from chronosdb.client.network.future import Reply
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.outbox import Outbox
 from chronosdb.client.runtime.errors import client_closed, stream_errors, to_error, to_failed
-from chronosdb.client.runtime.seams import take_back
+from chronosdb.client.runtime.seams import discard_unsent_on_close
 from chronosdb.wire import Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
@@ -48,7 +48,7 @@ WAITS: Final = 4
 FLUSH_S: Final = 0.5
 
 #: Makes a request, given its number.
-Ask: TypeAlias = Callable[[int], m.Message]
+RequestFactory: TypeAlias = Callable[[int], m.Message]
 #: Takes the deliveries of one subscription; raises ProtocolError when they make no sense.
 Sink: TypeAlias = Callable[[m.Deliver], None]
 
@@ -80,12 +80,12 @@ class Connection:
         self._replays: dict[int, ReplaySink] = {}
         self._last_request = _NO_REQUEST
         #: Invariant: holds exactly the requests that were queued and have no answer; empty once lost.
-        self._pending: dict[int, Reply] = {}
+        self._pending: dict[int, ResponseFuture] = {}
         #: Why the connection is lost. Invariant: set once, together with `lost`.
         self._loss: ConnectionLost | None = None
         self._received_s = self._sent_s = anyio.current_time()
         #: The last question for a sign of life.
-        self._probe: Reply | None = None
+        self._probe: ResponseFuture | None = None
         alone = not welcome.address
         self._quiet_s = QUIET_S if alone else CLUSTER_QUIET_S
         self._dead_s = DEAD_S if alone else CLUSTER_DEAD_S
@@ -103,7 +103,7 @@ class Connection:
 
     # ---- state: synchronous, called by anyone ------------------------------------------------
 
-    def ask(self, ask: Ask) -> Reply:
+    def ask(self, ask: RequestFactory) -> ResponseFuture:
         """Queue a request; the reply tells what became of it, also when it could not be queued.
 
         Raises:
@@ -118,7 +118,7 @@ class Connection:
                 raise
         return reply
 
-    def ask_late(self, ask: Ask) -> Reply:
+    def ask_late(self, ask: RequestFactory) -> ResponseFuture:
         """As `ask`, but `ask` is called only when the writer gets there. The reply tells what it raises."""
         reply, accepted = self._register()
         if accepted:
@@ -156,9 +156,9 @@ class Connection:
         assert self._loss is not None, "the connection is open"
         return self._loss
 
-    def _register(self) -> tuple[Reply, bool]:
+    def _register(self) -> tuple[ResponseFuture, bool]:
         self._last_request = self._last_request % (2**32 - 1) + 1
-        reply = Reply(self._last_request)
+        reply = ResponseFuture(self._last_request)
         if self._loss is not None:
             reply.resolve(to_failed(self._loss))
         elif len(self._pending) >= MAX_IN_FLIGHT or reply.request in self._pending:
@@ -177,7 +177,7 @@ class Connection:
             )
         return data
 
-    def _encode_late(self, reply: Reply, ask: Ask) -> bytes:
+    def _encode_late(self, reply: ResponseFuture, ask: RequestFactory) -> bytes:
         try:
             return self._encode(ask(reply.request))
         except ChronosError as error:
@@ -219,7 +219,7 @@ class Connection:
         if self._loss is not None:
             return
         if self._pending and anyio.current_time() > self._received_s + FLUSH_S:
-            take_back(self._stream)
+            discard_unsent_on_close(self._stream)
         queued = self._outbox.take_nowait()
         self._outbox.push(queued + self._session.send(m.Closing("the client is done")))
         self._lose(error or client_closed())
@@ -268,7 +268,7 @@ class Connection:
                 if self._received_s >= asked_s:
                     break
             else:
-                take_back(self._stream)
+                discard_unsent_on_close(self._stream)
                 raise ConnectionLost(f"not a byte from the node for {self._dead_s:.0f} s")
 
     def _dispatch(self, message: m.ClientMessage | m.ServerMessage) -> None:

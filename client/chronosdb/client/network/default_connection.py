@@ -19,7 +19,7 @@ from chronosdb.wire.errors import ChronosError
 GOOD_S: Final = 5.0
 
 
-class Link:
+class DefaultConnection:
     """A connection that is always there, or about to be. `met` is told of each before it is used."""
 
     def __init__(
@@ -51,7 +51,7 @@ class Link:
                 await connection.run()
                 self._change(None, connection.loss())
                 if connection.welcome.address and connection.dialled is not None:
-                    self._dialer.contacts.failed(
+                    self._dialer.known_addresses.failed(
                         connection.dialled
                     )  # others are likelier to answer
                 if anyio.current_time() - started_s >= GOOD_S:

@@ -11,7 +11,7 @@ from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
 from chronosdb.client.network.connection import READ_BYTES, Connection
-from chronosdb.client.network.known_addresses import Contacts
+from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.runtime.errors import stream_errors, to_error
 from chronosdb.client.runtime.seams import Resolver, Seams, StreamFactory
 from chronosdb.wire import Role, Session
@@ -31,7 +31,7 @@ MIN_FRAME_BYTES: Final = 128 * 1024
 class Dialer:
     """Who to call, and as whom."""
 
-    contacts: Contacts
+    known_addresses: KnownAddresses
     hello: m.Hello
     open_stream: StreamFactory
     seams: Seams
@@ -48,14 +48,14 @@ class Dialer:
                 wrong token.
         """
         failures: list[ChronosError] = []
-        addresses = self.contacts.in_order()
+        addresses = self.known_addresses.in_order()
         ends_s = anyio.current_time() + within_s
         for left, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
             share_s = (ends_s - anyio.current_time()) / left if left > 1 else DIAL_S
             try:
                 return await self.dial_one(address, min(share_s, DIAL_S))
             except ChronosError as error:
-                self.contacts.failed(address)
+                self.known_addresses.failed(address)
                 failures.append(error)
         # One node that may come back is reason enough to try again.
         raise max(failures, key=lambda error: error.retryable)

@@ -14,7 +14,7 @@ from chronosdb.wire.messages import Answer, Failed
 R = TypeVar("R")
 
 
-class Reply:
+class ResponseFuture:
     """One request's answer; any number of tasks may wait for it, and one callback.
 
     Invariant: resolved at most once, by the node's answer or by the loss of the connection.

@@ -8,7 +8,7 @@ from chronosdb.client.network.addresses import MAX_ADDRESSES, Address, parse_add
 from chronosdb.wire.errors import InvalidArgument
 
 
-class Contacts:
+class KnownAddresses:
     """Addresses in the order in which to try them: any node of the cluster will do."""
 
     def __init__(self, given: Sequence[Address]) -> None:

@@ -28,7 +28,7 @@ class _Topic:
     version: int
 
 
-class Leaders:
+class LeaderCache:
     """The leaders of each topic that was described. What it says may be out of date at any time."""
 
     def __init__(self) -> None:

@@ -10,8 +10,8 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.leader_cache import MAX_KNOWN, Leaders
-from chronosdb.client.network.pool import Nodes
+from chronosdb.client.network.leader_cache import MAX_KNOWN, LeaderCache
+from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
@@ -37,10 +37,10 @@ class _Enquiry:
         self.lacking = 0
 
 
-class Lookout:
+class MetadataRefresher:
     """Keeps `leaders` up to date, topic by topic, when somebody has reason to doubt it."""
 
-    def __init__(self, leaders: Leaders, nodes: Nodes, tasks: TaskGroup) -> None:
+    def __init__(self, leaders: LeaderCache, nodes: ConnectionPool, tasks: TaskGroup) -> None:
         self._leaders = leaders
         self._nodes = nodes
         self._tasks = tasks

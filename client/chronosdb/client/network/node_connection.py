@@ -20,7 +20,7 @@ from chronosdb.wire.errors import ChronosError, ConnectionLost
 IDLE_S: Final = 60.0
 
 
-class Lane:
+class NodeConnection:
     """No connection, one that is being made, or an open one. After a failure it rests for a moment."""
 
     def __init__(

@@ -14,25 +14,25 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.default_connection import Link
+from chronosdb.client.network.default_connection import DefaultConnection
 from chronosdb.client.network.dialer import Dialer
 from chronosdb.client.network.known_addresses import address_of
-from chronosdb.client.network.node_connection import IDLE_S, Lane
+from chronosdb.client.network.node_connection import IDLE_S, NodeConnection
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError, ConnectionLost, Overloaded
 
 #: Nodes with a connection at the same time, beside the first.
-MAX_LANES: Final = 64
+MAX_NODE_CONNECTIONS: Final = 64
 #: How long a request that could go elsewhere waits for a node that was never called before.
-REACH_S: Final = 1.0
+CONNECT_TIMEOUT_S: Final = 1.0
 
 #: Is told of a topic whose leaders have changed, by the node at the other end.
 Heard = Callable[[str, Connection], None]
 
 
-class Nodes:
+class ConnectionPool:
     """Connections by node. `run` must be running."""
 
     def __init__(
@@ -50,9 +50,9 @@ class Nodes:
         self._cluster_id = connection.welcome.cluster_id
         #: Whether other nodes may lead what this one does not.
         self.clustered = False
-        self._any = Link(dialer, retry, connection, self._met)
+        self._any = DefaultConnection(dialer, retry, connection, self._met)
         #: By address. Invariant: at most MAX_LANES; `_sweep` is running while there are any.
-        self._lanes: dict[str, Lane] = {}
+        self._lanes: dict[str, NodeConnection] = {}
         #: The addresses of all nodes, as nodes say them.
         self._known: tuple[str, ...] = ()
         #: The address of a node that could not do what any node can; "": there is none.
@@ -75,8 +75,8 @@ class Nodes:
     def learn(self, addresses: list[str]) -> None:
         """These are the nodes of the cluster now; without one, nothing is known."""
         if addresses:
-            self._known = tuple(addresses[:MAX_LANES])
-            self._dialer.contacts.learn(addresses)
+            self._known = tuple(addresses[:MAX_NODE_CONNECTIONS])
+            self._dialer.known_addresses.learn(addresses)
 
     @property
     def some(self) -> Connection | None:
@@ -97,7 +97,7 @@ class Nodes:
         """An open connection to any node; without one, what comes of the next attempt to make one.
 
         Raises:
-            ChronosError: see `Link.connection`.
+            ChronosError: see `DefaultConnection.connection`.
         """
         return await self._other() or self.some or await self._any.connection()
 
@@ -113,7 +113,7 @@ class Nodes:
             if connection.welcome.address != self._avoided:
                 return connection
         for address in self.others():
-            with suppress(ChronosError), anyio.move_on_after(REACH_S):
+            with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
                 return await self.node(address)
         self._avoided = ""
         return None
@@ -146,16 +146,16 @@ class Nodes:
             await self.changed.wait()
         return connection
 
-    def _new_lane(self, address: str) -> Lane:
-        if len(self._lanes) >= MAX_LANES:
-            raise Overloaded(f"this client has connections to {MAX_LANES} nodes already")
+    def _new_lane(self, address: str) -> NodeConnection:
+        if len(self._lanes) >= MAX_NODE_CONNECTIONS:
+            raise Overloaded(f"this client has connections to {MAX_NODE_CONNECTIONS} nodes already")
 
         async def dial() -> Connection:
             return await self._dial(address)
 
         if not self._lanes:
             self._tasks.start_soon(self._sweep)
-        lane = self._lanes[address] = Lane(dial, self._retry, self._tasks, self.changed)
+        lane = self._lanes[address] = NodeConnection(dial, self._retry, self._tasks, self.changed)
         return lane
 
     async def _dial(self, text: str) -> Connection:

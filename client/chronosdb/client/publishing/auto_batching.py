@@ -26,7 +26,7 @@ from chronosdb.client.publishing.columns import (
     columns_of,
     picked,
 )
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.outcomes import Outcome, publish_each
 from chronosdb.client.publishing.publisher import results
 from chronosdb.client.results import PublishResult
@@ -119,10 +119,10 @@ class _Lane:
         self.under_way = 0
 
 
-class Gathering:
+class AutoBatcher:
     """The single publishes of a client. It is bounded by its callers: each waits for one event."""
 
-    def __init__(self, cluster: Cluster, tasks: TaskGroup, ids: IdMaker) -> None:
+    def __init__(self, cluster: Cluster, tasks: TaskGroup, ids: IdGenerator) -> None:
         self._cluster = cluster
         self._tasks = tasks
         self._ids = ids

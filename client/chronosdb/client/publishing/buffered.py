@@ -17,7 +17,7 @@ from typing import Final
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.outcomes import Outcome, PublishMany, publish_each
 from chronosdb.client.results import PublishResult
@@ -93,7 +93,7 @@ class BufferedPublisher:
         max_buffered: int,
     ) -> None:
         self._now_ms = seams.now_ms
-        self._ids = IdMaker(seams)
+        self._ids = IdGenerator(seams)
         self._publish = publish
         self._partition = partition
         self._tasks = tasks

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar, cast
 
 from chronosdb.client.meta import encode_meta
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.wire import Event, encode_columns, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE
 
@@ -98,7 +98,7 @@ class Columns(NamedTuple):
         return _ROW_BYTES + _EXPIRY_BYTES if self.expires else _ROW_BYTES
 
 
-def columns_of(events: Sequence[Event], new_ids: IdMaker) -> Columns:
+def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
     """The columns of `events`, at least one; events without an id get one of `new_ids`.
 
     Raises:
@@ -134,7 +134,7 @@ def columns_of(events: Sequence[Event], new_ids: IdMaker) -> Columns:
     )
 
 
-def _named(message_ids: Sequence[str | None], new_ids: IdMaker) -> Sequence[str]:
+def _named(message_ids: Sequence[str | None], new_ids: IdGenerator) -> Sequence[str]:
     missing = message_ids.count(None)
     if not missing:
         return cast("Sequence[str]", message_ids)

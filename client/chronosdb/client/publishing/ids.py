@@ -11,7 +11,7 @@ from chronosdb.client.runtime.seams import Seams
 _RANDOM_BYTES = 10
 
 
-class IdMaker:
+class IdGenerator:
     """Makes ids that strictly increase, whatever the clock does."""
 
     def __init__(self, seams: Seams) -> None:

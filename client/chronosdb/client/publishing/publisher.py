@@ -10,10 +10,10 @@ from itertools import repeat
 from typing import Final, NamedTuple
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import Ask
+from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import Columns, columns_of, picked
-from chronosdb.client.publishing.ids import IdMaker
+from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.results import PublishResult
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Event, partition_for
@@ -36,7 +36,7 @@ async def publish_events(
     topics: Topics,
     topic: str,
     events: Sequence[Event],
-    new_ids: IdMaker,
+    new_ids: IdGenerator,
     *,
     acks: int | None,
 ) -> list[PublishResult]:
@@ -94,7 +94,7 @@ async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Call
 
 def _asks(
     topic: str, partitions: int, columns: Columns, pieces: Sequence[_Piece], acks: int | None
-) -> Iterator[tuple[Partition, Ask, int]]:
+) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """The requests; each is encoded only when there is room for it in flight."""
     for piece in pieces:
         partition = Partition(topic, piece.partition)
@@ -104,7 +104,7 @@ def _asks(
 
 def publish_request(
     partition: Partition, partitions: int, batch: memoryview, acks: int | None = None
-) -> Ask:
+) -> RequestFactory:
     """Stores an encoded batch in a partition, chosen of so many."""
     topic, number = partition
     return lambda request: m.Publish(request, topic, number, batch, acks, partitions)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from chronosdb.client.checked_column import checked_column
 from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.read_batch import ReadBatch
-from chronosdb.client.replay.options import ReplayTerms
+from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.wire import messages as m
 from chronosdb.wire.messages.replay import ReplayBy
 
@@ -48,7 +48,7 @@ class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
     due when it fired; else as published.
     """
 
-    _terms: ReplayTerms
+    _terms: ReplayOptions
     #: Where its stream was opened.
     _first: m.ReplayPlace
     #: How far the other partitions had come. Invariant: never changed.

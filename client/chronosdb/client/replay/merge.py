@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.replay.event import ReplayChunk
-from chronosdb.client.replay.source import Bell, Source, open_all
+from chronosdb.client.replay.source import Source, Wakeup, open_all
 
 
 class Merge:
@@ -18,7 +18,7 @@ class Merge:
     """
 
     def __init__(
-        self, cluster: Cluster, sources: Iterable[Source], bell: Bell, *, patient: bool
+        self, cluster: Cluster, sources: Iterable[Source], bell: Wakeup, *, patient: bool
     ) -> None:
         self._cluster = cluster
         self._bell = bell

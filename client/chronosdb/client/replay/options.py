@@ -21,7 +21,7 @@ ORDERS: Final[tuple[ReplayBy, ...]] = get_args(ReplayBy)
 
 
 @dataclass(frozen=True, slots=True)
-class ReplayTerms:
+class ReplayOptions:
     """Which events of a topic, in which order: those in [start, end), None: no bound."""
 
     topic: str
@@ -73,7 +73,7 @@ class ReplayTerms:
         )
 
 
-def replay_terms(
+def replay_options(
     topic: str,
     *,
     by: str,
@@ -81,7 +81,7 @@ def replay_terms(
     end: dt.datetime | int | None,
     key: bytes | None,
     partition: int | None,
-) -> ReplayTerms:
+) -> ReplayOptions:
     """The arguments of a call.
 
     Raises:
@@ -92,7 +92,7 @@ def replay_terms(
     if order is None:
         raise InvalidArgument(f"by must be one of {', '.join(ORDERS)}, not {by!r}")
     bound = _offset if order == "offset" else epoch_ms
-    return ReplayTerms(
+    return ReplayOptions(
         check_name("topic", topic),
         order,
         None if start is None else bound(start),

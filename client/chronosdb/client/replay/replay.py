@@ -14,8 +14,8 @@ from chronosdb.client.arguments import check_count
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.merge import Merge
-from chronosdb.client.replay.options import ReplayTerms
-from chronosdb.client.replay.source import Bell, Source, ahead_bytes, cut_all
+from chronosdb.client.replay.options import ReplayOptions
+from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, cut_all
 from chronosdb.client.topics import Topics
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.limits import MAX_CREDITS, MAX_REPLAYS
@@ -35,7 +35,7 @@ class Replay:
         cluster: Cluster,
         topics: Topics,
         next_stream: Callable[[], int],
-        terms: ReplayTerms,
+        terms: ReplayOptions,
         *,
         follow: bool,
         speed: float | None,
@@ -53,7 +53,7 @@ class Replay:
         #: One after the other; the last one follows, if that is wanted. None: not begun.
         self._stages: deque[Merge] | None = None
         self._current: Source | None = None
-        self._bell: Bell | None = None
+        self._bell: Wakeup | None = None
         self._closed = False
 
     def __aiter__(self) -> Self:
@@ -124,7 +124,7 @@ class Replay:
                 f"a replay merges at most {MAX_REPLAYS} partitions, and this topic has"
                 f" {len(partitions)}: replay it by partition, or by='offset' without follow"
             )
-        self._bell = Bell()
+        self._bell = Wakeup()
         ahead = ahead_bytes(1 if ordered_apart else len(partitions))
         self._sources = [self._source(partition, ahead) for partition in partitions]
         groups: Sequence[list[Source]] = [self._sources]

@@ -11,10 +11,10 @@ import anyio
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.future import Reply
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.replay.event import ReplayChunk
-from chronosdb.client.replay.options import ReplayTerms
+from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound, ProtocolError, error_from_wire
@@ -26,7 +26,7 @@ _AHEAD_BYTES: Final = 4 * 1024 * 1024
 _AHEAD_BYTES_MIN: Final = 64 * 1024
 
 
-class Bell:
+class Wakeup:
     """Rung when something has happened; heard by the one who waits, or will."""
 
     def __init__(self) -> None:
@@ -51,12 +51,12 @@ class Source:
 
     def __init__(
         self,
-        terms: ReplayTerms,
+        terms: ReplayOptions,
         partition: int,
         place: m.ReplayPlace | None,
         *,
         next_stream: Callable[[], int],
-        bell: Bell,
+        bell: Wakeup,
         ahead_bytes: int,
     ) -> None:
         self.partition = partition
@@ -137,7 +137,7 @@ class Source:
         self._ended = False
         self._follows = True
 
-    def ask(self, connection: Connection, *, ahead: bool) -> Reply:
+    def ask(self, connection: Connection, *, ahead: bool) -> ResponseFuture:
         """Open a stream on `connection`; unless `ahead`, nothing is to be sent."""
         assert self.closed
         assert not self._chunks
@@ -245,7 +245,7 @@ async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool =
     """
 
     async def attempt() -> None:
-        asked: deque[tuple[Source, Reply]] = deque()
+        asked: deque[tuple[Source, ResponseFuture]] = deque()
         try:
             for source in [s for s in sources if s.closed and not s.has_head]:
                 connection = await cluster.connection(source.where)

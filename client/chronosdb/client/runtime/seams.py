@@ -63,7 +63,7 @@ async def open_tcp(host: str, port: int) -> ByteStream:
     return await on_asyncio(await anyio.connect_tcp(host, port))
 
 
-def take_back(stream: ByteStream) -> None:
+def discard_unsent_on_close(stream: ByteStream) -> None:
     """Let closing `stream` take back what it has sent and its peer has not got.
 
     Otherwise the system goes on sending it, for minutes: once a network is mended, a topic would be deleted

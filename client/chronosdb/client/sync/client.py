@@ -9,7 +9,7 @@ from functools import partial
 
 from anyio.from_thread import start_blocking_portal
 
-from chronosdb.client.administration.cluster import Operating
+from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.client import Client
@@ -17,7 +17,7 @@ from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.consuming import SyncSubscription
-from chronosdb.client.sync.wrapper import Twin, blocking, streaming
+from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.wire.event import Event, Meta
 from chronosdb.wire.messages import TopicInfo
 
@@ -41,7 +41,7 @@ def connect(
             bridge.close()
 
 
-class SyncDeadLetters(Twin[DeadLetters]):
+class SyncDeadLetters(SyncWrapper[DeadLetters]):
     """As `DeadLetters`."""
 
     list = streaming(DeadLetters.list)
@@ -50,7 +50,7 @@ class SyncDeadLetters(Twin[DeadLetters]):
     purge = blocking(DeadLetters.purge)
 
 
-class SyncSchedules(Twin[Schedules]):
+class SyncSchedules(SyncWrapper[Schedules]):
     """As `Schedules`."""
 
     put = blocking(Schedules.put)
@@ -62,22 +62,22 @@ class SyncSchedules(Twin[Schedules]):
     preview = blocking(Schedules.preview)
 
 
-class SyncOperating(Twin[Operating]):
-    """As `Operating`."""
+class SyncClusterAdmin(SyncWrapper[ClusterAdmin]):
+    """As `ClusterAdmin`."""
 
-    status = blocking(Operating.status)
-    topic = blocking(Operating.topic)
-    add = blocking(Operating.add)
-    drain = blocking(Operating.drain)
-    remove = blocking(Operating.remove)
-    transfer = blocking(Operating.transfer)
-    rebalance = blocking(Operating.rebalance)
-    set_replication = blocking(Operating.set_replication)
-    upgrade_status = blocking(Operating.upgrade_status)
-    finalize_upgrade = blocking(Operating.finalize_upgrade)
+    status = blocking(ClusterAdmin.status)
+    topic = blocking(ClusterAdmin.topic)
+    add = blocking(ClusterAdmin.add)
+    drain = blocking(ClusterAdmin.drain)
+    remove = blocking(ClusterAdmin.remove)
+    transfer = blocking(ClusterAdmin.transfer)
+    rebalance = blocking(ClusterAdmin.rebalance)
+    set_replication = blocking(ClusterAdmin.set_replication)
+    upgrade_status = blocking(ClusterAdmin.upgrade_status)
+    finalize_upgrade = blocking(ClusterAdmin.finalize_upgrade)
 
 
-class SyncSent(Twin[Sent]):
+class SyncSent(SyncWrapper[Sent]):
     """As `Sent`; `result()` waits."""
 
     result = blocking(Sent.result)
@@ -93,7 +93,7 @@ class SyncSent(Twin[Sent]):
         return self._twin.done
 
 
-class SyncPublisher(Twin[BufferedPublisher]):
+class SyncPublisher(SyncWrapper[BufferedPublisher]):
     """As `BufferedPublisher`."""
 
     _send = blocking(BufferedPublisher.send)
@@ -125,7 +125,7 @@ class SyncPublisher(Twin[BufferedPublisher]):
         return SyncSent(self._bridge, sent)
 
 
-class SyncClient(Twin[Client]):
+class SyncClient(SyncWrapper[Client]):
     """As `Client`, method for method. Any number of threads may use it at once."""
 
     ping = blocking(Client.ping)
@@ -153,9 +153,9 @@ class SyncClient(Twin[Client]):
         return SyncDeadLetters(self._bridge, self._twin.dlq)
 
     @property
-    def cluster(self) -> SyncOperating:
+    def cluster(self) -> SyncClusterAdmin:
         """See `Client.cluster`."""
-        return SyncOperating(self._bridge, self._twin.cluster)
+        return SyncClusterAdmin(self._bridge, self._twin.cluster)
 
     @property
     def schedules(self) -> SyncSchedules:

@@ -13,7 +13,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Twin(Generic[C]):
+class SyncWrapper(Generic[C]):
     """An object of the async client, as other threads use it."""
 
     def __init__(self, bridge: Bridge, twin: C) -> None:
@@ -23,11 +23,11 @@ class Twin(Generic[C]):
 
 def blocking(
     method: Callable[Concatenate[C, P], Awaitable[T]],
-) -> Callable[Concatenate[Twin[C], P], T]:
+) -> Callable[Concatenate[SyncWrapper[C], P], T]:
     """An `async def` as a method that blocks its caller until it is done."""
 
     @wraps(method)
-    def call(self: Twin[C], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: SyncWrapper[C], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._bridge.call(partial(method, self._twin, *args, **kwargs))
 
     return call
@@ -35,11 +35,11 @@ def blocking(
 
 def streaming(
     method: Callable[Concatenate[C, P], AsyncIterator[T]],
-) -> Callable[Concatenate[Twin[C], P], Iterator[T]]:
+) -> Callable[Concatenate[SyncWrapper[C], P], Iterator[T]]:
     """What is iterated with `async for` as what is iterated with `for`."""
 
     @wraps(method)
-    def iterate(self: Twin[C], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+    def iterate(self: SyncWrapper[C], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         return self._bridge.iterate(partial(method, self._twin, *args, **kwargs))
 
     return iterate

@@ -10,7 +10,7 @@ from chronosdb.node.partition import pending
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.pending import Page, Range
 from chronosdb.node.partition.stored.page import fitting
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.wire import BatchBuilder
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
@@ -50,7 +50,7 @@ class PendingRequests:
         page = await pending.page(partition, _range(message), message.after, message.limit)
         count = page.rows.size
         if count and not message.dry_run:
-            reply = Reply[int | ChronosError]()
+            reply = Future[int | ChronosError]()
             due_ms = range(message.start_ms, message.end_ms)
             partition.cancel_many(page.rows.offsets.tolist(), due_ms, reply.set)
             outcome = await reply.get()

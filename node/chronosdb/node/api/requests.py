@@ -74,19 +74,19 @@ class Requests:
         self,
         services: Services,
         send: Callable[[m.Message], None],
-        has_room: Callable[[], bool],
+        has_capacity: Callable[[], bool],
         spawn: Spawn,
     ) -> None:
         self._services = services
         self._broker = services.broker
         self._send = send
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         #: What the client calls itself.
         self._client = ""
         #: Invariant: every member here has joined or is about to; `leave` takes all of them out.
         self._subscriptions: dict[int, Subscription] = {}
         self._topics = TopicRequests(services.broker, services.schedules, send, self._answer)
-        self._replays = Replays(services.broker, send, has_room, spawn)
+        self._replays = Replays(services.broker, send, has_capacity, spawn)
         #: Bytes of publishes that are queued and not answered.
         self.inflight_bytes = 0
         #: Requests that were not answered yet.
@@ -129,14 +129,14 @@ class Requests:
     def is_first_use(self, message: m.Message) -> bool:
         """Whether `message` needs partitions at once that are yet to `begin`."""
         return isinstance(message, _WITH_PARTITION) and bool(
-            self._broker.unused(message.topic, message.partition)
+            self._broker.unopened(message.topic, message.partition)
         )
 
     async def begin(self, message: m.Message) -> None:
         """Have the partitions opened that `message` is about; what is in the way it will be told."""
         topic, partition = getattr(message, "topic", None), getattr(message, "partition", None)
         with suppress(ChronosError):
-            await self._broker.begin(topic or "", partition)
+            await self._broker.ensure_open(topic or "", partition)
 
     def act(self, message: m.Message) -> Work | None:
         """Do what `message` asks, or return what of it is left for a task; errors become replies.
@@ -293,7 +293,9 @@ class Requests:
         if number in self._subscriptions:
             raise Conflict(f"this connection has a subscription {number} already")
         member_id = self._services.consumers.next_member_id()
-        subscription = Subscription(member_id, message, self._client, self._send, self._has_room)
+        subscription = Subscription(
+            member_id, message, self._client, self._send, self._has_capacity
+        )
         # Before it has joined: an Unsubscribe may be right behind, and must find it.
         self._subscriptions[number] = subscription
         self._topics.follow(message.topic)
@@ -334,7 +336,7 @@ class Requests:
     def _fail(self, message: Any, error: ChronosError | WalError) -> None:
         if isinstance(error, WalError):
             logger.warning("a request failed in the log: %s", error)
-            error = errors.of_log(error)
+            error = errors.from_log_error(error)
         self._answer(
             m.Failed(message.request, error.code, error.message, error.retryable, error.details)
         )

@@ -10,18 +10,18 @@ import trio
 
 from chronosdb.node.api.cluster_requests import Administration
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.partition_manager import Holding
+from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.groups.admin import AnyGroups
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.monitoring.metric import Figure
+from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.targets import ScrubTarget
 
 
 @dataclass(frozen=True, slots=True)
-class Duties:
+class NodeServices:
     """What is done for clients with the partitions that are led here."""
 
     consumers: Consumers
@@ -29,7 +29,7 @@ class Duties:
     schedules: Schedules
 
 
-class Member(Protocol):
+class NodeMode(Protocol):
     """One node, as a member of its cluster."""
 
     @property
@@ -38,7 +38,7 @@ class Member(Protocol):
         ...
 
     @property
-    def holding(self) -> Holding:
+    def partition_manager(self) -> PartitionManager:
         """This node's partitions."""
         ...
 
@@ -47,8 +47,8 @@ class Member(Protocol):
         """Questions to the other nodes; None: there are none."""
         ...
 
-    def duties(self, broker: Broker) -> Duties:
-        """Once, before `run_duties`."""
+    def create_services(self, broker: Broker) -> NodeServices:
+        """Once, before `run_services`."""
         ...
 
     def administration(self) -> Administration:
@@ -59,11 +59,11 @@ class Member(Protocol):
         """Take part, until cancelled; started when this node knows what is committed."""
         ...
 
-    async def begin_life(self, address: str) -> None:
+    async def register_incarnation(self, address: str) -> None:
         """Let the cluster know that this node is there, and that clients reach it at `address`."""
         ...
 
-    async def be_counted(self) -> None:
+    async def start_heartbeats(self) -> None:
         """Let the cluster count on this node from now on: all that it holds is open."""
         ...
 
@@ -71,7 +71,7 @@ class Member(Protocol):
         """Whether the cluster hears this node, so that it may lead partitions."""
         ...
 
-    async def figures(self) -> Sequence[Figure]:
+    async def metrics(self) -> Sequence[Metric]:
         """The metrics of it."""
         ...
 
@@ -79,10 +79,10 @@ class Member(Protocol):
         """List the partitions stored on this node, by topic id and number."""
         ...
 
-    async def run_duties(self) -> None:
+    async def run_services(self) -> None:
         """Do what the duties share with other nodes, until cancelled."""
         ...
 
-    async def hand_over(self) -> None:
+    async def transfer_leadership(self) -> None:
         """Before a stop: let others lead what this node leads, as far as there are others."""
         ...

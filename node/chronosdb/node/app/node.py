@@ -11,17 +11,17 @@ import trio
 
 from chronosdb.node.api.cluster_requests import Administration
 from chronosdb.node.api.requests import Services
-from chronosdb.node.app.clustered import InCluster
-from chronosdb.node.app.mode import Duties, Member
-from chronosdb.node.app.standalone import Alone
+from chronosdb.node.app.clustered import ClusterMode
+from chronosdb.node.app.mode import NodeMode, NodeServices
+from chronosdb.node.app.standalone import StandaloneMode
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.live_settings import LiveSettings
-from chronosdb.node.broker.opener import Opener, PartitionDefaults
-from chronosdb.node.broker.partition_manager import Hooks
+from chronosdb.node.broker.opener import PartitionDefaults, PartitionOpener
+from chronosdb.node.broker.partition_manager import PartitionHooks
 from chronosdb.node.broker.retention import Retention
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.datadir.bootstrap import set_up
+from chronosdb.node.datadir.bootstrap import bootstrap
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
@@ -29,10 +29,10 @@ from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions
 from chronosdb.node.frontends.native.server import Server
 from chronosdb.node.health.overview import Overview
-from chronosdb.node.health.report import problem_figure
+from chronosdb.node.health.report import problem_metric
 from chronosdb.node.monitoring.loop_lag import LoopLag
-from chronosdb.node.monitoring.metric import Figure
-from chronosdb.node.monitoring.prometheus import Metrics
+from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.monitoring.prometheus import PrometheusExporter
 from chronosdb.node.monitoring.stats import NodeFacts, Stats
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
@@ -40,9 +40,9 @@ from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.environment import (
     Environment,
     Listeners,
+    address_in_errors,
     advertised_address,
     bound_address,
-    names_address,
 )
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.scrub.scrubber import Scrubber
@@ -59,7 +59,7 @@ _FLOOR_SHARE: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
+class StartedNode:
     """A node that serves."""
 
     identity: Identity
@@ -81,10 +81,10 @@ class Node:
         self._config = config
         self._env = env or Environment()
         self._stop = trio.Event()
-        self._health = http.Health()
+        self._health = http.NodeEndpoints()
         self._http_address: str | None = None
         #: None until the node knows whether it is alone.
-        self.member: Member | None = None
+        self.mode: NodeMode | None = None
         #: Whether there is anything to stop in order.
         self._serving = False
 
@@ -92,7 +92,9 @@ class Node:
         """Begin a graceful stop; `run` returns when it is done."""
         self._stop.set()
 
-    async def run(self, task_status: trio.TaskStatus[Started] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self, task_status: trio.TaskStatus[StartedNode] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         """Serve until stopped.
 
         Raises:
@@ -110,25 +112,27 @@ class Node:
         lock = env.disk.lock(data_dir.lock)
         try:
             check_complete(env.disk, data_dir.path)
-            identity, charter = set_up(env, data_dir, config)
+            identity, bootstrap_record = bootstrap(env, data_dir, config)
             with open_views(env, data_dir, config.views_write_buffer_bytes) as views:
-                opener = Opener(env, data_dir, views, _partition_defaults(config))
+                opener = PartitionOpener(env, data_dir, views, _partition_defaults(config))
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(env.clock.watch)
                     if config.http is not None:
-                        with names_address(str(config.http)):
+                        with address_in_errors(str(config.http)):
                             urls = await nursery.start(http.serve, self._health, str(config.http))
                         self._http_address = urls[0].removeprefix("http://")
                         logger.info("health and metrics are at %s", self._http_address)
-                    member: Member
-                    if charter is None:
-                        member = Alone(env, config, identity, opener, data_dir.raft)
+                    mode: NodeMode
+                    if bootstrap_record is None:
+                        mode = StandaloneMode(env, config, identity, opener, data_dir.raft)
                     else:
                         nursery.start_soon(self._give_up_starting, nursery.cancel_scope)
-                        member = await InCluster.open(env, config, charter, opener, data_dir.raft)
-                    self.member = member
-                    await nursery.start(member.run)
-                    await self._serve(identity, member, opener, task_status)
+                        mode = await ClusterMode.open(
+                            env, config, bootstrap_record, opener, data_dir.raft
+                        )
+                    self.mode = mode
+                    await nursery.start(mode.run)
+                    await self._serve(identity, mode, opener, task_status)
                     nursery.cancel_scope.cancel()
         finally:
             lock.release()
@@ -136,47 +140,47 @@ class Node:
     async def _serve(
         self,
         identity: Identity,
-        member: Member,
-        opener: Opener,
-        task_status: trio.TaskStatus[Started],
+        mode: NodeMode,
+        opener: PartitionOpener,
+        task_status: trio.TaskStatus[StartedNode],
     ) -> None:
         """Serve clients and health until stopped, then wind down."""
         config = self._config
-        with names_address(str(config.listen)):
+        with address_in_errors(str(config.listen)):
             listeners = await self._env.network.listen(config.listen.host, config.listen.port)
         bound = bound_address(listeners[0], str(config.listen))
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
-        broker = Broker(member.metadata, member.holding, opener, member.fanout)
-        duties = member.duties(broker)
-        scheduler = duties.schedules.scheduler
-        admin = member.administration()
-        server = self._server(identity, member, broker, duties, address, admin=admin)
-        scrubber = self._scrubber(member, admin.overview)
+        broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
+        node_services = mode.create_services(broker)
+        scheduler = node_services.schedules.scheduler
+        admin = mode.administration()
+        server = self._server(identity, mode, broker, node_services, address, admin=admin)
+        scrubber = self._scrubber(mode, admin.overview)
         retention = Retention(self._env, broker)
-        settings = LiveSettings(member.metadata, opener.defaults, retention.wake)
-        _connect(broker.hooks, duties, settings, server)
+        settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
+        _connect(broker.hooks, node_services, settings, server)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retention.run)
             nursery.start_soon(settings.run)
             if config.http is not None:
-                nursery.start_soon(self._measure, member, broker, server, admin.overview, scrubber)
+                nursery.start_soon(self._measure, mode, broker, server, admin.overview, scrubber)
             drained = trio.Event()
-            await member.begin_life(address)
+            await mode.register_incarnation(address)
             await nursery.start(_run_broker, broker, drained)
-            await member.be_counted()
+            await mode.start_heartbeats()
             nursery.start_soon(scheduler.run)
-            nursery.start_soon(member.run_duties)
+            nursery.start_soon(mode.run_services)
             nursery.start_soon(scrubber.run)
             ended = trio.Event()
             nursery.start_soon(_run_server, server, listeners, ended)
-            self._health.able = member.may_lead
+            self._health.able = mode.may_lead
             self._serving = self._health.ready = True
             logger.info("node %s serves on %s", identity.node_id, bound)
-            task_status.started(Started(identity, bound, self._http_address))
+            task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
             self._health.ready = False
             with trio.move_on_after(config.shutdown_timeout_ms / 1000) as patience:
-                await member.hand_over()
+                await mode.transfer_leadership()
                 server.refuse()
                 scheduler.stop()
                 broker.stop()
@@ -194,33 +198,33 @@ class Node:
             scope.cancel()
 
     async def _measure(
-        self, member: Member, broker: Broker, server: Server, overview: Overview, scrubber: Scrubber
+        self, mode: NodeMode, broker: Broker, server: Server, overview: Overview, scrubber: Scrubber
     ) -> None:
         """Let the HTTP port show how the node does. Runs for ever."""
 
-        async def figures() -> list[Figure]:
+        async def extra_metrics() -> list[Metric]:
             return [
-                *await member.figures(),
-                *scrubber.figures(),
-                problem_figure(await overview.problems()),
+                *await mode.metrics(),
+                *scrubber.metrics(),
+                problem_metric(await overview.problems()),
             ]
 
         loop_lag = LoopLag()
-        self._health.metrics = Metrics(
+        self._health.metrics = PrometheusExporter(
             self._env,
             broker,
             version=version("chronosdb"),
             traffic=server.traffic,
             loop_lag=loop_lag,
-            figures=figures,
+            extra_metrics=extra_metrics,
         )
         await loop_lag.run()
 
-    def _scrubber(self, member: Member, overview: Overview) -> Scrubber:
+    def _scrubber(self, mode: NodeMode, overview: Overview) -> Scrubber:
         scrubber = Scrubber(
             self._env,
             self._config.data_dir,
-            member.scrub_targets,
+            mode.scrub_targets,
             bytes_per_s=self._config.scrub_rate_bytes,
             interval_ms=self._config.scrub_interval_ms,
         )
@@ -230,9 +234,9 @@ class Node:
     def _server(
         self,
         identity: Identity,
-        member: Member,
+        mode: NodeMode,
         broker: Broker,
-        duties: Duties,
+        node_services: NodeServices,
         address: str,
         *,
         admin: Administration,
@@ -252,7 +256,7 @@ class Node:
                 self._env.clock.now_ms(),
                 MAX_FRAME_BYTES,
                 # A client of a cluster has a choice of nodes.
-                address if member.fanout is not None else "",
+                address if mode.fanout is not None else "",
                 self._env.supported_level,
             )
 
@@ -264,30 +268,32 @@ class Node:
         stats = Stats(self._env, broker, facts, server.traffic)
         services = Services(
             broker,
-            duties.consumers,
-            duties.groups,
-            duties.schedules,
+            node_services.consumers,
+            node_services.groups,
+            node_services.schedules,
             stats,
             self._env.clock,
             welcome,
             admin,
-            Exporter(identity.cluster_id, member.metadata, broker, self._env.threads),
+            Exporter(identity.cluster_id, mode.metadata, broker, self._env.threads),
         )
         return server
 
 
-def _connect(hooks: Hooks, duties: Duties, settings: LiveSettings, server: Server) -> None:
+def _connect(
+    hooks: PartitionHooks, node_services: NodeServices, settings: LiveSettings, server: Server
+) -> None:
     """Who is told of what happens to partitions."""
 
     def led(partition: Partition) -> None:
         settings.add(partition)
-        duties.consumers.led(partition)
+        node_services.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:
         settings.remove(partition)
-        duties.consumers.deposed(partition)
+        node_services.consumers.deposed(partition)
 
-    hooks.on_opened = duties.schedules.scheduler.recall
+    hooks.on_opened = node_services.schedules.scheduler.recall
     hooks.on_led = led
     hooks.on_deposed = deposed
     hooks.on_leaders_changed = server.leaders_changed

@@ -18,7 +18,7 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.raft.offline import encode_view
-from chronosdb.wal import DamagedRecord, Log, OutOfRange
+from chronosdb.wal import CorruptRecord, Log, OutOfRange
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict, NotFound, Overloaded
 
@@ -74,7 +74,7 @@ class Exporter:
     async def _describe_log(self, request: m.DescribeLog) -> m.LogRange:
         name = request.log
         await self._check_topic(name)
-        if self._broker.unused(name.topic, name.partition):
+        if self._broker.unopened(name.topic, name.partition):
             return m.LogRange(request.request, ORIGIN, ORIGIN, "")
         partition = self._leader(name)
         history = partition.history()
@@ -104,7 +104,7 @@ class Exporter:
                 details = {"topic_id": name.topic_id}
                 raise NotFound(f"topic {name.topic!r} was deleted and re-created", details=details)
 
-        await self._broker.known(check)
+        await self._broker.lookup(check)
 
     def _leader(self, name: m.LogName) -> Partition:
         return self._broker.partition(name.topic, name.partition)
@@ -140,7 +140,7 @@ def _contains(log: Log, point: m.LogPoint) -> bool:
     try:
         # First, because other reads take an lsn inside a record for corruption, and start a repair.
         epoch = log.epoch_before(point.lsn)
-    except DamagedRecord:
+    except CorruptRecord:
         return False
     if not (epoch and point.epoch):  # It is unknown at the start of a log.
         point = replace(point, epoch=epoch)

@@ -13,16 +13,16 @@ from enum import StrEnum
 
 from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.reassign import reassign
-from chronosdb.node.datadir.bootstrap import charter_path
-from chronosdb.node.datadir.bootstrap_record import Charter, read_charter
+from chronosdb.node.datadir.bootstrap import bootstrap_record_path
+from chronosdb.node.datadir.bootstrap_record import BootstrapRecord, read_bootstrap_record
 from chronosdb.node.datadir.identity import read_identity
 from chronosdb.node.datadir.markers import RECOVERING, RESTORING
-from chronosdb.node.datadir.worker_identity import has_stamp, is_worker
+from chronosdb.node.datadir.worker_identity import has_workers_identity, is_worker
 from chronosdb.node.integrity.quarantine import Manifest, quarantine
 from chronosdb.node.integrity.watermarks import Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.removal import is_going
-from chronosdb.node.peers.membership import read_roster
+from chronosdb.node.partition.removal import is_being_removed
+from chronosdb.node.peers.membership import read_peer_list
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.messages import Trust
 from chronosdb.node.runtime.environment import Environment
@@ -60,7 +60,7 @@ class RecoveryPlan:
     """The findings in a data directory, from which it is recovered."""
 
     data_dir: DataDir
-    charter: Charter
+    bootstrap_record: BootstrapRecord
     view: ClusterView
     #: The members that will be removed.
     removed: list[str]
@@ -78,8 +78,8 @@ def plan_recovery(env: Environment, path: str) -> Iterator[RecoveryPlan]:
     disk, data_dir = env.disk, DataDir(path)
     RESTORING.check(disk, path)
     read_identity(env, data_dir)  # Refuses a feature level whose commands this version would skip.
-    charter = read_charter(disk, charter_path(data_dir))
-    if charter is None or has_stamp(disk, path) or is_worker(disk, path):
+    bootstrap_record = read_bootstrap_record(disk, bootstrap_record_path(data_dir))
+    if bootstrap_record is None or has_workers_identity(disk, path) or is_worker(disk, path):
         raise BackupError(
             f"{path} is not the data directory of a cluster member; a standalone node, with or"
             " without workers, needs no recovery"
@@ -87,27 +87,31 @@ def plan_recovery(env: Environment, path: str) -> Iterator[RecoveryPlan]:
     lock = disk.lock(data_dir.lock)
     try:
         view = read_view(disk, data_dir.raft)
-        if charter.node_id not in view.nodes:
+        if bootstrap_record.node_id not in view.nodes:
             raise BackupError(
                 f"{path} has no metadata of its cluster: recover another node, or restore a backup"
             )
-        inspector = _Inspector(disk, data_dir, charter.node_id)
+        inspector = _Inspector(disk, data_dir, bootstrap_record.node_id)
         partitions = [
             inspector.inspect(topic, index)
             for _, topic in sorted(view.topics.items())
             for index in range(topic.partitions)
         ]
-        roster = read_roster(disk, join(data_dir.raft, "roster"))
+        peer_list = read_peer_list(disk, join(data_dir.raft, "roster"))
         left = {name for name, node in view.nodes.items() if node.has_left}
-        others = {*view.nodes, *view.voters, *charter.peers, *roster} - left - {charter.node_id}
-        yield RecoveryPlan(data_dir, charter, view, sorted(others), partitions)
+        others = (
+            {*view.nodes, *view.voters, *bootstrap_record.peers, *peer_list}
+            - left
+            - {bootstrap_record.node_id}
+        )
+        yield RecoveryPlan(data_dir, bootstrap_record, view, sorted(others), partitions)
     finally:
         lock.release()
 
 
 def recover(env: Environment, plan: RecoveryPlan) -> None:
     """Make the node the only voter and the only replica of everything. Safe to repeat."""
-    disk, data_dir, me = env.disk, plan.data_dir, plan.charter.node_id
+    disk, data_dir, me = env.disk, plan.data_dir, plan.bootstrap_record.node_id
     known = {name: NodeInfo(name, "", 0) for name in plan.removed} | dict(plan.view.nodes)
     nodes = [
         replace(node, state=NodeState.FENCED if name == me else NodeState.LEFT)
@@ -157,7 +161,7 @@ class _Inspector:
         partition = PartitionId(topic.name, topic.id, index)
         directory = self._data_dir.partition(partition.directory)
         absent = Survivor(partition, Condition.ABSENT, self._fences.epoch(partition.directory))
-        if is_going(self._disk, directory):
+        if is_being_removed(self._disk, directory):
             return absent
         try:
             log = Log.open(

@@ -20,9 +20,9 @@ from chronosdb.node.backup.repository import Repository
 from chronosdb.node.broker.topic_rules import DEFAULT_REPLICATION
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import show_nodes
-from chronosdb.node.configuration.worker_addresses import FIRST, name_of
+from chronosdb.node.configuration.worker_addresses import FIRST_WORKER, worker_name
 from chronosdb.node.datadir import worker_identity
-from chronosdb.node.datadir.bootstrap import restored_cluster_id, set_up
+from chronosdb.node.datadir.bootstrap import bootstrap, restored_cluster_id
 from chronosdb.node.datadir.identity import Identity, pin_level
 from chronosdb.node.datadir.markers import RESTORING
 from chronosdb.node.datadir.worker_config import config_of
@@ -39,7 +39,9 @@ from chronosdb.wal.segment import SegmentHeader
 #: A directory with only these entries counts as empty.
 _IGNORED: Final = frozenset({"lock", "lost+found", RESTORING.name})
 #: The entries that a restore creates. Nothing else is ever deleted after an interrupted one.
-_CREATED: Final = frozenset({"identity", "raft", "partitions", "workers", "secret", name_of(FIRST)})
+_CREATED: Final = frozenset(
+    {"identity", "raft", "partitions", "workers", "secret", worker_name(FIRST_WORKER)}
+)
 _REPLICA_SETTINGS: Final = ("replication", "min_insync")
 
 
@@ -87,7 +89,7 @@ def restore_backup(
         config = _node_config(env, config, manifest)
         data_dir = DataDir(config.data_dir)
         env.disk.mkdir(data_dir.raft)
-        identity, _ = set_up(env, data_dir, config)
+        identity, _ = bootstrap(env, data_dir, config)
         pin_level(env, data_dir, identity, original.feature_level)
         view = _placed(original, manifest, config, identity.node_id)
         logs = [
@@ -104,8 +106,8 @@ def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config
     """Return the configuration of the process that receives the data."""
     if config.workers > 1:
         # The supervisor finds the other workers new, and moves partitions to them.
-        first = worker_identity.read_or_make(env, replace(config, workers=1))
-        return config_of(config, FIRST, cluster_id=first.cluster_id)
+        first = worker_identity.load_or_create_workers(env, replace(config, workers=1))
+        return config_of(config, FIRST_WORKER, cluster_id=first.cluster_id)
     if not config.in_cluster:
         return config
     # Members that were restored differently, or not at all, must not accept each other.

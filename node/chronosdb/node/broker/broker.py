@@ -10,16 +10,16 @@ from typing import TypeVar
 
 import trio
 
-from chronosdb.node.broker.dead_letters import DeadLetterOffice
-from chronosdb.node.broker.opener import Opener
-from chronosdb.node.broker.partition_manager import Holding, Hooks
-from chronosdb.node.broker.router import Routes
+from chronosdb.node.broker.dead_letters import DeadLetterPublisher
+from chronosdb.node.broker.opener import PartitionOpener
+from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
+from chronosdb.node.broker.router import Router
 from chronosdb.node.broker.topic_rules import (
-    check_alone,
     check_settings,
+    check_standalone,
     check_topic,
-    stands,
-    with_copies,
+    exists_as_requested,
+    with_replication,
 )
 from chronosdb.node.controller.topic_updates import (
     DURABILITY,
@@ -30,8 +30,8 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition, options_for, policy_for
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.future import Reply
-from chronosdb.node.runtime.locks import Locks
+from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.raft import CreateTopic, DeleteGroup, DeleteTopic, GroupInfo, PutGroup, TopicInfo
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
@@ -49,35 +49,35 @@ class Broker:
     def __init__(
         self,
         metadata: Metadata,
-        holding: Holding,
-        opener: Opener,
+        partition_manager: PartitionManager,
+        opener: PartitionOpener,
         fanout: Fanout | None = None,
     ) -> None:
         self._metadata = metadata
-        self._holding = holding
+        self._partition_manager = partition_manager
         self._fanout = fanout
         self._defaults = opener.defaults
         #: What this node has counted since it started.
-        self.tally = opener.tally
+        self.node_counters = opener.node_counters
         self._nursery: trio.Nursery | None = None
         #: Held while a topic is created or deleted, or partitions of it begin.
-        self._changing = Locks[str]()
+        self._changing = KeyedLock[str]()
         #: The way to partitions that may be led elsewhere.
-        self.routes = Routes(self, fanout)
-        self._dead_letters = DeadLetterOffice(self, self.routes)
+        self.router = Router(self, fanout)
+        self._dead_letters = DeadLetterPublisher(self, self.router)
         self._stopping = False
         opener.on_dead_letters = self._dead_letters.post
 
     @property
-    def hooks(self) -> Hooks:
+    def hooks(self) -> PartitionHooks:
         """Who is told of what happens to partitions; to be set before `run`."""
-        return self._holding.hooks
+        return self._partition_manager.hooks
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Serve this node's partitions until `stop`; started when they serve."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            await nursery.start(self._holding.run)
+            await nursery.start(self._partition_manager.run)
             nursery.start_soon(self._dead_letters.run)
             task_status.started()
 
@@ -85,7 +85,7 @@ class Broker:
         """Let every partition finish what is queued; `run` returns when all have."""
         self._stopping = True
         self._dead_letters.stop()
-        self._holding.stop()
+        self._partition_manager.stop()
 
     def topics(self) -> list[TopicInfo]:
         """All topics, by name."""
@@ -102,7 +102,7 @@ class Broker:
             raise NotFound(f"there is no topic {name!r}; create it first (create_topic)")
         return info
 
-    async def known(self, look: Callable[[], T]) -> T:
+    async def lookup(self, look: Callable[[], T]) -> T:
         """What `look` finds in the metadata, also if this node has not heard of it yet.
 
         Raises:
@@ -114,8 +114,8 @@ class Broker:
             await self._metadata.read()
         return look()
 
-    def partition(self, topic: str, index: int, chosen_of: int = 0) -> Partition:
-        """A partition that this node leads; `chosen_of` so many, 0: nobody counted.
+    def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
+        """A partition that this node leads; `expected_count` so many, 0: nobody counted.
 
         Raises:
             NotFound: no such topic or partition, or not so many: the details say how many there are.
@@ -123,51 +123,51 @@ class Broker:
             Overloaded: nobody leads it yet.
         """
         info = self.topic(topic)
-        if chosen_of and chosen_of != info.partitions:
+        if expected_count and expected_count != info.partitions:
             # Whoever asks knows a topic of this name that was deleted since, and looks in the wrong place.
             raise NotFound(
-                f"topic {topic!r} has {info.partitions} partitions, not {chosen_of}; choose anew",
+                f"topic {topic!r} has {info.partitions} partitions, not {expected_count}; choose anew",
                 details={"partitions": info.partitions},
             )
-        partition = self._holding.leading(info, index)
+        partition = self._partition_manager.leading(info, index)
         if partition is not None:
             return partition
         if index < info.partitions:
-            raise self._holding.elsewhere(info, index)
+            raise self._partition_manager.not_leader_error(info, index)
         raise NotFound(f"topic {topic!r} has {info.partitions} partitions; {index} is none of them")
 
-    def unused(self, topic: str, index: int | None = None) -> Sequence[int]:
-        """Those partitions of a topic, or of this one, that have to `begin` before they can be used."""
+    def unopened(self, topic: str, index: int | None = None) -> Sequence[int]:
+        """Those partitions of a topic, or of this one, that have to `ensure_open` before they can be used."""
         info = self._metadata.view.topics.get(topic)
-        return () if info is None else self._holding.unused(info, index)
+        return () if info is None else self._partition_manager.unopened(info, index)
 
-    async def begin(self, topic: str, index: int | None = None) -> None:
+    async def ensure_open(self, topic: str, index: int | None = None) -> None:
         """Open the partitions of a topic, or this one, if nobody has used them before.
 
         Raises:
             ChronosError: they cannot be opened now.
         """
-        if self.unused(topic, index):
-            await self.to_the_end(partial(self._begin, topic, index))
+        if self.unopened(topic, index):
+            await self.run_shielded(partial(self._begin, topic, index))
 
     def open_partitions(self) -> list[Partition]:
         """The partitions that are led here, by topic in the order in which topics were made."""
-        return self._holding.open_partitions()
+        return self._partition_manager.open_partitions()
 
     def leaders(self, info: TopicInfo) -> list[str]:
-        """See `Holding.leaders`."""
-        return self._holding.leaders(info)
+        """See `PartitionManager.leaders`."""
+        return self._partition_manager.leaders(info)
 
     def addresses(self) -> list[str]:
-        """See `Holding.addresses`."""
-        return self._holding.addresses()
+        """See `PartitionManager.addresses`."""
+        return self._partition_manager.addresses()
 
     @property
     def version(self) -> int:
         """Of two answers about topics, the one with the larger version is the later; alone, 0."""
         return 0 if self._fanout is None else self._metadata.view.version
 
-    def led(self, topic: str) -> list[Partition]:
+    def led_partitions(self, topic: str) -> list[Partition]:
         """Those partitions of a topic that this node leads.
 
         Raises:
@@ -189,7 +189,7 @@ class Broker:
             Overloaded: too few nodes can take copies now.
         """
         command = CreateTopic(name, partitions, settings)
-        return await self.to_the_end(partial(self._create_topic, command))
+        return await self.run_shielded(partial(self._create_topic, command))
 
     async def dead_letter_topic(self, name: str) -> TopicInfo:
         """The dead-letter topic of this name, made where there is none yet.
@@ -206,9 +206,9 @@ class Broker:
             # Not as a setting: with a node down it would be refused, and the letters with it.
             copies = settings.pop("replication", 0)
             command = CreateTopic(name, 1, settings)
-            info, _ = await self.to_the_end(partial(self._create_topic, command, copies))
+            info, _ = await self.run_shielded(partial(self._create_topic, command, copies))
             if source is not None:  # It may have been updated meanwhile.
-                await self.to_the_end(partial(align_dead_letter_topic, self._metadata, source))
+                await self.run_shielded(partial(align_dead_letter_topic, self._metadata, source))
             return info
 
     async def update_topic(
@@ -226,11 +226,13 @@ class Broker:
         def validate(settings: Mapping[str, int]) -> None:
             check_settings(name, settings, self._defaults)
             if self._fanout is None:
-                check_alone(settings)
+                check_standalone(settings)
             if "max_delay_ms" in {*changes, *reset}:
                 check_max_delay(name, options_for(self._defaults.commit, settings).max_delay_ms)
 
-        await self.to_the_end(partial(update_topic, self._metadata, name, changes, reset, validate))
+        await self.run_shielded(
+            partial(update_topic, self._metadata, name, changes, reset, validate)
+        )
         logger.info("topic %s was updated: set %s, reset %s", name, dict(changes), list(reset))
         await self._metadata.propagate()
         return self.topic(name)
@@ -241,9 +243,9 @@ class Broker:
         Raises:
             NotFound: it is deleted already.
         """
-        await self.to_the_end(partial(self._delete_topic, info))
+        await self.run_shielded(partial(self._delete_topic, info))
 
-    async def to_the_end(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def run_shielded(self, work: Callable[[], Awaitable[T]]) -> T:
         """What `work` returns, done in a task of the broker's.
 
         A client that goes away meanwhile must not leave it half done.
@@ -254,7 +256,7 @@ class Broker:
         """
         if self._nursery is None or self._stopping:
             raise Overloaded("the node is starting or stopping; try again soon")
-        reply = Reply[T | ChronosError]()
+        reply = Future[T | ChronosError]()
         self._nursery.start_soon(_reply_with, work, reply)
         outcome = await reply.get()
         if isinstance(outcome, ChronosError):
@@ -308,44 +310,46 @@ class Broker:
         return options_for(self._defaults.commit, self.topic(topic).settings).max_delay_ms
 
     def _led(self, info: TopicInfo, index: int) -> Partition | None:
-        partition = self._holding.leading(info, index)
+        partition = self._partition_manager.leading(info, index)
         if partition is None and self._fanout is None:
-            raise self._holding.elsewhere(info, index)
+            raise self._partition_manager.not_leader_error(info, index)
         return partition
 
     async def _create_topic(self, command: CreateTopic, copies: int = 0) -> tuple[TopicInfo, bool]:
         """`copies` is how many it should have if its settings do not say; 0: this node's default."""
         check_topic(command, self._defaults)
-        async with self._changing.alone(command.name):
+        async with self._changing.exclusive(command.name):
             if self._fanout is None:
-                check_alone(command.settings)
+                check_standalone(command.settings)
             else:
                 view = await self._metadata.read()
-                if stands(command, view):
+                if exists_as_requested(command, view):
                     return self.topic(command.name), False
-                command = with_copies(command, view, copies or self._defaults.replication)
+                command = with_replication(command, view, copies or self._defaults.replication)
             result = await self._metadata.change(command)
             info = self.topic(command.name)
-            await self._holding.created(info)
+            await self._partition_manager.created(info)
         if result.created:
             logger.info("topic %s was created", info.name)
         return info, result.created
 
     async def _begin(self, topic: str, index: int | None) -> None:
-        async with self._changing.alone(topic):
-            await self._holding.begin(self.topic(topic), self.unused(topic, index))
+        async with self._changing.exclusive(topic):
+            await self._partition_manager.ensure_open(
+                self.topic(topic), self.unopened(topic, index)
+            )
 
     async def _delete_topic(self, info: TopicInfo) -> None:
-        async with self._changing.alone(info.name):
+        async with self._changing.exclusive(info.name):
             await self._metadata.change(DeleteTopic(info.name, info.id))
-            await self._holding.deleted(info)
+            await self._partition_manager.deleted(info)
         logger.info("topic %s was deleted", info.name)
 
 
-async def _reply_with(work: Callable[[], Awaitable[T]], reply: Reply[T | ChronosError]) -> None:
+async def _reply_with(work: Callable[[], Awaitable[T]], reply: Future[T | ChronosError]) -> None:
     try:
         reply.set(await work())
     except ChronosError as error:
         reply.set(error)
     except DiskFull as error:
-        reply.set(errors.of_log(error))
+        reply.set(errors.from_log_error(error))

@@ -10,7 +10,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.writing.counters import Counters, DiskCounters
 
 
-class Tally:
+class NodeCounters:
     """A topic's numbers are kept as long as this node has a copy of any partition of it."""
 
     def __init__(self) -> None:

@@ -23,13 +23,13 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from chronosdb.node.broker.router import Routes
-from chronosdb.node.partition.dead_letter_queue import LetterQueue
+from chronosdb.node.broker.router import Router
+from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime import errors as faults
 from chronosdb.node.runtime.clock import Signal
-from chronosdb.node.runtime.future import told
+from chronosdb.node.runtime.future import await_callback
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
@@ -68,7 +68,7 @@ class _Lane:
     route: _Route
     #: Shared by all lanes to one target, so that an unreachable one ties up a single request.
     turn: trio.Lock
-    letters: LetterQueue = field(default_factory=LetterQueue)
+    letters: DeadLetterQueue = field(default_factory=DeadLetterQueue)
     batch_size: int = _TOGETHER
     charged_bytes: int = 0
 
@@ -79,12 +79,12 @@ class _Lane:
         self.charged_bytes = self.letters.nbytes
 
 
-class DeadLetterOffice:
+class DeadLetterPublisher:
     """Copies dead letters until each is where it belongs."""
 
-    def __init__(self, topics: Topics, routes: Routes) -> None:
+    def __init__(self, topics: Topics, router: Router) -> None:
         self._topics = topics
-        self._routes = routes
+        self._router = router
         #: Invariant: each has a task, or is in `_unstarted`.
         self._lanes: dict[_Route, _Lane] = {}
         self._unstarted: deque[_Lane] = deque()
@@ -128,7 +128,7 @@ class DeadLetterOffice:
                 async with lane.turn:
                     arrived = await self._send_batch(lane)
                 if arrived:
-                    await told(partial(source.dispatcher.dead_lettered, arrived))
+                    await await_callback(partial(source.dispatcher.dead_lettered, arrived))
                 for letter in arrived:
                     _log(source, letter, source.id.topic + SUFFIX)
             except ChronosError as error:
@@ -153,7 +153,7 @@ class DeadLetterOffice:
             return []
         letters = list(batch)
         try:
-            await self._routes.publish(
+            await self._router.publish(
                 topic.name, target, EventBatch(encode_batch([*batch.values()]))
             )
         except ChronosError as error:
@@ -228,7 +228,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     try:
         due, pages = await source.events.at_positions(runs, _BATCH_BYTES)
     except WalError as error:  # In a cluster, repair makes a later attempt succeed.
-        raise faults.of_log(error) from None
+        raise faults.from_log_error(error) from None
     events = ((page.batch, i) for page in pages for i in range(page.batch.count))
     found = zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False)
     return [

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from chronosdb.node.broker.counters import Tally
+from chronosdb.node.broker.counters import NodeCounters
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition, options_for, retention_for
@@ -37,7 +37,7 @@ class PartitionDefaults:
     replication: int = 0
 
 
-class Opener:
+class PartitionOpener:
     """Where partitions are, what they are opened with, and how they are deleted."""
 
     def __init__(
@@ -48,7 +48,7 @@ class Opener:
         self._views = views
         self._reads = ReadResources(defaults.cache_bytes)
         self._timer_memory = TimerMemory(defaults.timer_bytes)
-        self.tally = Tally()
+        self.node_counters = NodeCounters()
         self.defaults = defaults
         #: Told of deliveries that used up their attempts. Set before the first `open`.
         self.on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
@@ -65,7 +65,7 @@ class Opener:
             log_options=self.defaults.log,
             options=options_for(self.defaults.commit, info.settings),
             on_dead_letters=self.on_dead_letters,
-            counters=self.tally.join(identity),
+            counters=self.node_counters.join(identity),
             retention=retention_for(self.defaults.retention, info.name, info.settings),
             timer_memory=self._timer_memory,
         )
@@ -75,7 +75,7 @@ class Opener:
         plan.options = options_for(self.defaults.commit, info.settings)
         plan.retention = retention_for(self.defaults.retention, info.name, info.settings)
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """See that a partition can begin. Blocks.
 
         Raises:
@@ -109,7 +109,7 @@ class Opener:
             remove_partition, self._env.disk, self._data_dir, self._views, identity
         )
         self._timer_memory.leave(identity.directory)
-        self.tally.leave(identity)
+        self.node_counters.leave(identity)
 
     def remove_orphans(self, cluster: ClusterView, node_id: str | None = None) -> None:
         """Delete what a crash left of partitions that are nobody's, or are not `node_id`'s. Blocks."""

@@ -15,8 +15,8 @@ from chronosdb.wire.errors import ChronosError
 
 
 @dataclass(slots=True)
-class Hooks:
-    """Who is told of what happens to partitions. Set before `Holding.run`."""
+class PartitionHooks:
+    """Who is told of what happens to partitions. Set before `PartitionManager.run`."""
 
     #: A partition was opened here; it commits nothing before this returns.
     on_opened: Callable[[Partition], Awaitable[None]] = no_hook
@@ -28,10 +28,10 @@ class Hooks:
     on_leaders_changed: Callable[[frozenset[str]], None] = lambda _topics: None
 
 
-class Holding(Protocol):
+class PartitionManager(Protocol):
     """The partitions that this node holds."""
 
-    hooks: Hooks
+    hooks: PartitionHooks
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Hold them until `stop`; started when what this node has is open."""
@@ -45,7 +45,7 @@ class Holding(Protocol):
         """The partition, if it is led here and serves."""
         ...
 
-    def elsewhere(self, info: TopicInfo, index: int) -> ChronosError:
+    def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
         """What to tell who asks for a partition that is not led here."""
         ...
 
@@ -64,12 +64,12 @@ class Holding(Protocol):
         """Where clients reach the nodes of the cluster; nothing if there is only this one."""
         ...
 
-    def unused(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
+    def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
         """Those of a topic's partitions, or of this one, that are to be opened with their first use."""
         ...
 
-    async def begin(self, info: TopicInfo, indices: Sequence[int]) -> None:
-        """Open partitions that are `unused`; return when they serve.
+    async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
+        """Open partitions that are `unopened`; return when they serve.
 
         Raises:
             Overloaded: the node is starting or stopping.

@@ -14,8 +14,8 @@ import trio
 from msgspec import Meta
 
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.rpc import CallFailed, Calls
-from chronosdb.raft import NOBODY, TopicInfo
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
+from chronosdb.raft import NO_LEADER, TopicInfo
 from chronosdb.wire.errors import NotFound, Overloaded
 from chronosdb.wire.unreadable import UNREADABLE
 
@@ -40,14 +40,14 @@ _YES: Final = b"\xc3"
 _NO: Final = b"\xc2"
 
 
-class Serving:
+class LeaderReadiness:
     """Asks leaders whether they serve, and answers for this node."""
 
     def __init__(
         self,
         node_id: str,
         metadata: Metadata,
-        calls: Calls,
+        calls: RpcEndpoint,
         serves: Callable[[int, int], bool],
     ) -> None:
         self._node_id = node_id
@@ -79,7 +79,7 @@ class Serving:
         led: dict[str, list[int]] = {}
         for index, leader in enumerate(info.leaders):
             led.setdefault(leader, []).append(index)
-        missing = led.pop(NOBODY, [])
+        missing = led.pop(NO_LEADER, [])
         async with trio.open_nursery() as nursery:
             for leader, indices in led.items():
                 nursery.start_soon(self._ask, leader, info, indices, missing)
@@ -94,8 +94,8 @@ class Serving:
             answer = await self._answer(leader, question)
         else:
             try:
-                answer = await self._calls.ask(leader, _METHOD, question)
-            except CallFailed as error:
+                answer = await self._calls.request(leader, _METHOD, question)
+            except RpcFailed as error:
                 logger.debug("whether %s serves: %s", leader, error)
                 answer = _NO
         if answer != _YES:

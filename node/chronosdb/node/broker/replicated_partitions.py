@@ -12,18 +12,18 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.broker.opener import Opener
-from chronosdb.node.broker.partition_manager import Hooks
-from chronosdb.node.broker.readiness import Serving
+from chronosdb.node.broker.opener import PartitionOpener
+from chronosdb.node.broker.partition_manager import PartitionHooks
+from chronosdb.node.broker.readiness import LeaderReadiness
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.removal import is_held
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.partition.removal import has_replica
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.quorum import default_min_insync
-from chronosdb.node.replication.replica_manager import Copies
+from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import TopicInfo
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
@@ -53,8 +53,8 @@ class _Seat:
         return not self.busy and self.held == (self.wanted is not None)
 
 
-class Placed:
-    """Implements `Holding`."""
+class ReplicatedPartitions:
+    """Implements `PartitionManager`."""
 
     def __init__(
         self,
@@ -62,19 +62,19 @@ class Placed:
         node_id: str,
         *,
         metadata: Metadata,
-        opener: Opener,
-        copies: Copies,
-        calls: Calls,
+        opener: PartitionOpener,
+        replica_manager: ReplicaManager,
+        calls: RpcEndpoint,
     ) -> None:
-        self.hooks = Hooks()
+        self.hooks = PartitionHooks()
         #: How often this node began to lead a partition.
         self.leaderships = 0
         self._env = env
         self._node_id = node_id
         self._metadata = metadata
         self._opener = opener
-        self._copies = copies
-        self._serving = Serving(node_id, metadata, calls, self._serves)
+        self._replica_manager = replica_manager
+        self._serving = LeaderReadiness(node_id, metadata, calls, self._serves)
         #: By topic id and index. Invariant: everything that is held is in here.
         self._seats: dict[tuple[int, int], _Seat] = {}
         #: The topics that were looked at last, by id, and the nodes' addresses then.
@@ -87,10 +87,13 @@ class Placed:
         self._stopping = trio.Event()
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """See `Holding.run`: started when all copies are open, whoever leads them."""
-        copies = self._copies
-        copies.on_opened, copies.on_deposed = self.hooks.on_opened, self.hooks.on_deposed
-        copies.on_led = self._led
+        """See `PartitionManager.run`: started when all copies are open, whoever leads them."""
+        replica_manager = self._replica_manager
+        replica_manager.on_opened, replica_manager.on_deposed = (
+            self.hooks.on_opened,
+            self.hooks.on_deposed,
+        )
+        replica_manager.on_led = self._led
         await self._env.threads.run(self._opener.remove_orphans, self._metadata.view, self._node_id)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -100,24 +103,24 @@ class Placed:
             task_status.started()
             await self._stopping.wait()
             await self._at_rest()
-            await self._copies.stop()
+            await self._replica_manager.stop()
             nursery.cancel_scope.cancel()
 
     def stop(self) -> None:
-        """See `Holding.stop`."""
+        """See `PartitionManager.stop`."""
         self._stopping.set()
 
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
-        """See `Holding.leading`."""
+        """See `PartitionManager.leading`."""
         seat = self._seats.get((info.id, index))
-        return None if seat is None else self._copies.leading(seat.identity)
+        return None if seat is None else self._replica_manager.leading(seat.identity)
 
     def _serves(self, topic_id: int, index: int) -> bool:
         seat = self._seats.get((topic_id, index))
-        return seat is not None and self._copies.leading(seat.identity) is not None
+        return seat is not None and self._replica_manager.leading(seat.identity) is not None
 
-    def elsewhere(self, info: TopicInfo, index: int) -> ChronosError:
-        """See `Holding.elsewhere`."""
+    def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
+        """See `PartitionManager.elsewhere`."""
         where = f"partition {index} of topic {info.name!r}"
         leader = info.leaders[index]
         if leader == self._node_id:
@@ -128,32 +131,34 @@ class Placed:
         return NotLeader(f"{where} is led by node {leader}", details={"leader": address})
 
     def open_partitions(self) -> list[Partition]:
-        """See `Holding.open_partitions`."""
-        led = (self._copies.leading(self._seats[key].identity) for key in sorted(self._seats))
+        """See `PartitionManager.open_partitions`."""
+        led = (
+            self._replica_manager.leading(self._seats[key].identity) for key in sorted(self._seats)
+        )
         return [partition for partition in led if partition is not None]
 
     def leaders(self, info: TopicInfo) -> list[str]:
-        """See `Holding.leaders`."""
+        """See `PartitionManager.leaders`."""
         return [self._address(leader) for leader in info.leaders]
 
     def addresses(self) -> list[str]:
-        """See `Holding.addresses`."""
+        """See `PartitionManager.addresses`."""
         nodes = self._metadata.view.nodes.values()
         return [n.address for n in nodes if n.address and not n.has_left]
 
-    def unused(self, _info: TopicInfo, _index: int | None = None, /) -> Sequence[int]:
-        """See `Holding.unused`: all of them are opened at once, for other nodes have copies of them."""
+    def unopened(self, _info: TopicInfo, _index: int | None = None, /) -> Sequence[int]:
+        """See `PartitionManager.unused`: all of them are opened at once, for other nodes have copies of them."""
         return ()
 
-    async def begin(self, info: TopicInfo, indices: Sequence[int]) -> None:
-        """See `Holding.begin`."""
+    async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
+        """See `PartitionManager.begin`."""
 
     async def created(self, info: TopicInfo) -> None:
-        """See `Holding.created`."""
+        """See `PartitionManager.created`."""
         await self._serving.everywhere(info.name)
 
     async def deleted(self, info: TopicInfo) -> None:
-        """See `Holding.deleted`; what other nodes have goes as they hear of it."""
+        """See `PartitionManager.deleted`; what other nodes have goes as they hear of it."""
         await self._all_settled(info.id)
 
     def _address(self, node: str) -> str:
@@ -214,7 +219,7 @@ class Placed:
         """
         for index in range(info.partitions):
             key = info.id, index
-            held = is_held(info, index, self._node_id)
+            held = has_replica(info, index, self._node_id)
             if held and key not in self._seats:
                 self._seats[key] = _Seat(PartitionId(info.name, info.id, index))
             if key in self._seats:
@@ -233,7 +238,9 @@ class Placed:
         if seat.busy:
             return
         if seat.held and seat.wanted is not None:
-            self._copies.assign(seat.identity, assignment_of(seat.wanted, seat.identity.partition))
+            self._replica_manager.assign(
+                seat.identity, assignment_of(seat.wanted, seat.identity.partition)
+            )
         elif not seat.is_settled:
             seat.busy = True
             self._nursery.start_soon(self._settle, seat)
@@ -241,7 +248,7 @@ class Placed:
     async def _settle(self, seat: _Seat) -> None:
         while seat.held != (seat.wanted is not None) and not self._stopping.is_set():
             if seat.held:
-                await self._copies.drop(seat.identity)
+                await self._replica_manager.drop(seat.identity)
                 await self._opener.remove(seat.identity)
                 seat.held = False
             else:
@@ -253,7 +260,9 @@ class Placed:
         elif seat.wanted is None:
             del self._seats[seat.identity.topic_id, seat.identity.partition]
         else:  # it may have changed since it was held
-            self._copies.assign(seat.identity, assignment_of(seat.wanted, seat.identity.partition))
+            self._replica_manager.assign(
+                seat.identity, assignment_of(seat.wanted, seat.identity.partition)
+            )
         self._settled.set()
         self._settled = trio.Event()
 
@@ -263,7 +272,7 @@ class Placed:
             return  # it had to wait for its turn, and is not wanted any more
         assignment = assignment_of(info, seat.identity.partition)
         seat.plan = self._opener.opening(seat.identity, info)
-        await self._copies.hold(seat.identity, assignment, seat.plan)
+        await self._replica_manager.hold(seat.identity, assignment, seat.plan)
         seat.held = True
 
 

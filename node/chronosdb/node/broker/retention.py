@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.partition.trimming.trimmer import Retirement
+from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
 
@@ -36,10 +36,10 @@ class Retention:
         async with trio.open_nursery() as nursery:
             while True:
                 limited = self._limited()
-                for retirement in limited:
-                    if not retirement.passing.locked():
+                for trimmer in limited:
+                    if not trimmer.passing.locked():
                         ended = trio.Event()
-                        nursery.start_soon(self._look_at, retirement, ended)
+                        nursery.start_soon(self._look_at, trimmer, ended)
                         with trio.move_on_after(_PATIENCE_S):
                             await ended.wait()
                 again_ms = self._env.clock.now_ms() + _interval_ms(limited) if limited else None
@@ -49,16 +49,16 @@ class Retention:
         """There may be a partition with limits that there was not before."""
         self._wake.set()
 
-    async def _look_at(self, retirement: Retirement, ended: trio.Event) -> None:
-        await retirement.run(self._env.clock.credible_ms())
+    async def _look_at(self, trimmer: LogTrimmer, ended: trio.Event) -> None:
+        await trimmer.run(self._env.clock.credible_ms())
         ended.set()
 
-    def _limited(self) -> list[Retirement]:
+    def _limited(self) -> list[LogTrimmer]:
         """Of the partitions that do not keep everything for ever."""
-        all_of_them = (partition.retirement for partition in self._broker.open_partitions())
-        return [retirement for retirement in all_of_them if retirement.limits]
+        all_of_them = (partition.trimmer for partition in self._broker.open_partitions())
+        return [trimmer for trimmer in all_of_them if trimmer.limits]
 
 
-def _interval_ms(limited: list[Retirement]) -> int:
-    shortest = min(retirement.patience_ms for retirement in limited)
+def _interval_ms(limited: list[LogTrimmer]) -> int:
+    shortest = min(trimmer.min_age_ms for trimmer in limited)
     return min(max(shortest // _SHARE, _INTERVAL_MIN_MS), _INTERVAL_MAX_MS)

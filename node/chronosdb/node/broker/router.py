@@ -16,8 +16,8 @@ from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
-from chronosdb.node.peers.fanout import ANSWER_MS, Fanout
-from chronosdb.node.runtime.future import told
+from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
+from chronosdb.node.runtime.future import await_callback
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
@@ -41,12 +41,12 @@ class Topics(Protocol):
         """One that this node leads; raises NotFound, NotLeader, Overloaded."""
         ...
 
-    async def begin(self, topic: str, index: int | None = None) -> None:
+    async def ensure_open(self, topic: str, index: int | None = None) -> None:
         """Open what nobody has used before; raises ChronosError."""
         ...
 
 
-class Routes:
+class Router:
     """The way to each partition's leader. Without a fanout all of them are here."""
 
     def __init__(self, topics: Topics, fanout: Fanout | None = None) -> None:
@@ -54,8 +54,8 @@ class Routes:
         self._fanout = fanout
         self._asking = trio.CapacityLimiter(_ASKED_AT_ONCE)
         if fanout is not None:
-            fanout.answer(m.Publish, self._serve_publish)
-            fanout.answer(m.Change, self._serve_change)
+            fanout.serve(m.Publish, self._serve_publish)
+            fanout.serve(m.Change, self._serve_change)
 
     def here(self, topic: str, index: int) -> Partition | None:
         """The partition if this node leads it; None: another does.
@@ -77,11 +77,11 @@ class Routes:
         Raises:
             ChronosError: it is not known to be stored.
         """
-        await self._topics.begin(topic, index)
+        await self._topics.ensure_open(topic, index)
         partition = self.here(topic, index)
         if partition is None:
             message = m.Publish(f.NO_REQUEST, topic, index, batch.blob)
-            await self.ask(topic, index, message, m.Published)
+            await self.request(topic, index, message, m.Published)
         else:
             await self.published(partition, batch)
 
@@ -95,7 +95,7 @@ class Routes:
 
     async def published(self, partition: Partition, batch: EventBatch) -> Placement:
         """As `publish_here`; where the batch is, or raises ChronosError."""
-        return await told_in_time(partial(self.publish_here, partition, batch))
+        return await await_callback_in_time(partial(self.publish_here, partition, batch))
 
     async def change(self, topic: str, index: int, message_id: bytes, due_ms: int | None) -> Change:
         """Cancel an event (`due_ms` None), or let it be due at another time.
@@ -106,18 +106,18 @@ class Routes:
         partition = self.here(topic, index)
         if partition is None:
             message = m.Change(f.NO_REQUEST, topic, index, message_id, due_ms)
-            reply = await self.ask(topic, index, message, m.Changed)
+            reply = await self.request(topic, index, message, m.Changed)
             return cast("Change", reply.outcome)
-        return await told_in_time(partial(partition.change, message_id, due_ms))
+        return await await_callback_in_time(partial(partition.change, message_id, due_ms))
 
-    async def ask(self, topic: str, index: int, message: m.Message, answer: type[A]) -> A:
+    async def request(self, topic: str, index: int, message: m.Message, answer: type[A]) -> A:
         """What the leader of a partition, another node, answers; raises ChronosError."""
         assert self._fanout is not None
         leader = self._topics.topic(topic).leaders[index]
         if leader in {"", self._fanout.me}:
             raise Overloaded(f"partition {index} of topic {topic!r} has no leader now; try again")
         async with self._asking:
-            return await self._fanout.ask(leader, message, answer)
+            return await self._fanout.request(leader, message, answer)
 
     async def _serve_publish(self, _peer: str, message: m.Publish) -> m.Published:
         # The limits are for publishers: a dead letter has more headers than its event.
@@ -127,23 +127,27 @@ class Routes:
 
     async def _serve_change(self, _peer: str, message: m.Change) -> m.Changed:
         partition = self._topics.partition(message.topic, message.partition)
-        outcome = await told(partial(partition.change, message.message_id, message.due_ms))
+        outcome = await await_callback(
+            partial(partition.change, message.message_id, message.due_ms)
+        )
         return m.Changed(f.NO_REQUEST, outcome)
 
 
-async def told_in_time(ask: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
-    """As `told`, by a partition that is led here: it has as long as another node would have.
+async def await_callback_in_time(ask: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
+    """As `await_callback`, by a partition that is led here: it has as long as another node would have.
 
     One that lacks replicas waits until they are back, and whoever asks has others to see to.
 
     Raises:
         Timeout: it may be done yet.
     """
-    with trio.move_on_after(ANSWER_MS / 1000):
-        return await told(ask)
-    raise no_answer()
+    with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
+        return await await_callback(ask)
+    raise timeout_error()
 
 
-def no_answer() -> Timeout:
+def timeout_error() -> Timeout:
     """What is said when a partition that is led here needs longer."""
-    return Timeout(f"a partition did not answer within {ANSWER_MS} ms; are its replicas there?")
+    return Timeout(
+        f"a partition did not answer within {RESPONSE_TIMEOUT_MS} ms; are its replicas there?"
+    )

@@ -12,8 +12,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.broker.opener import Opener
-from chronosdb.node.broker.partition_manager import Hooks
+from chronosdb.node.broker.opener import PartitionOpener
+from chronosdb.node.broker.partition_manager import PartitionHooks
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
@@ -26,11 +26,13 @@ logger = logging.getLogger(__name__)
 _OPENED_AT_ONCE: Final = 4
 
 
-class Everything:
-    """Implements `Holding`."""
+class StandalonePartitions:
+    """Implements `PartitionManager`."""
 
-    def __init__(self, env: Environment, node_id: str, metadata: Metadata, opener: Opener) -> None:
-        self.hooks = Hooks()
+    def __init__(
+        self, env: Environment, node_id: str, metadata: Metadata, opener: PartitionOpener
+    ) -> None:
+        self.hooks = PartitionHooks()
         self._env = env
         self._node_id = node_id
         self._metadata = metadata
@@ -41,7 +43,7 @@ class Everything:
         self._stopping = trio.Event()
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """See `Holding.run`: started when all partitions are open that were ever used."""
+        """See `PartitionManager.run`: started when all partitions are open that were ever used."""
         view = self._metadata.view
         await self._env.threads.run(self._opener.remove_orphans, view)
         used = await self._env.threads.run(self._opener.used, view)
@@ -60,51 +62,51 @@ class Everything:
             await self._stopping.wait()
 
     def stop(self) -> None:
-        """See `Holding.stop`."""
+        """See `PartitionManager.stop`."""
         self._stopping.set()
         for partition in self._partitions.values():
             partition.stop()
 
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
-        """See `Holding.leading`."""
+        """See `PartitionManager.leading`."""
         return self._partitions.get((info.id, index))
 
-    def elsewhere(self, info: TopicInfo, index: int) -> ChronosError:
-        """See `Holding.elsewhere`: there is nowhere else."""
+    def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
+        """See `PartitionManager.elsewhere`: there is nowhere else."""
         return Overloaded(f"partition {index} of topic {info.name!r} is not open yet; try again")
 
     def open_partitions(self) -> list[Partition]:
-        """See `Holding.open_partitions`."""
+        """See `PartitionManager.open_partitions`."""
         return [self._partitions[key] for key in sorted(self._partitions)]
 
     def leaders(self, info: TopicInfo) -> list[str]:
-        """See `Holding.leaders`: whoever asks is at the right place."""
+        """See `PartitionManager.leaders`: whoever asks is at the right place."""
         return [""] * info.partitions
 
     def addresses(self) -> list[str]:
-        """See `Holding.addresses`."""
+        """See `PartitionManager.addresses`."""
         return []
 
-    def unused(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
-        """See `Holding.unused`."""
+    def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
+        """See `PartitionManager.unused`."""
         indices = (
             range(info.partitions) if index is None else range(info.partitions)[index : index + 1]
         )
         return [each for each in indices if (info.id, each) not in self._partitions]
 
-    async def begin(self, info: TopicInfo, indices: Sequence[int]) -> None:
-        """See `Holding.begin`."""
+    async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
+        """See `PartitionManager.begin`."""
         for index in indices:
             if self._nursery is None or self._stopping.is_set():
                 raise Overloaded("the node is starting or stopping; try again soon")
-            await self._env.threads.run(self._opener.check_room)
+            await self._env.threads.run(self._opener.check_capacity)
             await self._nursery.start(self._serve, info, index)
 
     async def created(self, info: TopicInfo) -> None:
-        """See `Holding.created`: they begin with their first use."""
+        """See `PartitionManager.created`: they begin with their first use."""
 
     async def deleted(self, info: TopicInfo) -> None:
-        """See `Holding.deleted`."""
+        """See `PartitionManager.deleted`."""
         for index in range(info.partitions):
             partition = self._partitions.pop((info.id, index), None)
             if partition is not None:  # else nobody used it

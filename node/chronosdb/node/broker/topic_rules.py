@@ -35,7 +35,7 @@ def check_settings(name: str, settings: Mapping[str, int], defaults: PartitionDe
     policy_for(defaults.retry, name, settings)
 
 
-def check_alone(settings: Mapping[str, int]) -> None:
+def check_standalone(settings: Mapping[str, int]) -> None:
     """Refuse, not note, what a single node cannot keep.
 
     Raises:
@@ -48,7 +48,7 @@ def check_alone(settings: Mapping[str, int]) -> None:
             )
 
 
-def with_copies(asked: CreateTopic, cluster: ClusterView, replication: int) -> CreateTopic:
+def with_replication(asked: CreateTopic, cluster: ClusterView, replication: int) -> CreateTopic:
     """What to ask of the metadata of a cluster: it always says how many copies there are to be.
 
     `replication` is the node's default; 0: as many as nodes, but no more than 3.
@@ -77,7 +77,7 @@ def with_copies(asked: CreateTopic, cluster: ClusterView, replication: int) -> C
     return replace(asked, settings={**asked.settings, "replication": wanted}, fewest=fewest)
 
 
-def stands(asked: CreateTopic, cluster: ClusterView) -> bool:
+def exists_as_requested(asked: CreateTopic, cluster: ClusterView) -> bool:
     """Return whether the topic exists as requested, and was updated or created on a standalone node.
 
     A request that names no replication accepts the present one.

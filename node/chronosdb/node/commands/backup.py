@@ -192,7 +192,7 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
     """
     env = Environment()
     with _reported(data_dir), plan_recovery(env, data_dir) as plan:
-        node = plan.charter.node_id
+        node = plan.bootstrap_record.node_id
         if app.json:
             app.output.json(_plan_json(plan))
         else:
@@ -210,8 +210,8 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
 def _print_plan(app: App, plan: RecoveryPlan) -> None:
     app.output.facts(
         [
-            ("cluster", plan.charter.cluster_id),
-            ("survivor", plan.charter.node_id),
+            ("cluster", plan.bootstrap_record.cluster_id),
+            ("survivor", plan.bootstrap_record.node_id),
             ("to be removed", ", ".join(plan.removed) or "none"),
             ("metadata", f"version {plan.view.version}: {_contents(plan.view)}"),
         ]
@@ -237,8 +237,8 @@ def _print_plan(app: App, plan: RecoveryPlan) -> None:
 
 def _plan_json(plan: RecoveryPlan) -> dict[str, Any]:
     return {
-        "cluster": plan.charter.cluster_id,
-        "node": plan.charter.node_id,
+        "cluster": plan.bootstrap_record.cluster_id,
+        "node": plan.bootstrap_record.node_id,
         "removed": plan.removed,
         "metadata_version": plan.view.version,
         "partitions": [

@@ -22,13 +22,13 @@ from chronosdb.node.integrity.quarantine import (
     read_manifest,
 )
 from chronosdb.node.integrity.republish import Report, Republisher
-from chronosdb.node.partition.removal import is_going
+from chronosdb.node.partition.removal import is_being_removed
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.wal import (
     Disk,
     Log,
-    LogDamaged,
+    LogCorrupt,
     LogOptions,
     OsDisk,
     Record,
@@ -164,7 +164,7 @@ def _republish(app: App, disk: Disk, path: str, topic: str, from_lsn: int) -> Re
                 )
             )
         if reader.recovery.damage:
-            raise LogDamaged(reader.recovery)
+            raise LogCorrupt(reader.recovery)
     finally:
         reader.close()
     return report
@@ -218,7 +218,7 @@ def _verify(disk: Disk, directory: str) -> VerifyReport | None:
         names = disk.listdir(directory)
         report = verify(disk, directory)
     except (WalError, FileNotFoundError) as error:
-        if is_going(disk, directory):
+        if is_being_removed(disk, directory):
             return None
         if isinstance(error, WalError):
             raise Failure(str(error)) from None
@@ -226,7 +226,7 @@ def _verify(disk: Disk, directory: str) -> VerifyReport | None:
             raise
         # A running node has deleted its oldest segments meanwhile: the log begins later now.
         return _verify(disk, directory)
-    return report if report.ok or not is_going(disk, directory) else None
+    return report if report.ok or not is_being_removed(disk, directory) else None
 
 
 def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Record]:
@@ -236,7 +236,7 @@ def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Recor
         yield from reader.scan(start)
         if reader.recovery.damage:
             # Opening found it, and the scan ended before it.
-            raise LogDamaged(reader.recovery)
+            raise LogCorrupt(reader.recovery)
     finally:
         reader.close()
 

@@ -36,7 +36,12 @@ from chronosdb.node.configuration.setting_sources import (
     variable_layer,
 )
 from chronosdb.node.configuration.settings import ConfigError, Layer, resolve, setting, settings_of
-from chronosdb.node.configuration.worker_addresses import FIRST, client_port, name_of, peer_address
+from chronosdb.node.configuration.worker_addresses import (
+    FIRST_WORKER,
+    client_port,
+    peer_address,
+    worker_name,
+)
 from chronosdb.wire.limits import MAX_FRAME_BYTES
 from chronosdb.wire.units import format_duration
 
@@ -616,8 +621,10 @@ def _of_reachability(config: Config) -> Iterator[str]:
 def _fixed_ports(config: Config) -> Iterator[tuple[str, int]]:
     """Every port that the system may not choose, and whose it is."""
     named = [("http", 0 if config.http is None else config.http.port)]
-    for number in range(FIRST, FIRST + config.workers):
+    for number in range(FIRST_WORKER, FIRST_WORKER + config.workers):
         port = client_port(config.listen.port, config.workers_port, number)
-        named.append((f"{name_of(number)} (clients)", port))
-        named.append((f"{name_of(number)} (peers)", peer_address(config.peer_listen, number).port))
+        named.append((f"{worker_name(number)} (clients)", port))
+        named.append(
+            (f"{worker_name(number)} (peers)", peer_address(config.peer_listen, number).port)
+        )
     return ((name, port) for name, port in named if port)

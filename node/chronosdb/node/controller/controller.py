@@ -15,15 +15,33 @@ from typing import Final, Protocol
 import trio
 
 from chronosdb.node.controller.changes import submit_all
-from chronosdb.node.controller.election_rules import Key, Seat, awaited, can_wait, open_seats
-from chronosdb.node.controller.elections import Elections, Handovers
-from chronosdb.node.controller.failure_detector import Fitness, Liveness, far_off, judge
-from chronosdb.node.controller.messages import Granted, Heartbeat
+from chronosdb.node.controller.election_rules import (
+    Key,
+    PartitionLeadership,
+    awaited_nodes,
+    can_wait,
+    needed_elections,
+)
+from chronosdb.node.controller.elections import Elections, LeadershipTransfers
+from chronosdb.node.controller.failure_detector import (
+    FailureDetector,
+    LeaderEligibility,
+    assess_eligibility,
+    skewed_clocks,
+)
+from chronosdb.node.controller.messages import Heartbeat, HeartbeatResponse
 from chronosdb.node.controller.options import ControllerOptions
-from chronosdb.node.controller.reassigner import Mover
+from chronosdb.node.controller.reassigner import Reassigner
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.rpc import Calls
-from chronosdb.node.replication.messages import BadMessage, Fence, Fenced, Handover, decode, encode
+from chronosdb.node.peers.rpc import RpcEndpoint
+from chronosdb.node.replication.messages import (
+    BadMessage,
+    FenceRequest,
+    FenceResponse,
+    TransferRequest,
+    decode,
+    encode,
+)
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import NodeState, SetNodeState
@@ -43,18 +61,18 @@ _ELECTIONS_MAX: Final = 256
 _GATHER_S: Final = 0.005
 
 
-class Copies(Protocol):
+class LocalReplicas(Protocol):
     """What this node holds of partitions."""
 
-    async def fence(self, fence: Fence) -> Fenced:
+    async def fence(self, fence: FenceRequest) -> FenceResponse:
         """Promise to take nothing more of old epochs; returns how far the copies are."""
         ...
 
-    async def handover(self, handover: Handover) -> bool:
+    async def prepare_transfer(self, prepare_transfer: TransferRequest) -> bool:
         """Let an heir have everything, and stop leading; whether that was done."""
         ...
 
-    async def ready(self, handover: Handover) -> bool:
+    async def ready(self, prepare_transfer: TransferRequest) -> bool:
         """Whether the copy here could lead at once."""
         ...
 
@@ -67,7 +85,7 @@ class NodeHealth:
     #: How far its clock is ahead of this node's; None if it never said.
     ahead_ms: int | None
     #: Whether that is too far from the others.
-    far_off: bool
+    is_skewed: bool
 
 
 class Controller:
@@ -78,18 +96,18 @@ class Controller:
         env: Environment,
         me: str,
         metadata: Metadata,
-        calls: Calls,
+        calls: RpcEndpoint,
         options: ControllerOptions,
     ) -> None:
         self._env = env
         self._me = me
         self._metadata = metadata
         self._options = options
-        self._liveness = Liveness(options.fence_s, trio.current_time())
+        self._liveness = FailureDetector(options.fence_s, trio.current_time())
         self.elections = Elections(me, metadata, calls)
-        self._handovers = Handovers(me, calls)
-        self._mover = Mover(
-            me, metadata=metadata, chief=self, handovers=self._handovers, options=options
+        self._transfers = LeadershipTransfers(me, calls)
+        self._mover = Reassigner(
+            me, metadata=metadata, chief=self, transfers=self._transfers, options=options
         )
         #: Nodes whose clock seems wrong, and since when.
         self._suspected_s: dict[str, float] = {}
@@ -109,30 +127,32 @@ class Controller:
         self._held_s: dict[Key, float] = {}
         calls.serve("heartbeat", self._serve_heartbeat)
 
-    def hold(self, copies: Copies) -> None:
+    def hold(self, copies: LocalReplicas) -> None:
         """This very node's copies are asked without a network; before `run`."""
         self.elections.fencing.here = copies.fence
         self.elections.ready_here = copies.ready
-        self._handovers.here = copies.handover
+        self._transfers.here = copies.prepare_transfer
 
     @property
-    def acts(self) -> bool:
+    def is_active(self) -> bool:
         """Whether what this node decides is the cluster's: it leads, knows what was decided, and is followed."""
         return self._metadata.is_leader and self._metadata.ready and self._followed_s() > 0
 
     @property
-    def fitness(self) -> Fitness:
+    def eligibility(self) -> LeaderEligibility:
         """Which nodes may lead, now."""
-        return judge(self._metadata.view, self._liveness, self._far_off, trio.current_time())
+        return assess_eligibility(
+            self._metadata.view, self._liveness, self._far_off, trio.current_time()
+        )
 
     def settled_s(self, node: str) -> float:
         """How long a node has been heard without a gap; 0 if it is not."""
         heard = self._liveness.last(node)
         return trio.current_time() - heard.since_s if heard is not None else 0.0
 
-    def silence_s(self, node: str) -> float:
+    def heartbeat_age_s(self, node: str) -> float:
         """How long a node has not been heard."""
-        return self._liveness.silence_s(node, trio.current_time())
+        return self._liveness.heartbeat_age_s(node, trio.current_time())
 
     def heard(self) -> dict[str, NodeHealth]:
         """All nodes that are not removed, as far as this one heard of them."""
@@ -140,25 +160,25 @@ class Controller:
         readings = self._liveness.readings(now_s)
         return {
             node: NodeHealth(
-                silent_ms=round(1000 * self._liveness.silence_s(node, now_s)),
+                silent_ms=round(1000 * self._liveness.heartbeat_age_s(node, now_s)),
                 ahead_ms=-readings[node].ahead_ms if node in readings else None,
-                far_off=node in self._far_off,
+                is_skewed=node in self._far_off,
             )
             for node, info in self._metadata.view.nodes.items()
             if not info.has_left
         }
 
-    def hear(self, node: str, beat: Heartbeat) -> Granted:
+    def hear(self, node: str, beat: Heartbeat) -> HeartbeatResponse:
         """A node lives: note it, and say for how long it may lead."""
         self._liveness.hear(node, beat, trio.current_time())
         wall_ms = self._env.clock.now_ms()
         why = self._objection(node, beat)
         lease_ms = 0 if why else min(self._options.lease_ms, round(1000 * self._followed_s()))
-        return Granted(lease_ms, wall_ms, why, self._metadata.applied_index)
+        return HeartbeatResponse(lease_ms, wall_ms, why, self._metadata.applied_index)
 
     def _objection(self, node: str, beat: Heartbeat) -> str:
         """Why a node may not lead; empty if it may."""
-        if not self.acts:
+        if not self.is_active:
             return "this node does not lead the metadata, or is not followed"
         self._note(beat)
         info = self._metadata.view.nodes.get(node)
@@ -216,31 +236,31 @@ class Controller:
 
     async def _look(self) -> None:
         if self._metadata.is_leader and not self._leads:
-            self._liveness.took_charge(trio.current_time())
+            self._liveness.became_controller(trio.current_time())
             self._seen = None
         self._leads = self._metadata.is_leader
-        if not self.acts:
+        if not self.is_active:
             return
         self._forgive_stall()
         self._judge_clocks()
-        await self._mark(self.fitness)
-        fitness = self.fitness
+        await self._mark(self.eligibility)
+        eligibility = self.eligibility
         self._forget_refusals()
-        await self._fill_seats(fitness)
+        await self._fill_seats(eligibility)
 
-    async def _fill_seats(self, fitness: Fitness) -> None:
+    async def _fill_seats(self, eligibility: LeaderEligibility) -> None:
         view, now_s = self._metadata.view, trio.current_time()
-        sight = (view.version, fitness.able, dict(self._refused))
+        sight = (view.version, eligibility.able, dict(self._refused))
         if sight == self._seen:
             return
-        seats = open_seats(view, fitness, self._refused)
-        coming = awaited(view, fitness, self._liveness, self.reaches, now_s)
+        seats = needed_elections(view, eligibility, self._refused)
+        coming = awaited_nodes(view, eligibility, self._liveness, self.reaches, now_s)
         due = self._due([seat for seat in seats if not can_wait(seat, coming)], now_s)
         if due:
-            await self.elections.hold(due, fitness)
+            await self.elections.hold(due, eligibility)
         self._seen = None if seats else sight
 
-    def _due(self, seats: Sequence[Seat], now_s: float) -> list[Seat]:
+    def _due(self, seats: Sequence[PartitionLeadership], now_s: float) -> list[PartitionLeadership]:
         """Those whose turn it is, and note that it was: whoever has waited longest comes first."""
         open_, before_s = {seat.key for seat in seats}, self._held_s
         held_s = {k: s for k, s in before_s.items() if now_s - s < _RETRY_S or k in open_}
@@ -257,7 +277,7 @@ class Controller:
     def _judge_clocks(self) -> None:
         now_s, before = trio.current_time(), self._far_off
         readings = self._liveness.readings(now_s)
-        found = far_off(readings, self._options.max_clock_skew_ms, self._suspected_s)
+        found = skewed_clocks(readings, self._options.max_clock_skew_ms, self._suspected_s)
         self._suspected_s = {node: self._suspected_s.get(node, now_s) for node in found}
         # When this node's own clock steps, whoever reads it first seems to be the one that is off.
         sure_s = now_s - self._options.all_read_s
@@ -272,12 +292,12 @@ class Controller:
         for node in sorted(before.keys() - self._far_off.keys()):
             logger.info("node %s: its clock is right again", node)
 
-    async def _mark(self, fitness: Fitness) -> None:
+    async def _mark(self, eligibility: LeaderEligibility) -> None:
         """Have the metadata say who is fenced and who is alive. Who was given up, and lives, has to go still."""
         states = (
-            (fitness.lost, NodeState.FENCED),
-            (fitness.back, NodeState.ALIVE),
-            (fitness.found, NodeState.DRAINING),
+            (eligibility.lost, NodeState.FENCED),
+            (eligibility.back, NodeState.ALIVE),
+            (eligibility.found, NodeState.DRAINING),
         )
         commands = [
             SetNodeState(node.node, node.incarnation, state.value)
@@ -285,7 +305,7 @@ class Controller:
             for node in nodes
         ]
         for command in commands:
-            silent_s = self._liveness.silence_s(command.node, trio.current_time())
+            silent_s = self._liveness.heartbeat_age_s(command.node, trio.current_time())
             logger.info("node %s is %s, heard %.1f s ago", command.node, command.state, silent_s)
         await submit_all(self._metadata, commands)
 
@@ -305,4 +325,4 @@ class Controller:
             return encode(self.hear(peer, decode(body, Heartbeat)))
         except BadMessage as error:
             logger.warning("node %s: %s", peer, error)
-            return encode(Granted(0, self._env.clock.now_ms(), "this is no heartbeat"))
+            return encode(HeartbeatResponse(0, self._env.clock.now_ms(), "this is no heartbeat"))

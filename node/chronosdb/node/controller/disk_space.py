@@ -18,12 +18,12 @@ logger = logging.getLogger(__name__)
 _LOOK_S: Final = 1.0
 
 
-def full_at(reserve_bytes: int) -> int:
+def full_threshold(reserve_bytes: int) -> int:
     """Return the free space at or below which a disk counts as full."""
     return reserve_bytes * 17 // 16
 
 
-class DiskRoom:
+class DiskSpaceMonitor:
     """Watches the room on the disk of one node."""
 
     def __init__(
@@ -45,7 +45,9 @@ class DiskRoom:
         free = self._disk.free_bytes(self._directory)
         # Not only when nothing fits any more: large batches would be refused, and nobody else would lead. And
         # not at once when there is a little again: leaders should not move to and fro.
-        enough = self._reserve_bytes * 20 // 16 if self._is_full else full_at(self._reserve_bytes)
+        enough = (
+            self._reserve_bytes * 20 // 16 if self._is_full else full_threshold(self._reserve_bytes)
+        )
         is_full = self._reserve_bytes > 0 and free <= enough
         if is_full == self._is_full:
             return

@@ -12,10 +12,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
-from chronosdb.node.controller.failure_detector import Fitness, Liveness
+from chronosdb.node.controller.failure_detector import FailureDetector, LeaderEligibility
 from chronosdb.node.replication.messages import Trust
 from chronosdb.node.replication.quorum import quorum
-from chronosdb.raft import NOBODY, ClusterView, PartitionChange, TopicInfo
+from chronosdb.raft import NO_LEADER, ClusterView, PartitionChange, TopicInfo
 
 #: (topic id, partition).
 Key: TypeAlias = tuple[int, int]
@@ -26,7 +26,7 @@ _STARTS_S: Final = 30.0
 _PATIENCE_S: Final = 5.0
 
 
-class Standing(NamedTuple):
+class ReplicaPosition(NamedTuple):
     """How far a replica's log goes, as of when it promised to take nothing more of an old epoch."""
 
     #: Of the leader whose records end the log.
@@ -36,7 +36,9 @@ class Standing(NamedTuple):
     trust: Trust = Trust.WITNESS
 
 
-def winner(isr: Sequence[str], standings: Mapping[str, Standing], fit: Sequence[str]) -> str | None:
+def winner(
+    isr: Sequence[str], positions: Mapping[str, ReplicaPosition], fit: Sequence[str]
+) -> str | None:
     """Of `fit`, the preferred first, who may lead and has most; None if that cannot be said yet.
 
     Whatever was committed is with a quorum of the ISR. At least `surely` of those who answered are
@@ -47,10 +49,10 @@ def winner(isr: Sequence[str], standings: Mapping[str, Standing], fit: Sequence[
     after a restore of every node, there is nobody left to wait for: unverified replicas then count,
     and only the best log may win.
     """
-    answered = _logs(isr, standings, Trust.WITNESS)
+    answered = _logs(isr, positions, Trust.WITNESS)
     surely = quorum(len(isr)) - (len(isr) - len(answered))
-    if surely < 1 and all(node in standings for node in isr):
-        answered = _logs(isr, standings, Trust.UNVERIFIED)
+    if surely < 1 and all(node in positions for node in isr):
+        answered = _logs(isr, positions, Trust.UNVERIFIED)
         surely = min(1, quorum(len(isr)) - (len(isr) - len(answered)))
     if surely < 1:
         return None
@@ -61,17 +63,17 @@ def winner(isr: Sequence[str], standings: Mapping[str, Standing], fit: Sequence[
 
 
 def _logs(
-    isr: Sequence[str], standings: Mapping[str, Standing], worst: Trust
+    isr: Sequence[str], positions: Mapping[str, ReplicaPosition], worst: Trust
 ) -> dict[str, tuple[int, int]]:
     return {
         node: (one.last_epoch, one.end_lsn)
-        for node, one in standings.items()
+        for node, one in positions.items()
         if node in isr and one.trust <= worst
     }
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class PartitionLeadership:
     """One partition's leadership, as the metadata has it."""
 
     topic: str
@@ -96,9 +98,9 @@ class Seat:
         return self.epoch + 1
 
 
-def seat_of(topic: TopicInfo, p: int, wanted: str = "") -> Seat:
+def leadership_of(topic: TopicInfo, p: int, wanted: str = "") -> PartitionLeadership:
     """The seat of a topic's partition."""
-    return Seat(
+    return PartitionLeadership(
         topic.name,
         topic.id,
         p,
@@ -111,29 +113,33 @@ def seat_of(topic: TopicInfo, p: int, wanted: str = "") -> Seat:
     )
 
 
-def open_seats(view: ClusterView, fitness: Fitness, refused: Mapping[Key, int]) -> list[Seat]:
+def needed_elections(
+    view: ClusterView, eligibility: LeaderEligibility, refused: Mapping[Key, int]
+) -> list[PartitionLeadership]:
     """Those that nobody has, or nobody who may lead; `refused`: under which epoch its leader was."""
     return [
-        seat_of(topic, p)
+        leadership_of(topic, p)
         for topic in view.topics.values()
         for p, leader in enumerate(topic.leaders)
         if topic.replicas[p]
-        and (leader not in fitness.able or refused.get((topic.id, p)) == topic.epochs[p])
+        and (leader not in eligibility.able or refused.get((topic.id, p)) == topic.epochs[p])
     ]
 
 
-def filled(
-    seat: Seat, standings: Mapping[str, Standing], fitness: Fitness
+def election_result(
+    seat: PartitionLeadership,
+    positions: Mapping[str, ReplicaPosition],
+    eligibility: LeaderEligibility,
 ) -> PartitionChange | None:
     """The outcome of an election by these standings; None if it has none yet."""
     fit = sorted(
-        (node for node in seat.isr if node in fitness.able), key=_preference(seat, fitness)
+        (node for node in seat.isr if node in eligibility.able), key=_preference(seat, eligibility)
     )
-    leader = winner(seat.isr, standings, fit)
-    return None if leader is None else taken(seat, leader)
+    leader = winner(seat.isr, positions, fit)
+    return None if leader is None else leader_change(seat, leader)
 
 
-def taken(seat: Seat, leader: str) -> PartitionChange:
+def leader_change(seat: PartitionLeadership, leader: str) -> PartitionChange:
     """A seat goes to a node, or to nobody; the in-sync set stays.
 
     It is the leader's to shrink: it alone knows which of them have what is committed.
@@ -145,33 +151,37 @@ def taken(seat: Seat, leader: str) -> PartitionChange:
         leader,
         seat.replicas,
         seat.isr,
-        anew=leader != NOBODY,
+        anew=leader != NO_LEADER,
     )
 
 
-def deserted(seats: list[Seat], fitness: Fitness) -> Iterator[PartitionChange]:
+def leader_removals(
+    seats: list[PartitionLeadership], eligibility: LeaderEligibility
+) -> Iterator[PartitionChange]:
     """Those of a leader that may not lead: clients should know that there is nobody."""
     for seat in seats:
-        if seat.leader not in {NOBODY, *fitness.able}:
-            yield taken(seat, NOBODY)
+        if seat.leader not in {NO_LEADER, *eligibility.able}:
+            yield leader_change(seat, NO_LEADER)
 
 
-def _preference(seat: Seat, fitness: Fitness) -> Callable[[str], tuple[bool, bool, int]]:
+def _preference(
+    seat: PartitionLeadership, eligibility: LeaderEligibility
+) -> Callable[[str], tuple[bool, bool, int]]:
     def key(node: str) -> tuple[bool, bool, int]:
-        return node != seat.wanted, node not in fitness.willing, seat.replicas.index(node)
+        return node != seat.wanted, node not in eligibility.willing, seat.replicas.index(node)
 
     return key
 
 
-def awaited(
+def awaited_nodes(
     view: ClusterView,
-    fitness: Fitness,
-    liveness: Liveness,
+    eligibility: LeaderEligibility,
+    liveness: FailureDetector,
     reaches: Callable[[str], bool],
     now_s: float,
 ) -> frozenset[str]:
     """Nodes that are up and were never heard, while a cluster starts; one that serves waits for nobody."""
-    ages_s = [now_s - heard.since_s for n in fitness.able if (heard := liveness.last(n))]
+    ages_s = [now_s - heard.since_s for n in eligibility.able if (heard := liveness.last(n))]
     if not ages_s or max(ages_s) > _STARTS_S or min(ages_s) > _PATIENCE_S:
         return frozenset()
     return frozenset(
@@ -182,7 +192,7 @@ def awaited(
     )
 
 
-def can_wait(seat: Seat, nodes: Collection[str]) -> bool:
+def can_wait(seat: PartitionLeadership, nodes: Collection[str]) -> bool:
     """Whether a seat is better left to one of these than given to somebody else first."""
     preferred = seat.wanted or seat.replicas[0]
     return preferred in nodes and preferred in seat.isr

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from chronosdb.node.controller.messages import Heartbeat, Reading
+from chronosdb.node.controller.messages import ClockReading, Heartbeat
 from chronosdb.raft import ClusterView, NodeInfo, NodeState
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class LastHeartbeat:
     """A node's last heartbeat."""
 
     at_s: float
@@ -26,12 +26,12 @@ class Heard:
     silent_s: float
 
 
-class Liveness:
+class FailureDetector:
     """The heartbeats that one node received, whether it is the controller or may be one day."""
 
     def __init__(self, fence_s: float, now_s: float) -> None:
         self._fence_s = fence_s
-        self._heard: dict[str, Heard] = {}
+        self._heard: dict[str, LastHeartbeat] = {}
         #: From when on the silence of those counts who were never heard.
         self._in_charge_s = now_s
 
@@ -46,9 +46,9 @@ class Liveness:
             and now_s - last.at_s <= self._fence_s
         )
         since_s = last.since_s if last is not None and lives else now_s
-        self._heard[node] = Heard(now_s, beat, since_s, now_s)
+        self._heard[node] = LastHeartbeat(now_s, beat, since_s, now_s)
 
-    def took_charge(self, now_s: float) -> None:
+    def became_controller(self, now_s: float) -> None:
         """Who was never heard has its time from now on; of the others it is known how silent they are."""
         self._in_charge_s = now_s
 
@@ -67,7 +67,7 @@ class Liveness:
             for node, heard in self._heard.items()
         }
 
-    def last(self, node: str) -> Heard | None:
+    def last(self, node: str) -> LastHeartbeat | None:
         """A node's last heartbeat, or None."""
         return self._heard.get(node)
 
@@ -75,16 +75,16 @@ class Liveness:
         """It was removed."""
         self._heard.pop(node, None)
 
-    def is_silent(self, node: str, now_s: float) -> bool:
+    def has_timed_out(self, node: str, now_s: float) -> bool:
         """Whether a node was not heard for so long that it is to be fenced."""
-        return self.silence_s(node, now_s) > self._fence_s
+        return self.heartbeat_age_s(node, now_s) > self._fence_s
 
-    def is_deaf(self, node: str) -> bool:
+    def misses_responses(self, node: str) -> bool:
         """Whether a node speaks, and has not heard this one for so long that it can have no lease."""
         heard = self._heard.get(node)
         return heard is not None and heard.beat.unanswered_ms > 1000 * self._fence_s
 
-    def silence_s(self, node: str, now_s: float) -> float:
+    def heartbeat_age_s(self, node: str, now_s: float) -> float:
         """How long a node has not been heard."""
         heard = self._heard.get(node)
         return now_s - (self._in_charge_s if heard is None else heard.silent_s)
@@ -107,17 +107,17 @@ class Liveness:
             return float("-inf")
         return heard.at_s
 
-    def readings(self, now_s: float) -> dict[str, Reading]:
+    def readings(self, now_s: float) -> dict[str, ClockReading]:
         """What the nodes that are heard say of their clocks."""
         return {
             node: heard.beat.reading
             for node, heard in self._heard.items()
-            if heard.beat.reading is not None and not self.is_silent(node, now_s)
+            if heard.beat.reading is not None and not self.has_timed_out(node, now_s)
         }
 
 
-def far_off(
-    readings: Mapping[str, Reading], max_ms: int, before: Collection[str]
+def skewed_clocks(
+    readings: Mapping[str, ClockReading], max_ms: int, before: Collection[str]
 ) -> dict[str, int]:
     """The nodes whose clock is more than `max_ms` off, and how far it is ahead (milliseconds).
 
@@ -139,7 +139,7 @@ def far_off(
 
 
 @dataclass(frozen=True, slots=True)
-class Fitness:
+class LeaderEligibility:
     """The nodes, at one moment."""
 
     #: Whoever may go on leading, and may be elected where nobody better can.
@@ -154,15 +154,17 @@ class Fitness:
     found: tuple[NodeInfo, ...] = ()
 
 
-def judge(view: ClusterView, liveness: Liveness, far_off: Collection[str], now_s: float) -> Fitness:
+def assess_eligibility(
+    view: ClusterView, liveness: FailureDetector, skewed: Collection[str], now_s: float
+) -> LeaderEligibility:
     """By what was heard of each, and by whose clock is wrong."""
     nodes = [node for node in view.nodes.values() if not node.has_left]
     well = {
         node.node
         for node in nodes
-        if node.node not in far_off
-        and not liveness.is_silent(node.node, now_s)
-        and not liveness.is_deaf(node.node)
+        if node.node not in skewed
+        and not liveness.has_timed_out(node.node, now_s)
+        and not liveness.misses_responses(node.node)
     }
     heard = {node.node for node in nodes if node.node in well and _is_heard(liveness, node)}
     able = {
@@ -178,7 +180,7 @@ def judge(view: ClusterView, liveness: Liveness, far_off: Collection[str], now_s
         for node in nodes
         if node.node in able and node.state is NodeState.ALIVE and not _resigns(liveness, node)
     }
-    return Fitness(
+    return LeaderEligibility(
         able=frozenset(able),
         willing=frozenset(willing),
         lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in well),
@@ -187,12 +189,12 @@ def judge(view: ClusterView, liveness: Liveness, far_off: Collection[str], now_s
     )
 
 
-def _is_heard(liveness: Liveness, node: NodeInfo) -> bool:
+def _is_heard(liveness: FailureDetector, node: NodeInfo) -> bool:
     """In the life that the metadata knows."""
     last = liveness.last(node.node)
     return last is not None and last.beat.incarnation == node.incarnation
 
 
-def _resigns(liveness: Liveness, node: NodeInfo) -> bool:
+def _resigns(liveness: FailureDetector, node: NodeInfo) -> bool:
     last = liveness.last(node.node)
     return last is not None and last.beat.resigns

@@ -10,7 +10,7 @@ import trio
 from chronosdb.node.controller.changes import in_batches
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.runtime.clock import Signal
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.raft import AlterPartitions, PartitionChange, TopicInfo
 from chronosdb.raft.limits import PARTITION_CHANGES_MAX
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
@@ -31,12 +31,12 @@ class _Proposal:
         self.partition = partition
         self.version = version
         self.isr = isr
-        self.reply = Reply[None]()
+        self.reply = Future[None]()
         #: Nobody waits for it any more.
         self.is_over = False
 
 
-class Proposer:
+class IsrProposer:
     """Proposes for all partitions that one node leads."""
 
     def __init__(self, metadata: Metadata) -> None:

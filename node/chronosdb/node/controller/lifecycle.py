@@ -10,14 +10,19 @@ from typing import Final, final
 import trio
 
 from chronosdb.node.controller.controller import Controller
-from chronosdb.node.controller.messages import REFUSED_MAX, Granted, Heartbeat, Reading
+from chronosdb.node.controller.messages import (
+    REFUSED_MAX,
+    ClockReading,
+    Heartbeat,
+    HeartbeatResponse,
+)
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.replication.messages import BadMessage, decode, encode
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import BeginLife, NodeState
+from chronosdb.raft import NodeState, RegisterIncarnation
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
@@ -28,7 +33,7 @@ _UNANSWERED_MAX: Final = 2
 _EAGER_S: Final = 0.05
 
 
-async def begin_life(
+async def register_incarnation(
     metadata: Metadata, node: str, address: str, on_chosen: Callable[[int], None] = lambda _: None
 ) -> int:
     """Register a node that clients reach at `address`; returns its incarnation.
@@ -45,12 +50,12 @@ async def begin_life(
     # Counted, not timed: after a clock step back this life would seem older than the last.
     incarnation = 1 if known is None else known.incarnation + 1
     on_chosen(incarnation)
-    await metadata.submit(BeginLife(node, address, incarnation))
+    await metadata.submit(RegisterIncarnation(node, address, incarnation))
     return incarnation
 
 
 @final
-class Heart:
+class HeartbeatSender:
     """One node's heartbeats and its lease. Implements `replication.assignment.LeaseView`."""
 
     def __init__(
@@ -59,7 +64,7 @@ class Heart:
         me: str,
         *,
         metadata: Metadata,
-        calls: Calls,
+        calls: RpcEndpoint,
         controller: Controller,
         options: ControllerOptions,
     ) -> None:
@@ -81,7 +86,7 @@ class Heart:
         self._abstains = False
         #: (topic id, partition) → the epoch under which this node was refused.
         self._refused: dict[tuple[int, int], int] = {}
-        self._readings: dict[str, Reading] = {}
+        self._readings: dict[str, ClockReading] = {}
         #: When each node that has not answered since was first asked.
         self._asked_s: dict[str, float] = {}
         self._unanswered: dict[str, int] = {}
@@ -161,7 +166,7 @@ class Heart:
         try:
             with trio.move_on_after(self._options.lease_s):
                 await self._exchange(node)
-        except (CallFailed, BadMessage) as error:
+        except (RpcFailed, BadMessage) as error:
             logger.debug("no answer to a heartbeat: %s", error)
         finally:
             self._unanswered[node] -= 1
@@ -172,12 +177,14 @@ class Heart:
         if node == self._me:
             answer = self._controller.hear(node, beat)
         else:
-            answer = decode(await self._calls.ask(node, "heartbeat", encode(beat)), Granted)
+            answer = decode(
+                await self._calls.request(node, "heartbeat", encode(beat)), HeartbeatResponse
+            )
         round_trip_ms = round(1000 * (trio.current_time() - sent_s))
         # Their clock was read at some moment between: in the middle, give or take the half of it.
         middle_ms = sent_ms + round_trip_ms // 2
         self._asked_s.pop(node, None)
-        self._readings[node] = Reading(answer.wall_ms - middle_ms, round_trip_ms // 2 + 1)
+        self._readings[node] = ClockReading(answer.wall_ms - middle_ms, round_trip_ms // 2 + 1)
         self._take(node, answer, sent_s)
 
     def _heartbeat(self, node: str) -> Heartbeat:
@@ -207,7 +214,7 @@ class Heart:
             rows = [*rows[start:], *rows[:start]][:REFUSED_MAX]
         return rows
 
-    def _take(self, node: str, answer: Granted, sent_s: float) -> None:
+    def _take(self, node: str, answer: HeartbeatResponse, sent_s: float) -> None:
         if answer.lease_ms:
             if trio.current_time() >= self._until_s:
                 self._lease += 1

@@ -14,7 +14,7 @@ _Signed: TypeAlias = Annotated[int, Meta(ge=-(2**53), le=2**53)]
 _Name: TypeAlias = Annotated[str, Meta(max_length=249)]
 
 
-class Reading(Struct, frozen=True, array_like=True):
+class ClockReading(Struct, frozen=True, array_like=True):
     """One clock against another, by one question and its answer."""
 
     #: How much the receiver's clock is ahead of the sender's.
@@ -30,7 +30,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     #: Who leads the metadata, as the sender knows it; empty if nobody.
     follows: _Name
     #: What the sender made of the last answer; None before the first.
-    reading: Reading | None
+    reading: ClockReading | None
     #: For how long the sender has asked this receiver in vain.
     unanswered_ms: _Count
     #: It is about to stop, and wants to lead nothing.
@@ -39,7 +39,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     refused: Annotated[list[tuple[_Count, _Count, _Count]], Meta(max_length=REFUSED_MAX)]
 
 
-class Granted(Struct, frozen=True, array_like=True):
+class HeartbeatResponse(Struct, frozen=True, array_like=True):
     """The answer: for so long, from when the heartbeat was sent, the node may lead."""
 
     #: 0: not at all.

@@ -6,7 +6,7 @@ They only note what is wanted. The controller does it, whichever node that is by
 from __future__ import annotations
 
 from chronosdb.node.configuration.setting_kinds import read_dialled
-from chronosdb.node.configuration.worker_addresses import number_of
+from chronosdb.node.configuration.worker_addresses import worker_number
 from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import in_batches
 from chronosdb.node.controller.topic_updates import update_topic
@@ -49,7 +49,7 @@ class Operations:
                 workers, among whom there can be no others.
             InvalidArgument: nobody can dial the address.
         """
-        if self._of_workers and number_of(node) is None:
+        if self._of_workers and worker_number(node) is None:
             raise Conflict(
                 f"the nodes here are workers of one machine, and {node} could not join them: for"
                 " more of them, start with more workers"
@@ -73,7 +73,7 @@ class Operations:
             NotFound: there is no such node.
         """
         await self._drain(node)
-        return reassignment_plan.holdings(self._metadata.view, node)
+        return reassignment_plan.replica_count(self._metadata.view, node)
 
     async def undrain_node(self, node: str) -> None:
         """Let a node keep what it still has, and get more. Raises NotFound."""
@@ -92,7 +92,7 @@ class Operations:
                 worker.
             NotFound: there never was such a node: by mistake a name would be lost for good.
         """
-        if self._of_workers and number_of(node) is not None:
+        if self._of_workers and worker_number(node) is not None:
             raise Conflict(
                 f"{node} is a worker, and none could be started under its name again: drain it, wait"
                 " until it holds nothing, stop, and start with fewer workers"
@@ -103,11 +103,11 @@ class Operations:
             raise _unknown(node)
         if info is not None and info.has_left:
             return 0
-        if reassignment_plan.holdings(view, node):
+        if reassignment_plan.replica_count(view, node):
             await (self._evacuate(view, node) if force else self._drain_to_remove(view, node))
             view = self._metadata.view
-            if reassignment_plan.holdings(view, node):
-                return reassignment_plan.holdings(view, node)
+            if reassignment_plan.replica_count(view, node):
+                return reassignment_plan.replica_count(view, node)
         await self._take_vote(view, node)
         await self._metadata.submit(RemoveNode(node))
         return 0

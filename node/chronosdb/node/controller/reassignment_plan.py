@@ -17,10 +17,10 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from chronosdb.node.controller.election_rules import Seat, seat_of
-from chronosdb.node.controller.failure_detector import Fitness
+from chronosdb.node.controller.election_rules import PartitionLeadership, leadership_of
+from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.replication.quorum import quorum
-from chronosdb.raft import NOBODY, ClusterView, Move, NodeState, PartitionChange, TopicInfo
+from chronosdb.raft import NO_LEADER, ClusterView, Move, NodeState, PartitionChange, TopicInfo
 from chronosdb.raft.machine.placement import evenly, extended, place
 
 #: The states of nodes that are to have nothing.
@@ -169,7 +169,7 @@ def _evened(view: ClusterView, racks: Collection[str]) -> dict[tuple[int, int], 
     return found
 
 
-def first_homes(view: ClusterView, willing: Collection[str]) -> list[PartitionChange]:
+def initial_placements(view: ClusterView, willing: Collection[str]) -> list[PartitionChange]:
     """Places for partitions that were made when there was no node, and so are empty."""
     racks = {node: rack for node, rack in homes(view).items() if node in willing}
     empty = [(one, one.best(racks)) for one in _places(view) if not one.replicas]
@@ -204,13 +204,13 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
             moves.append(one.to(_without(one, given_up, racks)))
         elif left:
             # An election among them finds out who has most.
-            losses.append(replace(one.altered(heirs, left), leader=NOBODY, unclean=True))
+            losses.append(replace(one.altered(heirs, left), leader=NO_LEADER, unclean=True))
         elif heirs := heirs or one.best(racks):
             losses.append(replace(one.altered(heirs, heirs[:1]), unclean=True))
     return moves, losses
 
 
-def holdings(view: ClusterView, node: str) -> int:
+def replica_count(view: ClusterView, node: str) -> int:
     """How many partitions a node has copies of."""
     return sum(node in one.replicas for one in _places(view))
 
@@ -226,28 +226,28 @@ class Steps:
 
     changes: tuple[PartitionChange, ...]
     #: Leaderships that are to go to the one that each wants, by an orderly handover; once for each heir.
-    handovers: tuple[Seat, ...]
+    transfers: tuple[PartitionLeadership, ...]
 
 
-def next_steps(view: ClusterView, fitness: Fitness, in_flight_max: int) -> Steps:
+def next_steps(view: ClusterView, eligibility: LeaderEligibility, in_flight_max: int) -> Steps:
     """For all partitions that have a target; at most so many get new copies at one time."""
     moving = [
         (topic, p) for topic in view.topics.values() for p, to in enumerate(topic.targets) if to
     ]
     # Where the leader is away nothing is copied, and others need not wait for that.
     room = in_flight_max - sum(
-        topic.leaders[p] in fitness.able and _catches_up(topic, p) for topic, p in moving
+        topic.leaders[p] in eligibility.able and _catches_up(topic, p) for topic, p in moving
     )
     changes: list[PartitionChange] = []
-    handovers: list[Seat] = []
+    transfers: list[PartitionLeadership] = []
     for topic, p in moving:
-        change = _change(topic, p, fitness, room)
+        change = _change(topic, p, eligibility, room)
         if change is not None:
             changes.append(change)
             room -= len(change.replicas) > len(topic.replicas[p])
         elif set(topic.target(p)) <= set(topic.isrs[p]):
-            handovers += _handover(topic, p, fitness)
-    return Steps(tuple(changes), tuple(handovers))
+            transfers += _prepare_transfer(topic, p, eligibility)
+    return Steps(tuple(changes), tuple(transfers))
 
 
 def _catches_up(topic: TopicInfo, p: int) -> bool:
@@ -255,12 +255,14 @@ def _catches_up(topic: TopicInfo, p: int) -> bool:
     return not coming <= set(topic.isrs[p])
 
 
-def _change(topic: TopicInfo, p: int, fitness: Fitness, room: int) -> PartitionChange | None:
+def _change(
+    topic: TopicInfo, p: int, eligibility: LeaderEligibility, room: int
+) -> PartitionChange | None:
     target, replicas, isr = topic.target(p), topic.replicas[p], topic.isrs[p]
     new = [node for node in target if node not in replicas]
     if new:
         # Nobody copies from nobody, or to a node that is away.
-        ready = topic.leaders[p] in fitness.able and fitness.able.issuperset(new)
+        ready = topic.leaders[p] in eligibility.able and eligibility.able.issuperset(new)
         return _with(topic, p, (*replicas, *new), isr) if ready and room > 0 else None
     only_ordered_anew = set(target) == set(replicas)
     if only_ordered_anew or set(isr) == set(target):
@@ -274,36 +276,42 @@ def _with(
     return PartitionChange(topic.name, p, topic.versions[p], topic.leaders[p], replicas, isr)
 
 
-def _handover(topic: TopicInfo, p: int, fitness: Fitness) -> Iterator[Seat]:
+def _prepare_transfer(
+    topic: TopicInfo, p: int, eligibility: LeaderEligibility
+) -> Iterator[PartitionLeadership]:
     """A leader that is to go cannot let itself go."""
-    if topic.leaders[p] in {NOBODY, *topic.target(p)}:
+    if topic.leaders[p] in {NO_LEADER, *topic.target(p)}:
         return
     for heir in topic.target(p):
-        if heir in fitness.willing:
-            yield seat_of(topic, p, wanted=heir)
+        if heir in eligibility.willing:
+            yield leadership_of(topic, p, wanted=heir)
 
 
-def leaders_to_relieve(view: ClusterView, fitness: Fitness) -> list[Seat]:
+def leaders_to_relieve(
+    view: ClusterView, eligibility: LeaderEligibility
+) -> list[PartitionLeadership]:
     """Leaderships of nodes that are drained, or about to stop, once for each who could have them."""
     return [
-        seat_of(topic, p, wanted=heir)
+        leadership_of(topic, p, wanted=heir)
         for topic in view.topics.values()
         for p, leader in enumerate(topic.leaders)
-        if leader in fitness.able and leader not in fitness.willing
-        for heir in _in_sync(topic, p, fitness.willing)
+        if leader in eligibility.able and leader not in eligibility.willing
+        for heir in _in_sync(topic, p, eligibility.willing)
     ]
 
 
-def leaders_to_return(view: ClusterView, fitness: Fitness, settled: Collection[str]) -> list[Seat]:
+def leaders_to_return(
+    view: ClusterView, eligibility: LeaderEligibility, settled: Collection[str]
+) -> list[PartitionLeadership]:
     """Leaderships that a more preferred replica can have back, which is in sync and here to stay."""
     seats = []
     for topic in view.topics.values():
         for p, leader in enumerate(topic.leaders):
-            if leader not in fitness.willing or topic.target(p):
+            if leader not in eligibility.willing or topic.target(p):
                 continue
-            better = _in_sync(topic, p, fitness.willing & set(settled))
+            better = _in_sync(topic, p, eligibility.willing & set(settled))
             if better and topic.replicas[p].index(better[0]) < topic.replicas[p].index(leader):
-                seats.append(seat_of(topic, p, wanted=better[0]))
+                seats.append(leadership_of(topic, p, wanted=better[0]))
     return seats
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from chronosdb.node.controller.failure_detector import Fitness
+from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.raft import ClusterView, NodeState
 
 _FEW, _MANY = 3, 5
@@ -17,12 +17,12 @@ def removed_voter(view: ClusterView) -> str | None:
     return next((info.node for info in known if info is not None and info.has_left), None)
 
 
-def next_voter(view: ClusterView, fitness: Fitness, most: int = 0) -> str | None:
+def next_voter(view: ClusterView, eligibility: LeaderEligibility, most: int = 0) -> str | None:
     """The node that should be given a vote now, or None; `most`: voters there may be, 0: any number."""
     voters = set(view.voters)
-    if not voters or 0 < most <= len(voters) or not _should_grow(view, fitness, voters):
+    if not voters or 0 < most <= len(voters) or not _should_grow(view, eligibility, voters):
         return None
-    return _best_candidate(view, voters, fitness.willing)
+    return _best_candidate(view, voters, eligibility.willing)
 
 
 def replacement_voter(view: ClusterView, leaving: str, most: int = 0) -> str | None:
@@ -51,9 +51,9 @@ def _best_candidate(view: ClusterView, voters: set[str], eligible: Collection[st
     )
 
 
-def _should_grow(view: ClusterView, fitness: Fitness, voters: set[str]) -> bool:
+def _should_grow(view: ClusterView, eligibility: LeaderEligibility, voters: set[str]) -> bool:
     nodes = sum(
-        node.node in voters or node.node in fitness.willing
+        node.node in voters or node.node in eligibility.willing
         for node in view.nodes.values()
         if not node.has_left
     )
@@ -61,4 +61,4 @@ def _should_grow(view: ClusterView, fitness: Fitness, voters: set[str]) -> bool:
     if len(voters) % 2 == 0:
         return len(voters) < _MANY
     # One more than an odd number only makes the majority larger: not while a voter is missing.
-    return len(voters) < wanted and voters <= fitness.able
+    return len(voters) < wanted and voters <= eligibility.able

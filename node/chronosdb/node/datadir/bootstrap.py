@@ -13,7 +13,11 @@ from typing import Final
 from chronosdb.node.configuration.config import Config, ConfigError
 from chronosdb.node.configuration.secret import check_secret
 from chronosdb.node.configuration.setting_kinds import Nodes, show_nodes
-from chronosdb.node.datadir.bootstrap_record import Charter, read_charter, write_charter
+from chronosdb.node.datadir.bootstrap_record import (
+    BootstrapRecord,
+    read_bootstrap_record,
+    write_bootstrap_record,
+)
 from chronosdb.node.datadir.identity import Identity, load_or_create, read_identity
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal.layout import DataDir, join
@@ -22,29 +26,33 @@ _NAME_CHARS_MAX: Final = 64
 _RESTORED: Final = ".restored-"
 
 
-def charter_path(data_dir: DataDir) -> str:
+def bootstrap_record_path(data_dir: DataDir) -> str:
     """Where the charter of a node in a cluster lies."""
     return join(data_dir.raft, "charter")
 
 
-def set_up(env: Environment, data_dir: DataDir, config: Config) -> tuple[Identity, Charter | None]:
+def bootstrap(
+    env: Environment, data_dir: DataDir, config: Config
+) -> tuple[Identity, BootstrapRecord | None]:
     """Who this node is, and its charter if it is not alone. Writes both at the first start.
 
     Raises:
         ConfigError: the settings contradict what the directory was set up as, or it is another node's,
             another cluster's or another format's.
     """
-    path = charter_path(data_dir)
-    charter = read_charter(env.disk, path)
-    if charter is None and config.in_cluster:
+    path = bootstrap_record_path(data_dir)
+    bootstrap_record = read_bootstrap_record(env.disk, path)
+    if bootstrap_record is None and config.in_cluster:
         # Before the stamp: a crash in between must not leave what looks like a node alone.
-        charter = _first_start(env, data_dir, config)
-    if charter is None:
+        bootstrap_record = _first_start(env, data_dir, config)
+    if bootstrap_record is None:
         return load_or_create(env, data_dir, config.node_id, config.cluster_name), None
-    problems = list(_contradictions(config, charter, path))
+    problems = list(_contradictions(config, bootstrap_record, path))
     if problems:
         raise ConfigError(problems)
-    return load_or_create(env, data_dir, charter.node_id, charter.cluster_id), charter
+    return load_or_create(
+        env, data_dir, bootstrap_record.node_id, bootstrap_record.cluster_id
+    ), bootstrap_record
 
 
 def read_secret(env: Environment, config: Config) -> bytes:
@@ -90,21 +98,21 @@ def check_name(cluster: str) -> None:
         )
 
 
-def _first_start(env: Environment, data_dir: DataDir, config: Config) -> Charter:
+def _first_start(env: Environment, data_dir: DataDir, config: Config) -> BootstrapRecord:
     name = cluster_id(config)
     known = read_identity(env, data_dir)
     if known is not None:
         _check_growth(config, known, data_dir)
         name = known.cluster_id
     check_name(name)
-    return write_charter(
+    return write_bootstrap_record(
         env.disk,
-        charter_path(data_dir),
+        bootstrap_record_path(data_dir),
         env.random,
         cluster_id=name,
         node_id=config.node_id,
         address=str(config.peer_advertise or config.peer_listen),
-        peers=others(config.initial_cluster or config.join, config.node_id),
+        peers=peer_addresses(config.initial_cluster or config.join, config.node_id),
         joins=bool(config.join),
     )
 
@@ -127,29 +135,31 @@ def _check_growth(config: Config, known: Identity, data_dir: DataDir) -> None:
         raise ConfigError([problem])
 
 
-def others(nodes: Nodes, me: str) -> dict[str, str]:
+def peer_addresses(nodes: Nodes, me: str) -> dict[str, str]:
     """Where these nodes are, by name, but for this one."""
     return {name: str(address) for name, address in nodes if name != me}
 
 
-def _contradictions(config: Config, charter: Charter, path: str) -> Iterator[str]:
+def _contradictions(config: Config, bootstrap_record: BootstrapRecord, path: str) -> Iterator[str]:
     """What the settings say against a charter. What they leave out is not against it."""
-    if config.node_id not in {"", charter.node_id}:
+    if config.node_id not in {"", bootstrap_record.node_id}:
         yield (
-            f"{path} is of node {charter.node_id!r}, not of {config.node_id!r} (node_id): use its"
+            f"{path} is of node {bootstrap_record.node_id!r}, not of {config.node_id!r} (node_id): use its"
             " name, or another data_dir"
         )
-    restored = restored_cluster_id(config.cluster_name, charter.cluster_id.partition(_RESTORED)[2])
-    if config.cluster_name and charter.cluster_id not in {config.cluster_name, restored}:
+    restored = restored_cluster_id(
+        config.cluster_name, bootstrap_record.cluster_id.partition(_RESTORED)[2]
+    )
+    if config.cluster_name and bootstrap_record.cluster_id not in {config.cluster_name, restored}:
         yield (
-            f"{path} is of cluster {charter.cluster_id!r}, not of {config.cluster_name!r}"
+            f"{path} is of cluster {bootstrap_record.cluster_id!r}, not of {config.cluster_name!r}"
             " (cluster_name): use its name, or another data_dir"
         )
     first = {name for name, _ in config.initial_cluster}
-    if first and charter.joins:
+    if first and bootstrap_record.joins:
         yield f"{path} is of a node that joined a cluster: leave out initial_cluster"
-    elif first and first != {charter.node_id, *charter.peers}:
-        founders = ", ".join(sorted({charter.node_id, *charter.peers}))
+    elif first and first != {bootstrap_record.node_id, *bootstrap_record.peers}:
+        founders = ", ".join(sorted({bootstrap_record.node_id, *bootstrap_record.peers}))
         yield (
             f"{path} is of a cluster that began with {founders}, not with"
             f" {', '.join(sorted(first))} (initial_cluster): nodes are added and removed with"

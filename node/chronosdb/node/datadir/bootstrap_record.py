@@ -12,15 +12,15 @@ from typing import Final
 import msgspec
 
 from chronosdb.node.configuration.settings import ConfigError
-from chronosdb.node.datadir.json_file import read_setup
-from chronosdb.node.runtime.random_source import Chance
+from chronosdb.node.datadir.json_file import read_json_file
+from chronosdb.node.runtime.random_source import RandomSource
 from chronosdb.wal import Disk
 
 _FORMAT: Final = 1
 _BIRTH_BITS: Final = 128
 
 
-class Charter(msgspec.Struct, frozen=True):
+class BootstrapRecord(msgspec.Struct, frozen=True):
     """Invariant: whoever has the file with this `birth` has never lost the directory."""
 
     format: int
@@ -36,20 +36,20 @@ class Charter(msgspec.Struct, frozen=True):
     joins: bool
 
 
-_DECODER: Final = msgspec.json.Decoder(Charter)
+_DECODER: Final = msgspec.json.Decoder(BootstrapRecord)
 
 
-def write_charter(
+def write_bootstrap_record(
     disk: Disk,
     path: str,
-    random: Chance,
+    random: RandomSource,
     *,
     cluster_id: str,
     node_id: str,
     address: str,
     peers: Mapping[str, str],
     joins: bool,
-) -> Charter:
+) -> BootstrapRecord:
     """Set a new directory up.
 
     Raises:
@@ -62,15 +62,17 @@ def write_charter(
     if joins and not peers:
         raise ConfigError(["a node that joins needs the address of a node that is there"])
     birth = f"{random.getrandbits(_BIRTH_BITS):032x}"
-    charter = Charter(_FORMAT, cluster_id, node_id, birth, address, dict(peers), joins)
-    disk.write_file_atomic(path, msgspec.json.encode(charter))
-    return charter
+    bootstrap_record = BootstrapRecord(
+        _FORMAT, cluster_id, node_id, birth, address, dict(peers), joins
+    )
+    disk.write_file_atomic(path, msgspec.json.encode(bootstrap_record))
+    return bootstrap_record
 
 
-def read_charter(disk: Disk, path: str) -> Charter | None:
+def read_bootstrap_record(disk: Disk, path: str) -> BootstrapRecord | None:
     """The charter, or None if the node is alone.
 
     Raises:
         ConfigError: the file cannot be read.
     """
-    return read_setup(disk, path, _DECODER, _FORMAT)
+    return read_json_file(disk, path, _DECODER, _FORMAT)

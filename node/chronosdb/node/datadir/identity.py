@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from chronosdb.node.configuration.settings import ConfigError
-from chronosdb.node.datadir.json_file import read_setup
+from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal.layout import DataDir
 
@@ -62,8 +62,8 @@ def load_or_create(
 
 
 def read_identity(env: Environment, data_dir: DataDir) -> Identity | None:
-    """The stamp of `data_dir`; None: it is new. Raises as `read_setup`."""
-    return read_setup(env.disk, data_dir.identity, _DECODER, _FORMAT + env.supported_level)
+    """The stamp of `data_dir`; None: it is new. Raises as `read_json_file`."""
+    return read_json_file(env.disk, data_dir.identity, _DECODER, _FORMAT + env.supported_level)
 
 
 def pin_level(env: Environment, data_dir: DataDir, identity: Identity, level: int) -> Identity:

@@ -21,7 +21,7 @@ class HasFormat(Protocol):
 F = TypeVar("F", bound=HasFormat)
 
 
-def read_setup(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], known: int) -> F | None:
+def read_json_file(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], known: int) -> F | None:
     """What the file holds; None if there is none.
 
     Raises:

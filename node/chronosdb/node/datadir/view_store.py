@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.wal import Disk, KeyValue, ViewsDamaged
+from chronosdb.wal import Disk, KeyValue, ViewsCorrupt
 from chronosdb.wal.layout import DataDir, join
 
 logger = logging.getLogger(__name__)
@@ -60,14 +60,14 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
 @contextmanager
 def _fail_on_damage(views: KeyValue) -> Iterator[None]:
     """Cancel the block and raise, even if a request handler caught the store's error."""
-    errors: list[ViewsDamaged] = []
+    errors: list[ViewsCorrupt] = []
     token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
 
-    def cancel(error: ViewsDamaged) -> None:
+    def cancel(error: ViewsCorrupt) -> None:
         errors.append(error)
         token.run_sync_soon(scope.cancel)
 
-    views.on_damage(cancel)
+    views.on_corruption(cancel)
     with scope:
         yield
     if errors:
@@ -84,4 +84,4 @@ def _read_crash_report(disk: Disk, path: str) -> str:
 def _is_views_damage(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(map(_is_views_damage, error.exceptions))
-    return isinstance(error, ViewsDamaged)
+    return isinstance(error, ViewsCorrupt)

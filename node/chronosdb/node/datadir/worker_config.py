@@ -7,7 +7,12 @@ from typing import Final
 
 from chronosdb.node.configuration.config import SETTINGS, Config
 from chronosdb.node.configuration.setting_kinds import Address, Nodes
-from chronosdb.node.configuration.worker_addresses import FIRST, client_port, name_of, peer_address
+from chronosdb.node.configuration.worker_addresses import (
+    FIRST_WORKER,
+    client_port,
+    peer_address,
+    worker_name,
+)
 from chronosdb.node.datadir.worker_identity import directory_of, secret_path
 
 #: While worker 1 starts again nobody renews a lease, and nobody could take anything over: every
@@ -20,7 +25,7 @@ def config_of(
     config: Config, number: int, *, cluster_id: str, listen: Address | None = None
 ) -> Config:
     """The settings of one worker; `listen` is where it listened before, if it did."""
-    first: Nodes = ((name_of(FIRST), peer_address(config.peer_listen, FIRST)),)
+    first: Nodes = ((worker_name(FIRST_WORKER), peer_address(config.peer_listen, FIRST_WORKER)),)
     # Not its host: that of the settings may be a name for several addresses, of which this is one.
     port = (
         client_port(config.listen.port, config.workers_port, number)
@@ -34,11 +39,11 @@ def config_of(
         listen=replace(config.listen, port=port),
         advertise=_advertised(config, number),
         http=None if config.http is None else _LOOPBACK_ANY,
-        node_id=name_of(number),
+        node_id=worker_name(number),
         cluster_name=cluster_id,
         cluster_secret_file=secret_path(config.data_dir),
-        initial_cluster=first if number == FIRST else (),
-        join=() if number == FIRST else first,
+        initial_cluster=first if number == FIRST_WORKER else (),
+        join=() if number == FIRST_WORKER else first,
         peer_listen=peer_address(config.peer_listen, number),
         replication=1,
         # The others follow the metadata, so that their ends keep nobody from changing them.
@@ -60,7 +65,7 @@ def arguments(config: Config) -> list[str]:
 
 def _advertised(config: Config, number: int) -> Address | None:
     """Elsewhere too, each worker is at a port of its own."""
-    if config.advertise is None or number == FIRST:
+    if config.advertise is None or number == FIRST_WORKER:
         return config.advertise
     return replace(
         config.advertise, port=client_port(config.listen.port, config.workers_port, number)

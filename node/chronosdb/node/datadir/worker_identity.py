@@ -8,9 +8,9 @@ import msgspec
 
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.settings import ConfigError
-from chronosdb.node.configuration.worker_addresses import name_of, number_of
+from chronosdb.node.configuration.worker_addresses import worker_name, worker_number
 from chronosdb.node.datadir.bootstrap import check_name
-from chronosdb.node.datadir.json_file import read_setup
+from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DataDir, Disk
 from chronosdb.wal.layout import join, parent
@@ -20,7 +20,7 @@ _CLUSTER_BITS: Final = 64
 _SECRET_BITS: Final = 256
 
 
-class Stamp(msgspec.Struct, frozen=True):
+class WorkersIdentity(msgspec.Struct, frozen=True):
     """Written before the first worker has its directory; again when workers came or went."""
 
     format: int
@@ -31,12 +31,12 @@ class Stamp(msgspec.Struct, frozen=True):
     peers: str
 
 
-_STAMPS: Final = msgspec.json.Decoder(Stamp)
+_STAMPS: Final = msgspec.json.Decoder(WorkersIdentity)
 
 
 def directory_of(data_dir: str, number: int) -> str:
     """What is one worker's alone."""
-    return join(data_dir, name_of(number))
+    return join(data_dir, worker_name(number))
 
 
 def secret_path(data_dir: str) -> str:
@@ -44,24 +44,26 @@ def secret_path(data_dir: str) -> str:
     return join(data_dir, "secret")
 
 
-def has_stamp(disk: Disk, data_dir: str) -> bool:
+def has_workers_identity(disk: Disk, data_dir: str) -> bool:
     """Whether this directory was set up for workers."""
     return disk.exists(_path(data_dir))
 
 
 def is_worker(disk: Disk, data_dir: str) -> bool:
     """Whether this is one worker's directory. Any other may lie beside something that is called as a stamp is."""
-    return number_of(data_dir.rpartition("/")[2]) is not None and has_stamp(disk, parent(data_dir))
+    return worker_number(data_dir.rpartition("/")[2]) is not None and has_workers_identity(
+        disk, parent(data_dir)
+    )
 
 
-def read_or_make(env: Environment, config: Config) -> Stamp:
+def load_or_create_workers(env: Environment, config: Config) -> WorkersIdentity:
     """The stamp of the data directory; a new directory is given one, and a secret.
 
     Raises:
         ConfigError: it is not for workers, for other ones, or for more of them.
     """
     data_dir = config.data_dir
-    if not has_stamp(env.disk, data_dir):
+    if not has_workers_identity(env.disk, data_dir):
         if env.disk.exists(DataDir(data_dir).identity):
             problem = (
                 f"{data_dir} was set up for one process, and keeps what it has in another way than"
@@ -81,7 +83,7 @@ def read_or_make(env: Environment, config: Config) -> Stamp:
     return stamp
 
 
-def write_number(disk: Disk, data_dir: str, stamp: Stamp, workers: int) -> None:
+def write_worker_count(disk: Disk, data_dir: str, stamp: WorkersIdentity, workers: int) -> None:
     """Note how many workers are in service now."""
     stamp = msgspec.structs.replace(stamp, workers=workers)
     disk.write_file_atomic(_path(data_dir), msgspec.json.encode(stamp))
@@ -89,7 +91,7 @@ def write_number(disk: Disk, data_dir: str, stamp: Stamp, workers: int) -> None:
 
 def retired(disk: Disk, config: Config) -> list[int]:
     """The workers that have a directory and are not asked for any more."""
-    numbers = map(number_of, disk.listdir(config.data_dir))
+    numbers = map(worker_number, disk.listdir(config.data_dir))
     return sorted(n for n in numbers if n is not None and n > config.workers)
 
 
@@ -99,12 +101,12 @@ def _make(env: Environment, config: Config) -> None:
     secret = f"{env.random.getrandbits(_SECRET_BITS):064x}".encode()
     env.disk.write_file_atomic(secret_path(config.data_dir), secret)
     cluster_id = config.cluster_name or f"{env.random.getrandbits(_CLUSTER_BITS):016x}"
-    stamp = Stamp(_FORMAT, cluster_id, config.workers, str(config.peer_listen))
+    stamp = WorkersIdentity(_FORMAT, cluster_id, config.workers, str(config.peer_listen))
     env.disk.write_file_atomic(_path(config.data_dir), msgspec.json.encode(stamp))
 
 
-def _read(disk: Disk, data_dir: str) -> Stamp:
-    stamp = read_setup(disk, _path(data_dir), _STAMPS, _FORMAT)
+def _read(disk: Disk, data_dir: str) -> WorkersIdentity:
+    stamp = read_json_file(disk, _path(data_dir), _STAMPS, _FORMAT)
     assert stamp is not None
     return stamp
 
@@ -113,7 +115,7 @@ def _check_number(disk: Disk, config: Config) -> None:
     """Nobody would serve what a worker holds that is not started."""
     left = [n for n in retired(disk, config) if _holds_partitions(disk, config.data_dir, n)]
     if left:
-        names = ", ".join(map(name_of, left))
+        names = ", ".join(map(worker_name, left))
         problem = (
             f"{names} of {config.data_dir} would not be started with {config.workers} workers, and"
             f" what is there would not be served: start {max(left)} workers (workers ="

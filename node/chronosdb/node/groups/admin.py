@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.local import GroupsHere
+from chronosdb.node.groups.local import LocalGroups
 from chronosdb.wire.errors import Conflict
 from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary
 
@@ -76,7 +76,7 @@ class AnyGroups(Protocol):
 class Groups:
     """Implements `AnyGroups` for a node that is alone."""
 
-    def __init__(self, broker: Broker, consumers: Consumers, here: GroupsHere) -> None:
+    def __init__(self, broker: Broker, consumers: Consumers, here: LocalGroups) -> None:
         self._broker = broker
         self._consumers = consumers
         self._here = here
@@ -107,18 +107,18 @@ class Groups:
         self._broker.group(topic, name)
         if dry_run:
             return [move for _, move in self._here.moves(topic, name, to)]
-        return await self._broker.to_the_end(partial(self._reset, topic, name, to, force=force))
+        return await self._broker.run_shielded(partial(self._reset, topic, name, to, force=force))
 
     async def delete(self, topic: str, name: str) -> None:
         """See `AnyGroups.delete`."""
-        await self._broker.to_the_end(partial(self._delete, topic, name))
+        await self._broker.run_shielded(partial(self._delete, topic, name))
 
     async def delete_topic(self, topic: str) -> None:
         """See `AnyGroups.delete_topic`."""
-        await self._broker.to_the_end(partial(self._delete_topic, topic))
+        await self._broker.run_shielded(partial(self._delete_topic, topic))
 
     async def _reset(self, topic: str, name: str, to: str | int, *, force: bool) -> list[GroupMove]:
-        async with self._consumers.alone(topic, name):
+        async with self._consumers.exclusive(topic, name):
             self._broker.group(topic, name)
             if not force:
                 self._here.refuse_members(topic, name, OR_FORCE)
@@ -127,7 +127,7 @@ class Groups:
         return moves
 
     async def _delete(self, topic: str, name: str) -> None:
-        async with self._consumers.alone(topic, name):
+        async with self._consumers.exclusive(topic, name):
             self._broker.group(topic, name)
             self._here.refuse_members(topic, name, "")
             await self._here.end(topic, name)

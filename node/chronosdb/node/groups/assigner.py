@@ -14,18 +14,18 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.groups.balancing import fair_shares
-from chronosdb.node.groups.registry import SILENCE_S, Register
+from chronosdb.node.groups.balancing import balance_partitions
+from chronosdb.node.groups.registry import EXPIRY_S, MemberRegistry
 from chronosdb.node.groups.reports import (
     METHOD,
     GroupKey,
-    Reception,
     Report,
+    ReportStatus,
     decode_report,
-    encode_reception,
+    encode_status,
 )
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.rpc import Calls
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.raft import GroupInfo, NodeState, PutAssignment, TopicInfo
 from chronosdb.raft.limits import COMMAND_BYTES_MAX
@@ -50,10 +50,10 @@ _Facts = tuple[frozenset[str], GroupInfo, tuple[str, ...], tuple[tuple[str, froz
 class Assigner:
     """Assigns while `acts()`: while this node leads the metadata, and has a lease."""
 
-    def __init__(self, metadata: Metadata, calls: Calls, acts: Callable[[], bool]) -> None:
+    def __init__(self, metadata: Metadata, calls: RpcEndpoint, acts: Callable[[], bool]) -> None:
         self._metadata = metadata
         self._acts = acts
-        self._register = Register()
+        self._register = MemberRegistry()
         #: Since when this node acts; None: it does not.
         self._since_s: float | None = None
         #: By group, what its present assignment was found right for.
@@ -62,10 +62,10 @@ class Assigner:
         self._wake = Signal()
         calls.serve(METHOD, self._serve)
 
-    def take(self, node: str, report: Report) -> Reception:
+    def take(self, node: str, report: Report) -> ReportStatus:
         """A node's members, as it says."""
         if not self._acts():
-            return Reception.NOT_MINE
+            return ReportStatus.NOT_MINE
         reception = self._register.take(node, report, trio.current_time())
         if self._register.changed:
             self._wake.set()
@@ -78,7 +78,7 @@ class Assigner:
                 await self._wake.wait()
             if not self._acts():
                 self._since_s = None
-                self._register = Register()
+                self._register = MemberRegistry()
                 self._right.clear()
                 continue
             try:
@@ -96,9 +96,9 @@ class Assigner:
         nodes = self._metadata.view.nodes
         silenced = {NodeState.FENCED, NodeState.LEFT}
         gone = [name for name, node in nodes.items() if node.state in silenced]
-        self._register.forget_silent(now_s, gone)
+        self._register.expire_reports(now_s, gone)
         self._register.changed.clear()
-        if not self._register.heard_of(nodes.keys() - gone) and now_s - self._since_s < SILENCE_S:
+        if not self._register.heard_of(nodes.keys() - gone) and now_s - self._since_s < EXPIRY_S:
             return
         groups = self._register.groups()
         for key in sorted(self._right.keys() - set(groups)):
@@ -122,7 +122,7 @@ class Assigner:
         if self._right.get(key) == facts:
             return None
         current = dict(enumerate(group.owners))
-        shares = fair_shares(topic.leaders, members, current, late)
+        shares = balance_partitions(topic.leaders, members, current, late)
         if shares == current:
             self._right[key] = facts
             return None
@@ -149,8 +149,8 @@ class Assigner:
             report = decode_report(body)
         except UNREADABLE as error:
             logger.warning("node %s reports its members in bytes that say nothing: %s", peer, error)
-            return encode_reception(Reception.NOT_MINE)
-        return encode_reception(self.take(peer, report))
+            return encode_status(ReportStatus.NOT_MINE)
+        return encode_status(self.take(peer, report))
 
 
 def _nameable(members: Collection[str], owners: Collection[str]) -> set[str]:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from chronosdb.sched import assign
 
 
-def fair_shares(
+def balance_partitions(
     leaders: Sequence[str],
     members: Collection[str],
     current: Mapping[int, str],

@@ -20,12 +20,12 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups import merge
 from chronosdb.node.groups.admin import OR_FORCE, refuse_consumers
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.local import GroupsHere, refuse_members
+from chronosdb.node.groups.local import LocalGroups, refuse_members
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.raft import GroupInfo as Known
-from chronosdb.raft.machine.view import NOBODY
+from chronosdb.raft.machine.view import NO_LEADER
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary
@@ -48,7 +48,7 @@ class GroupsEverywhere:
     """Implements `AnyGroups`. Every node of a cluster has one, and any of them may be asked."""
 
     def __init__(
-        self, broker: Broker, consumers: Consumers, here: GroupsHere, fanout: Fanout, clock: Clock
+        self, broker: Broker, consumers: Consumers, here: LocalGroups, fanout: Fanout, clock: Clock
     ) -> None:
         self._broker = broker
         self._consumers = consumers
@@ -56,17 +56,17 @@ class GroupsEverywhere:
         self._fanout = fanout
         self._clock = clock
         self._changes = 0
-        fanout.answer(f.ListGroupParts, self._serve_parts)
-        fanout.answer(m.DescribeGroup, self._serve_describe)
-        fanout.answer(f.ClaimGroup, self._serve_claim)
-        fanout.answer(f.ReleaseGroup, self._serve_release)
-        fanout.answer(f.MoveGroup, self._serve_move)
-        fanout.answer(f.EndGroup, self._serve_end)
+        fanout.serve(f.ListGroupParts, self._serve_parts)
+        fanout.serve(m.DescribeGroup, self._serve_describe)
+        fanout.serve(f.LockGroup, self._serve_claim)
+        fanout.serve(f.UnlockGroup, self._serve_release)
+        fanout.serve(f.ResetCursors, self._serve_move)
+        fanout.serve(f.EndGroup, self._serve_end)
 
     async def summaries(self, topic: str) -> list[GroupSummary]:
         """See `AnyGroups.summaries`; what nobody answers for is counted as unknown."""
-        await self._broker.known(lambda: self._broker.topic(topic))
-        parts = _answered(await self._fanout.everyone(f.ListGroupParts(topic), f.GroupParts))
+        await self._broker.lookup(lambda: self._broker.topic(topic))
+        parts = _answered(await self._fanout.request_all(f.ListGroupParts(topic), f.GroupParts))
         info = self._broker.topic(topic)
         groups = self._broker.groups(topic)
         return merge.summaries(groups, info.partitions, parts.values())
@@ -75,7 +75,7 @@ class GroupsEverywhere:
         """See `AnyGroups.describe`; what nobody answers for is listed as unknown."""
         info = await self._known(topic, name)
         question = m.DescribeGroup(f.NO_REQUEST, topic, name)
-        parts = _answered(await self._fanout.everyone(question, m.GroupReply))
+        parts = _answered(await self._fanout.request_all(question, m.GroupReply))
         partitions = self._broker.topic(topic).partitions
         groups = {node: reply.group for node, reply in parts.items()}
         return merge.group(info, partitions, groups)
@@ -87,18 +87,18 @@ class GroupsEverywhere:
         await self._known(topic, name)
         if dry_run:
             return await self._move(topic, name, to, None)
-        return await self._broker.to_the_end(partial(self._reset, topic, name, to, force=force))
+        return await self._broker.run_shielded(partial(self._reset, topic, name, to, force=force))
 
     async def delete(self, topic: str, name: str) -> None:
         """See `AnyGroups.delete`."""
         await self._known(topic, name)
-        await self._broker.to_the_end(partial(self._delete, topic, name))
+        await self._broker.run_shielded(partial(self._delete, topic, name))
 
     async def delete_topic(self, topic: str) -> None:
         """See `AnyGroups.delete_topic`. A node that does not answer has no consumers to be asked."""
         # While others are asked it may be deleted by way of another node, and made anew.
-        info = await self._broker.known(lambda: self._broker.topic(topic))
-        parts = _answered(await self._fanout.everyone(f.ListGroupParts(topic), f.GroupParts))
+        info = await self._broker.lookup(lambda: self._broker.topic(topic))
+        parts = _answered(await self._fanout.request_all(f.ListGroupParts(topic), f.GroupParts))
         refuse_consumers(topic, merge.consumed(parts.values()))
         await self._broker.delete_topic(info)
         self._consumers.forget(topic)
@@ -124,13 +124,13 @@ class GroupsEverywhere:
         logger.info("group %s of topic %s was deleted", name, topic)
 
     async def _move(
-        self, topic: str, name: str, to: str | int, claim: f.ClaimGroup | None
+        self, topic: str, name: str, to: str | int, claim: f.LockGroup | None
     ) -> list[GroupMove]:
         """What moves, or without a claim would move."""
         token, dry_run = ("none", True) if claim is None else (claim.token, False)
         replies = await self._in_all(
             topic,
-            lambda left: f.MoveGroup(topic, name, token, left, to, dry_run),
+            lambda left: f.ResetCursors(topic, name, token, left, to, dry_run),
             m.GroupMoved,
             lambda reply: [move.partition for move in reply.moves],
             claim=claim,
@@ -141,7 +141,7 @@ class GroupsEverywhere:
     @asynccontextmanager
     async def _claimed(
         self, topic: str, name: str, otherwise: str, *, force: bool
-    ) -> AsyncIterator[f.ClaimGroup]:
+    ) -> AsyncIterator[f.LockGroup]:
         """While the block runs, nobody joins the group.
 
         Raises:
@@ -150,7 +150,7 @@ class GroupsEverywhere:
         """
         self._changes += 1
         token = f"{self._fanout.me}/{self._clock.now_ms()}/{self._changes}"
-        claim = f.ClaimGroup(topic, name, token, _CLAIM_MS, force)
+        claim = f.LockGroup(topic, name, token, _CLAIM_MS, force)
         asked = self._fanout.nodes()
         try:
             await self._claim(claim, otherwise)
@@ -158,14 +158,14 @@ class GroupsEverywhere:
         finally:
             # Also who was given up since: it may lead again before the claim ends by itself.
             nodes = sorted({*asked, *self._fanout.nodes()})
-            release = f.ReleaseGroup(topic, name, token)
+            release = f.UnlockGroup(topic, name, token)
             with trio.CancelScope(shield=True):
                 await self._fanout.each(nodes, release, m.Done, within_ms=_RELEASE_MS)
 
-    async def _claim(self, claim: f.ClaimGroup, otherwise: str) -> None:
+    async def _claim(self, claim: f.LockGroup, otherwise: str) -> None:
         leaders = self._broker.topic(claim.topic).leaders
         members: set[str] = set()
-        for node, answer in (await self._fanout.everyone(claim, f.Claimed)).items():
+        for node, answer in (await self._fanout.request_all(claim, f.GroupLocked)).items():
             if not isinstance(answer, ChronosError):
                 members.update(answer.members)
             elif isinstance(answer, Overloaded) or node in leaders:
@@ -180,7 +180,7 @@ class GroupsEverywhere:
         answer: type[A],
         done: Callable[[A], Iterable[int]],
         *,
-        claim: f.ClaimGroup | None,
+        claim: f.LockGroup | None,
     ) -> list[A]:
         """What the leaders answer, asked until each partition is done, by its leader of then.
 
@@ -193,7 +193,7 @@ class GroupsEverywhere:
         deadline_s = trio.current_time() + _CHANGE_S
         while left:
             leaders = self._broker.topic(topic).leaders
-            nodes = sorted({leaders[p] for p in left} - {NOBODY})
+            nodes = sorted({leaders[p] for p in left} - {NO_LEADER})
             for reply in (await self._fanout.each(nodes, question(sorted(left)), answer)).values():
                 if not isinstance(reply, ChronosError):
                     left.difference_update(done(reply))
@@ -207,12 +207,12 @@ class GroupsEverywhere:
             if left:
                 await trio.sleep(_RETRY_S)
             if left and claim is not None:
-                await self._fanout.everyone(claim, f.Claimed, within_ms=_RENEWAL_MS)
+                await self._fanout.request_all(claim, f.GroupLocked, within_ms=_RENEWAL_MS)
         return replies
 
     async def _known(self, topic: str, name: str) -> Known:
         """One group, also when this node has not heard of it yet; raises NotFound."""
-        return await self._broker.known(lambda: self._broker.group(topic, name))
+        return await self._broker.lookup(lambda: self._broker.group(topic, name))
 
     async def _serve_parts(self, _peer: str, message: f.ListGroupParts) -> f.GroupParts:
         await trio.lowlevel.checkpoint()
@@ -222,34 +222,34 @@ class GroupsEverywhere:
         await trio.lowlevel.checkpoint()
         return m.GroupReply(f.NO_REQUEST, self._here.describe(message.topic, message.group))
 
-    async def _serve_claim(self, peer: str, message: f.ClaimGroup) -> f.Claimed:
+    async def _serve_claim(self, peer: str, message: f.LockGroup) -> f.GroupLocked:
         key = (message.topic, message.group)
-        async with self._consumers.alone(*key):  # after whoever joins now
+        async with self._consumers.exclusive(*key):  # after whoever joins now
             members = list(self._consumers.members(*key))
             if message.force or not members:
-                stays = partial(self._fanout.stays, peer)
-                self._consumers.claims.put(key, message.token, message.for_ms / 1000, stays)
-        return f.Claimed(members)
+                stays = partial(self._fanout.has_node, peer)
+                self._consumers.locks.put(key, message.token, message.for_ms / 1000, stays)
+        return f.GroupLocked(members)
 
-    async def _serve_release(self, _peer: str, message: f.ReleaseGroup) -> m.Done:
+    async def _serve_release(self, _peer: str, message: f.UnlockGroup) -> m.Done:
         await trio.lowlevel.checkpoint()
-        self._consumers.claims.release((message.topic, message.group), message.token)
+        self._consumers.locks.release((message.topic, message.group), message.token)
         return m.Done(f.NO_REQUEST)
 
-    async def _serve_move(self, _peer: str, message: f.MoveGroup) -> m.GroupMoved:
+    async def _serve_move(self, _peer: str, message: f.ResetCursors) -> m.GroupMoved:
         key = (message.topic, message.group)
         if message.dry_run:
             moves = [move for _, move in self._here.moves(*key, message.to, message.partitions)]
             return m.GroupMoved(f.NO_REQUEST, moves)
-        async with self._consumers.alone(*key):
-            self._consumers.claims.check_held(key, message.token)
+        async with self._consumers.exclusive(*key):
+            self._consumers.locks.check_held(key, message.token)
             moves = await self._here.reset(*key, message.to, message.partitions)
         return m.GroupMoved(f.NO_REQUEST, moves)
 
     async def _serve_end(self, _peer: str, message: f.EndGroup) -> f.GroupEnded:
         key = (message.topic, message.group)
-        async with self._consumers.alone(*key):
-            self._consumers.claims.check_held(key, message.token)
+        async with self._consumers.exclusive(*key):
+            self._consumers.locks.check_held(key, message.token)
             return f.GroupEnded(await self._here.end(*key, message.partitions))
 
 

@@ -16,14 +16,14 @@ from typing import Final
 import trio
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.groups.locks import Claims
-from chronosdb.node.groups.owners import Owners, OwnersHere
-from chronosdb.node.groups.reports import Attached
+from chronosdb.node.groups.locks import GroupLocks
+from chronosdb.node.groups.owners import Owners, StandaloneOwners
+from chronosdb.node.groups.reports import AttachedMembers
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.raft import ClusterView
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
@@ -62,7 +62,7 @@ class Consumers:
 
     def __init__(self, broker: Broker, owners: Owners | None = None) -> None:
         self._broker = broker
-        self._owners: Owners = owners or OwnersHere()
+        self._owners: Owners = owners or StandaloneOwners()
         #: Invariant: each has members.
         self._groups: dict[Key, _Group] = {}
         #: By topic id and index. Also while there is no lease: then they are led, and send nothing.
@@ -72,7 +72,7 @@ class Consumers:
         #: Held while a group is begun, reset or ended. Invariant: each is held or waited for.
         self._locks: dict[Key, trio.Lock] = {}
         #: Groups that are being changed in the whole cluster: nobody joins them here.
-        self.claims = Claims()
+        self.locks = GroupLocks()
         #: Topics that are being deleted: who joined now would never be told.
         self._closed: set[str] = set()
 
@@ -98,8 +98,8 @@ class Consumers:
                 self._broker.topic(member.topic.removesuffix(SUFFIX))
                 await self._broker.dead_letter_topic(member.topic)
         key = (member.topic, member.group)
-        async with self.alone(*key):
-            self.claims.check(key)
+        async with self.exclusive(*key):
+            self.locks.check(key)
             opened = await self.open(*key, member.mode, member.start)
             if member.gone:
                 raise NotFound(f"subscription {member.subscription} was ended before it had begun")
@@ -137,7 +137,7 @@ class Consumers:
         Raises:
             as `join`.
         """
-        await self._broker.begin(topic)
+        await self._broker.ensure_open(topic)
         led = self._led_of(topic)
         is_new = await self._broker.put_group(topic, group, mode)
         with trio.move_on_after(_PATIENCE_S):
@@ -161,7 +161,7 @@ class Consumers:
         return opened
 
     @asynccontextmanager
-    async def alone(self, topic: str, group: str) -> AsyncIterator[None]:
+    async def exclusive(self, topic: str, group: str) -> AsyncIterator[None]:
         """While the block runs, nobody else begins, resets, ends or joins this group here."""
         lock = self._locks.setdefault((topic, group), trio.Lock())
         try:
@@ -200,10 +200,10 @@ class Consumers:
         """The names of a topic's groups that have members here now."""
         return sorted(name for of, name in self._groups if of == topic)
 
-    def attached(self) -> list[Attached]:
+    def attached(self) -> list[AttachedMembers]:
         """The members of all ordered groups: whoever assigns partitions to them wants to know."""
         return [
-            Attached(*key, sorted(group.members))
+            AttachedMembers(*key, sorted(group.members))
             for key, group in sorted(self._groups.items())
             if group.mode == "ordered"
         ]
@@ -258,7 +258,7 @@ class Consumers:
             for key, mode, start in self._follow(metadata.view):
                 logger.warning("group %s of topic %s has members: it is made again", key[1], key[0])
                 with suppress(ChronosError):
-                    async with self.alone(*key):
+                    async with self.exclusive(*key):
                         await self.open(*key, mode, start)
             await changed.wait()
 
@@ -361,8 +361,10 @@ class Consumers:
         return self._last_generation
 
 
-def _group_created(partition: Partition, name: str, start: str | int) -> Reply[ChronosError | None]:
-    reply = Reply[ChronosError | None]()
+def _group_created(
+    partition: Partition, name: str, start: str | int
+) -> Future[ChronosError | None]:
+    reply = Future[ChronosError | None]()
     try:
         partition.create_group(name, start, reply.set)
     except ChronosError as error:

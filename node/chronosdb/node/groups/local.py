@@ -12,12 +12,12 @@ from chronosdb.node.partition.dispatcher import Progress
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import GroupPart, GroupParts
 from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.future import told
+from chronosdb.node.runtime.future import await_callback
 from chronosdb.wire.errors import Conflict
 from chronosdb.wire.messages import GroupInfo, GroupMember, GroupMove, GroupPartition
 
 
-class GroupsHere:
+class LocalGroups:
     """What a node knows of groups by itself, and does to them. Whether there is a group, others ask."""
 
     def __init__(self, broker: Broker, consumers: Consumers, clock: Clock) -> None:
@@ -27,7 +27,7 @@ class GroupsHere:
 
     def parts(self, topic: str) -> GroupParts:
         """What there is of each group of a topic; raises NotFound, Overloaded."""
-        led = self._broker.led(topic)
+        led = self._broker.led_partitions(topic)
         groups = [
             GroupPart(
                 info.group,
@@ -45,7 +45,7 @@ class GroupsHere:
             NotFound: no such topic.
             DamagedRecord: an event's bytes on disk are not what was written.
         """
-        led = self._broker.led(topic)
+        led = self._broker.led_partitions(topic)
         now_ms = self._clock.now_ms()
         known = {partition.id.partition for partition in led}
         return GroupInfo(
@@ -83,7 +83,7 @@ class GroupsHere:
         """Do it; returns when it is on disk. The caller sees to it that nobody joins meanwhile."""
         moves = self.moves(topic, name, to, partitions)
         for partition, move in moves:
-            await told(partial(partition.reset_group, name, move.new_position))
+            await await_callback(partial(partition.reset_group, name, move.new_position))
         self._consumers.renewed(topic, name)
         return [move for _, move in moves]
 
@@ -93,11 +93,11 @@ class GroupsHere:
         """Forget a group there, on disk; returns where. The caller sees to it that nobody joins."""
         led = self._led(topic, partitions)
         for partition in led:
-            await told(partial(partition.end_group, name))
+            await await_callback(partial(partition.end_group, name))
         return [partition.id.partition for partition in led]
 
     def _led(self, topic: str, partitions: Collection[int] | None) -> list[Partition]:
-        led = self._broker.led(topic)
+        led = self._broker.led_partitions(topic)
         return [p for p in led if partitions is None or p.id.partition in partitions]
 
 

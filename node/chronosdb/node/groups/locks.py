@@ -22,11 +22,11 @@ class _Claim:
     owner_stays: Callable[[], bool]
 
 
-class Claims:
+class GroupLocks:
     """The claimed groups of one node, by (topic, group)."""
 
     def __init__(self) -> None:
-        self._claims: dict[tuple[str, str], _Claim] = {}
+        self._locks: dict[tuple[str, str], _Claim] = {}
 
     def check(self, key: tuple[str, str], token: str = "") -> None:
         """That nobody has claimed a group but the owner of `token`; raises Overloaded."""
@@ -45,19 +45,19 @@ class Claims:
     ) -> None:
         """Claim a group, or claim it for longer; raises Overloaded when somebody else has."""
         self.check(key, token)
-        self._claims[key] = _Claim(token, trio.current_time() + for_s, owner_stays)
+        self._locks[key] = _Claim(token, trio.current_time() + for_s, owner_stays)
 
     def release(self, key: tuple[str, str], token: str) -> None:
         """End a claim. Harmless when it has ended."""
-        claim = self._claims.get(key)
+        claim = self._locks.get(key)
         if claim is not None and claim.token == token:
-            del self._claims[key]
+            del self._locks[key]
 
     def _held(self, key: tuple[str, str]) -> _Claim | None:
-        claim = self._claims.get(key)
+        claim = self._locks.get(key)
         if claim is None:
             return None
         if claim.until_s > trio.current_time() and claim.owner_stays():
             return claim
-        del self._claims[key]
+        del self._locks[key]
         return None

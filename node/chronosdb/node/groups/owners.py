@@ -37,7 +37,7 @@ class Owners(Protocol):
         ...
 
 
-class OwnersHere:
+class StandaloneOwners:
     """A node alone gives the partitions to the members that it has."""
 
     def name(self, member: Subscription) -> str:
@@ -60,7 +60,7 @@ class OwnersHere:
         """See `Owners.members_changed`: nobody else need know."""
 
 
-class Assigned:
+class ClusterOwners:
     """Implements `Owners`. A partition whose owner is not here now is sent to nobody."""
 
     def __init__(self, me: str, view: Callable[[], ClusterView]) -> None:

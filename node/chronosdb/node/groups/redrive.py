@@ -15,10 +15,10 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES, Loaded, deliveries
-from chronosdb.node.partition.stored.expiry import Sieve
+from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.sched import Grant
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import REDRIVE_GROUP, DeadLettersPage
@@ -59,7 +59,7 @@ class Redrive:
             partition=partition,
             sent_ms=0,
             lease_ms=0,
-            sieve=Sieve(None),
+            sieve=ExpiryFilter(None),
         )
         [(frame, _, _)] = islice(frames, 1)
         behind = frame.positions.cast("q")[-1] + 1
@@ -79,10 +79,10 @@ class Redrive:
             Overloaded: the redrive group is being reset or deleted.
         """
         self._broker.partition(topic, partition)
-        async with self._consumers.alone(topic, REDRIVE_GROUP):
-            self._consumers.claims.check((topic, REDRIVE_GROUP))
+        async with self._consumers.exclusive(topic, REDRIVE_GROUP):
+            self._consumers.locks.check((topic, REDRIVE_GROUP))
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
-            reply = Reply[ChronosError | None]()
+            reply = Future[ChronosError | None]()
             found = self._broker.partition(topic, partition)
             found.dispatcher.purge(REDRIVE_GROUP, runs, reason, reply.set)
         error = await reply.get()

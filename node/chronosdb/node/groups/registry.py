@@ -7,23 +7,23 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from chronosdb.node.groups.reports import GroupKey, Reception, Report
+from chronosdb.node.groups.reports import GroupKey, Report, ReportStatus
 
 #: A node that has not reported for so long has nobody: its members are elsewhere, or gone.
-SILENCE_S: Final = 3.0
+EXPIRY_S: Final = 3.0
 #: For so long a member that is at some nodes is waited for at the others.
-PATIENCE_S: Final = 10.0
+GRACE_S: Final = 10.0
 
 
 @dataclass(slots=True)
 class _Node:
-    life: int
+    incarnation: int
     number: int
     heard_s: float
     groups: frozenset[GroupKey]
 
 
-class Register:
+class MemberRegistry:
     """The members of ordered groups, by node. `now_s` is the caller's, and never goes back."""
 
     def __init__(self) -> None:
@@ -35,27 +35,34 @@ class Register:
         #: Groups whose members are others than when they were last asked for.
         self.changed: set[GroupKey] = set()
 
-    def take(self, node: str, report: Report, now_s: float) -> Reception:
+    def take(self, node: str, report: Report, now_s: float) -> ReportStatus:
         """What a node says of its members."""
         known = self._nodes.get(node)
         if report.attached is None:
-            if known is None or (known.life, known.number) != (report.life, report.number):
-                return Reception.UNKNOWN
+            if known is None or (known.incarnation, known.number) != (
+                report.incarnation,
+                report.number,
+            ):
+                return ReportStatus.UNKNOWN
             known.heard_s = now_s
-            return Reception.KNOWN
-        if known is not None and known.life == report.life and known.number > report.number:
-            return Reception.KNOWN  # it was overtaken on its way
+            return ReportStatus.KNOWN
+        if (
+            known is not None
+            and known.incarnation == report.incarnation
+            and known.number > report.number
+        ):
+            return ReportStatus.KNOWN  # it was overtaken on its way
         groups = {(a.topic, a.group): frozenset(a.members) for a in report.attached if a.members}
         for key in sorted(known.groups - groups.keys()) if known is not None else ():
             self._put(key, node, frozenset())
         for key, members in groups.items():
             self._put(key, node, members)
-        self._nodes[node] = _Node(report.life, report.number, now_s, frozenset(groups))
-        return Reception.KNOWN
+        self._nodes[node] = _Node(report.incarnation, report.number, now_s, frozenset(groups))
+        return ReportStatus.KNOWN
 
-    def forget_silent(self, now_s: float, gone: Collection[str] = ()) -> None:
+    def expire_reports(self, now_s: float, gone: Collection[str] = ()) -> None:
         """Nodes that have fallen silent, and those that are `gone`, have nobody any more."""
-        silent = [n for n, known in self._nodes.items() if now_s - known.heard_s > SILENCE_S]
+        silent = [n for n, known in self._nodes.items() if now_s - known.heard_s > EXPIRY_S]
         for node in sorted({*silent, *gone} & self._nodes.keys()):
             for key in self._nodes.pop(node).groups:
                 self._put(key, node, frozenset())
@@ -91,7 +98,7 @@ class Register:
             del self._missing[key]
         late: defaultdict[str, set[str]] = defaultdict(set)
         for (node, member), from_s in since.items():
-            if now_s - from_s >= PATIENCE_S:
+            if now_s - from_s >= GRACE_S:
                 late[node].add(member)
         return late
 

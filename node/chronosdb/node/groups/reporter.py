@@ -10,16 +10,16 @@ import trio
 
 from chronosdb.node.groups.reports import (
     METHOD,
-    Attached,
-    Reception,
+    AttachedMembers,
     Report,
-    decode_reception,
+    ReportStatus,
+    decode_status,
     encode_report,
 )
 from chronosdb.node.peers.frames import FRAME_BYTES_MAX
-from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime.clock import Signal
-from chronosdb.node.runtime.random_source import Chance
+from chronosdb.node.runtime.random_source import RandomSource
 
 logger = logging.getLogger(__name__)
 
@@ -49,11 +49,11 @@ class Reporter:
         self,
         me: str,
         metadata: Leadership,
-        calls: Calls,
-        random: Chance,
+        calls: RpcEndpoint,
+        random: RandomSource,
         *,
-        attached: Callable[[], list[Attached]],
-        here: Callable[[str, Report], Reception],
+        attached: Callable[[], list[AttachedMembers]],
+        here: Callable[[str, Report], ReportStatus],
     ) -> None:
         """`attached` says who is; `here` takes the report where this node itself leads."""
         self._me = me
@@ -61,9 +61,9 @@ class Reporter:
         self._calls = calls
         self._attached = attached
         self._here = here
-        self._life = random.getrandbits(62)
+        self._incarnation = random.getrandbits(62)
         self._number = 0
-        self._said: list[Attached] | None = None
+        self._said: list[AttachedMembers] | None = None
         #: Who knows the report with the present number.
         self._known_by: str | None = None
         self._changed = Signal()
@@ -92,27 +92,27 @@ class Reporter:
         if leader != self._known_by:
             return await self._say(leader, attached)
         reception = await self._tell(leader, None)
-        if reception is Reception.UNKNOWN:
+        if reception is ReportStatus.UNKNOWN:
             return await self._say(leader, attached)
-        return reception is Reception.KNOWN
+        return reception is ReportStatus.KNOWN
 
-    async def _say(self, leader: str, attached: list[Attached]) -> bool:
+    async def _say(self, leader: str, attached: list[AttachedMembers]) -> bool:
         """Send all of it; whether that is all there is to do for now."""
-        if len(encode_report(Report(self._life, self._number, attached))) > _BYTES_MAX:
+        if len(encode_report(Report(self._incarnation, self._number, attached))) > _BYTES_MAX:
             logger.error("more members are attached than a report can name: nobody hears of them")
             return True
         reception = await self._tell(leader, attached)
-        self._known_by = leader if reception is Reception.KNOWN else None
-        return reception is Reception.KNOWN
+        self._known_by = leader if reception is ReportStatus.KNOWN else None
+        return reception is ReportStatus.KNOWN
 
-    async def _tell(self, leader: str, attached: list[Attached] | None) -> Reception:
-        report = Report(self._life, self._number, attached)
+    async def _tell(self, leader: str, attached: list[AttachedMembers] | None) -> ReportStatus:
+        report = Report(self._incarnation, self._number, attached)
         if leader == self._me:
             return self._here(self._me, report)
         body = encode_report(report)
         with trio.move_on_after(_ANSWER_S):
             try:
-                return decode_reception(await self._calls.ask(leader, METHOD, body))
-            except CallFailed as error:
+                return decode_status(await self._calls.request(leader, METHOD, body))
+            except RpcFailed as error:
                 logger.debug("members: %s", error)
-        return Reception.NOT_MINE
+        return ReportStatus.NOT_MINE

@@ -20,7 +20,7 @@ _Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 GroupKey: TypeAlias = tuple[str, str]
 
 
-class Attached(Struct, frozen=True, array_like=True):
+class AttachedMembers(Struct, frozen=True, array_like=True):
     """The members of one group that are attached to a node."""
 
     topic: str
@@ -32,12 +32,12 @@ class Report(Struct, frozen=True, array_like=True):
     """All that are attached, or None: they are those of the report with this number."""
 
     #: Tells one life of a node from the next, whose numbers begin again.
-    life: _Number
+    incarnation: _Number
     number: _Number
-    attached: list[Attached] | None
+    attached: list[AttachedMembers] | None
 
 
-class Reception(IntEnum):
+class ReportStatus(IntEnum):
     """What became of a report."""
 
     #: It is known, and remembered for a while.
@@ -52,12 +52,12 @@ encode_report = msgspec.msgpack.Encoder().encode
 decode_report = msgspec.msgpack.Decoder(Report).decode
 
 
-def encode_reception(reception: Reception) -> bytes:
+def encode_status(reception: ReportStatus) -> bytes:
     """One byte."""
     return bytes([reception])
 
 
-def decode_reception(body: bytes) -> Reception:
+def decode_status(body: bytes) -> ReportStatus:
     """Whatever is no reception is none of mine."""
-    known = len(body) == 1 and body[0] in set(Reception)
-    return Reception(body[0]) if known else Reception.NOT_MINE
+    known = len(body) == 1 and body[0] in set(ReportStatus)
+    return ReportStatus(body[0]) if known else ReportStatus.NOT_MINE

@@ -18,7 +18,7 @@ class Subscription:
         request: Subscribe,
         client: str,
         send: Callable[[Deliver | Closing], None],
-        has_room: Callable[[], bool],
+        has_capacity: Callable[[], bool],
     ) -> None:
         self.id = member_id
         #: What the client calls itself.
@@ -34,7 +34,7 @@ class Subscription:
         #: How many events may still be sent. Invariant: 0 … MAX_CREDITS.
         self.credits = request.credits
         self._send = send
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         #: It takes part in its group.
         self.joined = False
         #: It will not, or no more. Invariant: once set it stays set.
@@ -42,9 +42,9 @@ class Subscription:
         #: The partitions this member is sent now.
         self.partitions: list[Partition] = []
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         """See `Member.room`: none while the connection is slow to take what was sent."""
-        return self.credits if self._has_room() else 0
+        return self.credits if self._has_capacity() else 0
 
     def deliver(self, message: Deliver, count: int) -> None:
         """See `Member.deliver`."""

@@ -29,11 +29,11 @@ _version = cache(version)
 
 
 @dataclass(frozen=True, slots=True)
-class Readings:
+class LocalStatus:
     """What only this node knows."""
 
     #: If it leads the metadata: what it heard of each node.
-    heard: Callable[[], Sequence[f.Heard]] = tuple
+    heard: Callable[[], Sequence[f.HeartbeatStatus]] = tuple
     #: Of the partitions of a topic that are led here: by how much each copy is behind.
     lags: Callable[[TopicInfo], Sequence[f.Lag]] = lambda _topic: ()
     #: See `NodeReading.unserved`; None on a standalone node.
@@ -45,7 +45,7 @@ class _Said:
     """What all nodes together said."""
 
     readings: dict[str, f.NodeReading] = field(default_factory=dict)
-    heard: dict[str, f.Heard] = field(default_factory=dict)
+    heard: dict[str, f.HeartbeatStatus] = field(default_factory=dict)
     #: (partition, node) → bytes.
     lags: dict[tuple[int, str], int] = field(default_factory=dict)
 
@@ -59,7 +59,7 @@ class Overview:
         node_id: str,
         *,
         metadata: Metadata,
-        readings: Readings,
+        readings: LocalStatus,
         fanout: Fanout | None,
         one_machine: bool,
     ) -> None:
@@ -75,7 +75,7 @@ class Overview:
         self._version = _version("chronosdb")
         self._calendar = f"tzdata {TZDATA_RELEASE}, cronsim {_version('cronsim')}"
         if fanout is not None:
-            fanout.answer(f.ReadNode, self._serve)
+            fanout.serve(f.ReadNode, self._serve)
 
     def add_check(self, check: Check) -> None:
         """Report what `check` finds as problems of this node, in status, metrics and alerts."""

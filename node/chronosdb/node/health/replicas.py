@@ -4,32 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from chronosdb.node.broker.partition_manager import Holding
+from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.health.pacer import Pacer
-from chronosdb.node.replication.replica_manager import Copies
+from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.raft import ClusterView
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 
 
 async def unserved_partitions(
-    node: str, view: ClusterView, holding: Holding
+    node: str, view: ClusterView, partition_manager: PartitionManager
 ) -> list[tuple[int, int]]:
     """List (topic id, partition) where the metadata names `node` as leader, but it does not serve."""
     found, pacer = [], Pacer()
     for topic in view.topics.values():
         for index, leader in enumerate(topic.leaders):
-            if leader == node and holding.leading(topic, index) is None:
+            if leader == node and partition_manager.leading(topic, index) is None:
                 found.append((topic.id, index))
             await pacer.step()
     return found
 
 
-async def corrupt_replicas(copies: Copies) -> list[Problem]:
+async def corrupt_replicas(replica_manager: ReplicaManager) -> list[Problem]:
     """Report the replicas that are out of service until they are repaired."""
     found, pacer = [], Pacer()
-    for identity in copies.held():
-        status = copies.status(identity)
+    for identity in replica_manager.held():
+        status = replica_manager.status(identity)
         if status is not None and status.role == "damaged":
             message = (
                 f"the replica of {identity.topic}/{identity.partition} is corrupt and awaits repair;"
@@ -40,8 +40,8 @@ async def corrupt_replicas(copies: Copies) -> list[Problem]:
     return found
 
 
-def replica_sizes(copies: Copies) -> Iterator[tuple[str, int]]:
+def replica_sizes(replica_manager: ReplicaManager) -> Iterator[tuple[str, int]]:
     """Yield the topic and log size of each replica."""
-    for identity in copies.held():
-        if (status := copies.status(identity)) is not None:
+    for identity in replica_manager.held():
+        if (status := replica_manager.status(identity)) is not None:
             yield identity.topic, status.log_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
-from chronosdb.node.monitoring.metric import Figure
+from chronosdb.node.monitoring.metric import Metric
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 
@@ -42,10 +42,10 @@ def abbreviated(items: Sequence[object]) -> str:
     return f"{shown} and {hidden:,} more" if hidden > 0 else shown
 
 
-def problem_figure(problems: Iterable[Problem]) -> Figure:
+def problem_metric(problems: Iterable[Problem]) -> Metric:
     """Build `chronosdb_problem`, with a sample for every kind."""
     present = {problem.kind for problem in problems}
-    return Figure(
+    return Metric(
         "problem",
         "1 while `chronos cluster status`, asked of this node, reports this kind of problem.",
         ["kind"],

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from chronosdb.node.broker.opener import PartitionDefaults
-from chronosdb.node.broker.partition_manager import Holding
-from chronosdb.node.controller.disk_space import full_at
+from chronosdb.node.broker.partition_manager import PartitionManager
+from chronosdb.node.controller.disk_space import full_threshold
 from chronosdb.node.health.pacer import Pacer
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.metadata.metadata import Metadata
@@ -33,7 +33,7 @@ class StorageCheck:
     directory: str
     defaults: PartitionDefaults
     metadata: Metadata
-    holding: Holding
+    partition_manager: PartitionManager
     #: The topic and size of each log on this node, followers included.
     log_sizes: Callable[[], Iterable[tuple[str, int]]]
 
@@ -44,7 +44,7 @@ class StorageCheck:
     async def _disk_problems(self) -> list[Problem]:
         free = self.env.disk.free_bytes(self.directory)
         reserve = self.defaults.log.disk_reserve_bytes
-        if free <= max(full_at(reserve), reserve + self.defaults.log.allocate_min_bytes):
+        if free <= max(full_threshold(reserve), reserve + self.defaults.log.allocate_min_bytes):
             message = (
                 f"the disk is full: {format_bytes(free)} free, and disk_reserve is"
                 f" {format_bytes(reserve)}; enlarge the volume, set a retention or delete topics"
@@ -73,8 +73,8 @@ class StorageCheck:
     async def _pinned_logs(self) -> list[Problem]:
         pinned, pacer = Counter[tuple[str, str]](), Pacer()
         now_ms = self.env.clock.now_ms()
-        for partition in self.holding.open_partitions():
-            for group, nbytes in partition.retirement.pinned_bytes(now_ms).items():
+        for partition in self.partition_manager.open_partitions():
+            for group, nbytes in partition.trimmer.pinned_bytes(now_ms).items():
                 pinned[partition.id.topic, group] += nbytes
             await pacer.step()
         return [_pinned(topic, group, nbytes) for (topic, group), nbytes in pinned.most_common()]

@@ -16,7 +16,7 @@ import msgspec
 
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.wal import DamagedRecord, Disk, Log, layout
+from chronosdb.wal import CorruptRecord, Disk, Log, layout
 from chronosdb.wal.disk import full_disk_is_clean
 
 logger = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ def save_tail(plan: OpenPartition, log: Log, lsn: int) -> str | None:
     Raises:
         DiskFull: they are not saved, and must not be cut yet.
     """
-    with suppress(DamagedRecord):
+    with suppress(CorruptRecord):
         if not any(record.kind in _REPUBLISHABLE for record in log.scan(lsn)):
             return None
     disk, start = plan.env.disk, log.point(lsn)
@@ -119,7 +119,7 @@ def save_tail(plan: OpenPartition, log: Log, lsn: int) -> str | None:
     tail = Log.open(disk, directory, plan.log_options, log_id=plan.identity.log_id)
     try:
         tail.reset(start)
-        with suppress(DamagedRecord):  # no other replica could repair it
+        with suppress(CorruptRecord):  # no other replica could repair it
             while tail.end_lsn < log.end_lsn:
                 tail.copy(log.raw(tail.end_lsn, _COPY_BYTES))
     finally:

@@ -17,7 +17,7 @@ class _Round:
 
 
 class Barriers:
-    """Runs `step` for everyone who calls `pass_one`; rounds do not overlap.
+    """Runs `step` for everyone who calls `wait`; rounds do not overlap.
 
     Whoever comes while one is under way waits for the next: that one began after it came.
     """
@@ -28,7 +28,7 @@ class Barriers:
         self._next: _Round | None = None
         self._running = trio.Lock()
 
-    async def pass_one(self) -> None:
+    async def wait(self) -> None:
         """Return when a step has succeeded that began after this call.
 
         Raises:

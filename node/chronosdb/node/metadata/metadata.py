@@ -14,19 +14,19 @@ from typing import Final, Protocol
 
 import trio
 
-from chronosdb.node.datadir.bootstrap_record import Charter
+from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
 from chronosdb.node.metadata import forwarding
 from chronosdb.node.metadata.barriers import Barriers
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.raft_channel import RaftChannel
-from chronosdb.node.peers.discovery import Introductions
-from chronosdb.node.peers.membership import Member, members_of, read_roster, write_roster
-from chronosdb.node.peers.peers import Expelled, Peers
-from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.peers.discovery import PeerDiscovery
+from chronosdb.node.peers.membership import PeerInfo, peers_of, read_peer_list, write_peer_list
+from chronosdb.node.peers.peers import Peers, RemovedFromCluster
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors as faults
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment, Listeners
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.raft import (
     ChangeVoters,
     ClusterView,
@@ -78,9 +78,9 @@ _SPARE_BYTES: Final = 1024 * 1024
 class Cluster:
     """What makes a node one of several."""
 
-    charter: Charter
+    bootstrap_record: BootstrapRecord
     peers: Peers
-    calls: Calls
+    calls: RpcEndpoint
     #: Where peers connect.
     listeners: Listeners
     options: Options | None = None
@@ -116,7 +116,7 @@ class Metadata:
         self._node_id = node_id
         self._cluster = cluster
         #: All other nodes; also those that the view does not show yet, after a restart.
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, PeerInfo] = {}
         try:
             self._replica = self._open(cluster)
         except StorageDamagedError as error:
@@ -163,9 +163,9 @@ class Metadata:
                 rng=env.random,
             )
         channel = RaftChannel(cluster.peers, self._deliver)
-        told = {**cluster.charter.peers, **cluster.named}
-        first = {name: Member(address) for name, address in told.items()}
-        self._members = first | read_roster(env.disk, f"{self._directory}/roster")
+        told = {**cluster.bootstrap_record.peers, **cluster.named}
+        first = {name: PeerInfo(address) for name, address in told.items()}
+        self._members = first | read_peer_list(env.disk, f"{self._directory}/roster")
         cluster.peers.watch(self._peer_up, self._peer_down)
         cluster.calls.serve("submit", self._serve_submit)
         cluster.calls.serve("transfer", self._serve_transfer)
@@ -174,8 +174,8 @@ class Metadata:
             env.disk,
             self._directory,
             node_id=self._node_id,
-            peers=tuple(cluster.charter.peers),
-            learner=cluster.charter.joins,
+            peers=tuple(cluster.bootstrap_record.peers),
+            learner=cluster.bootstrap_record.joins,
             transport=channel,
             clock=trio.current_time,
             rng=env.random,
@@ -231,15 +231,15 @@ class Metadata:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._cluster.calls.run)
             await nursery.start(self._cluster.peers.run, self._cluster.listeners)
-            nursery.start_soon(self._enroll, self._cluster.charter)
-            meeting = Introductions(self._cluster.calls, lambda: self._members, self._meet)
+            nursery.start_soon(self._enroll, self._cluster.bootstrap_record)
+            meeting = PeerDiscovery(self._cluster.calls, lambda: self._members, self._meet)
             nursery.start_soon(meeting.run, self._is_lost)
             await self._drive(_TICK_S, task_status)
 
     def _is_lost(self) -> bool:
         """Whether it may not know who leads: one that has no vote goes on believing in the last leader."""
         one = self._replica
-        return one.leader is None or not (one.ready and one.hears_leader)
+        return one.leader is None or not (one.ready and one.has_leader_contact)
 
     async def _drive(self, tick_s: float, task_status: trio.TaskStatus[None]) -> None:
         started, last_s = False, trio.current_time()
@@ -313,7 +313,7 @@ class Metadata:
         Raises:
             ChronosError: no leader was reached in time.
         """
-        await self._barriers.pass_one()
+        await self._barriers.wait()
         return self.view
 
     async def propagate(self) -> None:
@@ -323,8 +323,8 @@ class Metadata:
             return
 
         async def wait_for(node: str) -> None:
-            with suppress(CallFailed), trio.move_on_after(_PROPAGATE_S):
-                await cluster.calls.ask(node, "await_applied", index)
+            with suppress(RpcFailed), trio.move_on_after(_PROPAGATE_S):
+                await cluster.calls.request(node, "await_applied", index)
 
         async with trio.open_nursery() as nursery:
             for node in self._members:
@@ -364,8 +364,8 @@ class Metadata:
         elif leader is not None and self._cluster is not None:
             with trio.move_on_after(_ATTEMPT_S):
                 try:
-                    await self._cluster.calls.ask(leader, "transfer", to.encode())
-                except CallFailed as error:
+                    await self._cluster.calls.request(leader, "transfer", to.encode())
+                except RpcFailed as error:
                     logger.debug("transfer: %s", error)
         await trio.sleep(_RETRY_MIN_S)
 
@@ -402,8 +402,8 @@ class Metadata:
             return NotLeadingError("no leader is known")
         with trio.move_on_after(_ATTEMPT_S):
             try:
-                answer = await self._cluster.calls.ask(leader, "submit", encode(request))
-            except CallFailed as error:
+                answer = await self._cluster.calls.request(leader, "submit", encode(request))
+            except RpcFailed as error:
                 return OutcomeUnknownError(str(error))
             outcome, applied_index = forwarding.unpack(answer)
             if isinstance(outcome, Result):
@@ -415,7 +415,7 @@ class Metadata:
     async def _submit_here(self, request: Request) -> Outcome:
         if self._stopped:
             return OutcomeUnknownError("the metadata is closed")
-        reply = Reply[Outcome]()
+        reply = Future[Outcome]()
         self._replica.submit(request, reply.set)
         self._wake.set()
         return await reply.get()
@@ -458,19 +458,21 @@ class Metadata:
         self._founding = True
         replica.submit(self._request(ChangeVoters(replica.voters, 0)), founded)
 
-    async def _enroll(self, charter: Charter) -> None:
+    async def _enroll(self, bootstrap_record: BootstrapRecord) -> None:
         """Say where this node is, and which directory it has, until the cluster has heard it."""
         while True:
             try:
-                await self.submit(EnrollNode(self._node_id, charter.address, charter.birth))
+                await self.submit(
+                    EnrollNode(self._node_id, bootstrap_record.address, bootstrap_record.birth)
+                )
             except Conflict as error:
-                raise Expelled(str(error)) from None
+                raise RemovedFromCluster(str(error)) from None
             except ChronosError as error:
                 logger.info("not enrolled yet: %s", error)
             else:
                 return
 
-    def _meet(self, told: Mapping[str, Member]) -> None:
+    def _meet(self, told: Mapping[str, PeerInfo]) -> None:
         """Another node knows these: what this one knows itself goes first."""
         new = {name: one for name, one in told.items() if name not in self._members}
         new.pop(self._node_id, None)
@@ -478,17 +480,17 @@ class Metadata:
             logger.info("heard of other nodes: %s", ", ".join(sorted(new)))
             self._tell_peers(new)
 
-    def _tell_peers(self, told: Mapping[str, Member] | None = None) -> None:
+    def _tell_peers(self, told: Mapping[str, PeerInfo] | None = None) -> None:
         assert self._cluster is not None
         self._known = view = self._replica.view
-        members = members_of({**self._members, **(told or {})}, view.nodes)
+        members = peers_of({**self._members, **(told or {})}, view.nodes)
         me = members.pop(self._node_id, None)
         if me is not None and me.removed:
-            raise Expelled(f"node {self._node_id} was removed from the cluster for good")
+            raise RemovedFromCluster(f"node {self._node_id} was removed from the cluster for good")
         if members != self._members:
-            write_roster(self._env.disk, f"{self._directory}/roster", members)
+            write_peer_list(self._env.disk, f"{self._directory}/roster", members)
             self._members = members
-        self._cluster.peers.know(members)
+        self._cluster.peers.set_peers(members)
 
     def _deliver(self, peer: str, message: Message) -> None:
         if not self._stopped:

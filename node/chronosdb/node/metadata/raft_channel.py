@@ -27,9 +27,9 @@ class RaftChannel:
         """See `chronosdb.raft.Transport.send`."""
         return self._peers.send(peer, Channel.RAFT, msgspec.msgpack.encode(message))
 
-    def has_room(self, peer: str) -> bool:
-        """See `chronosdb.raft.Transport.has_room`."""
-        return self._peers.has_room(peer)
+    def has_capacity(self, peer: str) -> bool:
+        """See `chronosdb.raft.Transport.has_capacity`."""
+        return self._peers.has_capacity(peer)
 
     def _receive(self, peer: str, body: bytes) -> None:
         try:

@@ -16,7 +16,7 @@ import trio
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.datadir.identity import pin_level, read_identity
 from chronosdb.node.metadata.metadata import Cluster, Metadata
-from chronosdb.node.peers.rpc import CallFailed
+from chronosdb.node.peers.rpc import RpcFailed
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import LEVEL_SETTING, PutClusterSettings
 from chronosdb.wal import DataDir, DiskFull
@@ -175,8 +175,10 @@ class Finalizer:
         assert self._cluster is not None
         try:
             with trio.fail_after(_PIN_TIMEOUT_S):
-                error = await self._cluster.calls.ask(node, _PIN_METHOD, bytes([self._supported]))
-        except (CallFailed, trio.TooSlowError):
+                error = await self._cluster.calls.request(
+                    node, _PIN_METHOD, bytes([self._supported])
+                )
+        except (RpcFailed, trio.TooSlowError):
             raise Timeout(f"node {node} did not confirm the new feature level; try again") from None
         if error:
             raise Overloaded(error.decode(errors="replace"))

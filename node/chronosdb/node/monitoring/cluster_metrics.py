@@ -9,8 +9,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.monitoring.metric import Figure, figure
-from chronosdb.node.replication.replica_manager import Copies, CopyStatus
+from chronosdb.node.monitoring.metric import Metric, single_metric
+from chronosdb.node.replication.replica_manager import ReplicaManager, ReplicaStatus
 from chronosdb.raft import ClusterView, TopicInfo
 
 #: Partitions whose copies have numbers of their own; those of others are added up.
@@ -22,7 +22,7 @@ _STEP: Final = 64
 
 
 @dataclass(slots=True)
-class CopyCounts:
+class ReplicaCounts:
     """All copies on one node, counted."""
 
     roles: Counter[str] = field(default_factory=Counter)
@@ -34,7 +34,7 @@ class CopyCounts:
     in_sync: int = 0
     wanted: int = 0
 
-    def add(self, status: CopyStatus, info: TopicInfo, partition: int) -> None:
+    def add(self, status: ReplicaStatus, info: TopicInfo, partition: int) -> None:
         """Take one more into account."""
         self.roles[status.role] += 1
         if status.role != "leader":
@@ -50,11 +50,11 @@ class CopyCounts:
             self.lags[key] = self.lags.get(key, 0) + nbytes
 
 
-async def count_copies(copies: Copies, view: ClusterView) -> CopyCounts:
+async def count_replicas(replica_manager: ReplicaManager, view: ClusterView) -> ReplicaCounts:
     """Count what is held; others get their turn in between."""
-    counts = CopyCounts()
-    for number, identity in enumerate(copies.held(), 1):
-        status, info = copies.status(identity), view.topics.get(identity.topic)
+    counts = ReplicaCounts()
+    for number, identity in enumerate(replica_manager.held(), 1):
+        status, info = replica_manager.status(identity), view.topics.get(identity.topic)
         if status is not None and info is not None and info.id == identity.topic_id:
             counts.add(status, info, identity.partition)
         if number % _STEP == 0:
@@ -62,36 +62,41 @@ async def count_copies(copies: Copies, view: ClusterView) -> CopyCounts:
     return counts
 
 
-def copy_figures(counts: CopyCounts) -> Sequence[Figure]:
+def replica_metrics(counts: ReplicaCounts) -> Sequence[Metric]:
     """The figures of copies."""
     roles = [((role,), float(counts.roles[role])) for role in _ROLES]
     lags = [(key, float(nbytes)) for key, nbytes in counts.lags.items()]
     return [
-        Figure(
+        Metric(
             "copies",
             "Copies of partitions on this node; `damaged` are those that wait to be mended.",
             ["role"],
             roles,
         ),
-        Figure(
+        Metric(
             "copy_lag_bytes",
             "By how much of the log a follower is behind this node, which leads.",
             ["topic", "partition", "node"],
             lags,
         ),
-        figure(
+        single_metric(
             "partitions_behind",
             "Partitions led here that have fewer copies in sync than they should have.",
             counts.behind,
         ),
-        figure("copies_in_sync", "Copies in sync, of what is led here.", counts.in_sync),
-        figure("copies_wanted", "Copies that there are to be, of what is led here.", counts.wanted),
+        single_metric("copies_in_sync", "Copies in sync, of what is led here.", counts.in_sync),
+        single_metric(
+            "copies_wanted", "Copies that there are to be, of what is led here.", counts.wanted
+        ),
     ]
 
 
-def node_figures(facts: Mapping[str, float]) -> Sequence[Figure]:
+def node_metrics(facts: Mapping[str, float]) -> Sequence[Metric]:
     """The figures of the node itself; `facts` has a value for each."""
-    return [figure(name, text, facts[name], counts=counts) for name, text, counts in _NODE_FIGURES]
+    return [
+        single_metric(name, text, facts[name], counts=counts)
+        for name, text, counts in _NODE_FIGURES
+    ]
 
 
 _NODE_FIGURES: Final = (

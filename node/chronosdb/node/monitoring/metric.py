@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
+class Metric:
     """A gauge, or with `counts` a counter, of one or several values."""
 
     name: str
@@ -18,6 +18,6 @@ class Figure:
     counts: bool = False
 
 
-def figure(name: str, text: str, value: float, *, counts: bool = False) -> Figure:
+def single_metric(name: str, text: str, value: float, *, counts: bool = False) -> Metric:
     """One without labels."""
-    return Figure(name, text, samples=(((), value),), counts=counts)
+    return Metric(name, text, samples=(((), value),), counts=counts)

@@ -19,13 +19,15 @@ from prometheus_client.metrics_core import (
     GaugeMetricFamily,
     HistogramMetricFamily,
     InfoMetricFamily,
-    Metric,
+)
+from prometheus_client.metrics_core import (
+    Metric as MetricFamily,
 )
 from prometheus_client.registry import Collector
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.monitoring.loop_lag import LoopLag
-from chronosdb.node.monitoring.metric import Figure
+from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.readings import Reading, Traffic, combined, read_topics
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.writing.counters import DiskCounters
@@ -139,7 +141,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
 )
 
 
-class Metrics:
+class PrometheusExporter:
     """Answers scrapes, one at a time."""
 
     def __init__(
@@ -150,14 +152,14 @@ class Metrics:
         version: str,
         traffic: Callable[[], Traffic],
         loop_lag: LoopLag,
-        figures: Callable[[], Awaitable[Sequence[Figure]]],
+        extra_metrics: Callable[[], Awaitable[Sequence[Metric]]],
     ) -> None:
         self._env = env
         self._broker = broker
         self._version = version
         self._traffic = traffic
         self._loop_lag = loop_lag
-        self._figures = figures
+        self._extra_metrics = extra_metrics
         self._turn = trio.Lock()
         # A registry of our own: nothing else in this process can add to it.
         self._process = CollectorRegistry()
@@ -169,7 +171,7 @@ class Metrics:
         async with self._turn:
             topics = await read_topics(self._broker, self._env.clock.now_ms())
             node = [
-                *_of_disk(self._broker.tally.disk),
+                *_of_disk(self._broker.node_counters.disk),
                 _info("build", "The version that runs.", {"version": self._version}),
                 *_traffic(self._traffic()),
                 _seconds(
@@ -177,7 +179,7 @@ class Metrics:
                     "How much too late the event loop woke a task that slept for 100 ms.",
                     self._loop_lag.seconds,
                 ),
-                *map(_family, await self._figures()),
+                *map(_family, await self._extra_metrics()),
             ]
             return await self._env.threads.run(page, topics, chain(node, self._process.collect()))
 
@@ -185,14 +187,14 @@ class Metrics:
 class _Families(Collector):
     """Metrics that are known already, as the library wants them."""
 
-    def __init__(self, families: Iterable[Metric]) -> None:
+    def __init__(self, families: Iterable[MetricFamily]) -> None:
         self._families = families
 
-    def collect(self) -> Iterable[Metric]:
+    def collect(self) -> Iterable[MetricFamily]:
         return self._families
 
 
-def page(topics: Sequence[Reading], others: Iterable[Metric]) -> bytes:
+def page(topics: Sequence[Reading], others: Iterable[MetricFamily]) -> bytes:
     """The text, of topics and of what is not by topic. With many topics this takes a while."""
     shown = [*topics[:TOPICS_MAX]]
     if len(topics) > TOPICS_MAX:
@@ -200,12 +202,12 @@ def page(topics: Sequence[Reading], others: Iterable[Metric]) -> bytes:
     return generate_latest(_Families(chain(_of_topics(shown), others)))
 
 
-def figures_page(figures: Iterable[Figure]) -> bytes:
+def metrics_page(figures: Iterable[Metric]) -> bytes:
     """The text of figures alone."""
     return generate_latest(_Families(map(_family, figures)))
 
 
-def _of_topics(readings: Sequence[Reading]) -> Iterator[Metric]:
+def _of_topics(readings: Sequence[Reading]) -> Iterator[MetricFamily]:
     for name, text, count in _COUNTERS:
         counter = CounterMetricFamily(f"chronosdb_{name}", text, labels=["topic"])
         for reading in readings:
@@ -221,7 +223,7 @@ def _of_topics(readings: Sequence[Reading]) -> Iterator[Metric]:
     yield _lateness(readings)
 
 
-def _refused(readings: Sequence[Reading]) -> Metric:
+def _refused(readings: Sequence[Reading]) -> MetricFamily:
     family = CounterMetricFamily(
         "chronosdb_publishes_refused",
         "Batches that were refused, by error code.",
@@ -234,7 +236,7 @@ def _refused(readings: Sequence[Reading]) -> Metric:
     return family
 
 
-def _settled(readings: Sequence[Reading]) -> Metric:
+def _settled(readings: Sequence[Reading]) -> MetricFamily:
     family = CounterMetricFamily(
         "chronosdb_deliveries_settled",
         "Deliveries that are over, each once per group, by reason.",
@@ -247,7 +249,7 @@ def _settled(readings: Sequence[Reading]) -> Metric:
     return family
 
 
-def _lateness(readings: Sequence[Reading]) -> Metric:
+def _lateness(readings: Sequence[Reading]) -> MetricFamily:
     family = HistogramMetricFamily(
         "chronosdb_delivery_lateness_seconds",
         "How long after its due time an event was first sent to a group.",
@@ -259,7 +261,7 @@ def _lateness(readings: Sequence[Reading]) -> Metric:
     return family
 
 
-def _of_disk(counters: DiskCounters) -> Iterator[Metric]:
+def _of_disk(counters: DiskCounters) -> Iterator[MetricFamily]:
     group_bytes = HistogramMetricFamily(
         "chronosdb_wal_group_bytes",
         "Bytes appended to a log with one write; the sum is everything that was appended.",
@@ -272,7 +274,7 @@ def _of_disk(counters: DiskCounters) -> Iterator[Metric]:
     )
 
 
-def _traffic(traffic: Traffic) -> Iterator[Metric]:
+def _traffic(traffic: Traffic) -> Iterator[MetricFamily]:
     yield GaugeMetricFamily(
         "chronosdb_connections", "Clients connected.", value=traffic.connections
     )
@@ -283,7 +285,7 @@ def _traffic(traffic: Traffic) -> Iterator[Metric]:
     )
 
 
-def _family(one: Figure) -> Metric:
+def _family(one: Metric) -> MetricFamily:
     name = f"chronosdb_{one.name}"
     family: CounterMetricFamily | GaugeMetricFamily
     family = (CounterMetricFamily if one.counts else GaugeMetricFamily)(
@@ -294,11 +296,11 @@ def _family(one: Figure) -> Metric:
     return family
 
 
-def _info(name: str, text: str, labels: dict[str, str]) -> Metric:
+def _info(name: str, text: str, labels: dict[str, str]) -> MetricFamily:
     return InfoMetricFamily(f"chronosdb_{name}", text, value=labels)
 
 
-def _seconds(name: str, text: str, histogram: Histogram) -> Metric:
+def _seconds(name: str, text: str, histogram: Histogram) -> MetricFamily:
     family = HistogramMetricFamily(f"chronosdb_{name}_seconds", text)
     family.add_metric([], *_buckets(histogram))
     return family

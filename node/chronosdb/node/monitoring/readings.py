@@ -94,7 +94,7 @@ async def read_topics(broker: Broker, now_ms: int) -> list[Reading]:
     Each partition is read at one moment, several not: others get their turn in between.
     """
     topics = [
-        (info, len(broker.unused(info.name)), broker.tally.of(info.id))
+        (info, len(broker.unopened(info.name)), broker.node_counters.of(info.id))
         for info in sorted(broker.topics(), key=lambda info: info.id)
     ]
     partitions = broker.open_partitions()

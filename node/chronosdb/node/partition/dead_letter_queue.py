@@ -18,7 +18,7 @@ _LETTER_BYTES: Final = 160
 _decode: Final = msgspec.msgpack.Decoder(list[DeadLetter]).decode
 
 
-class LetterQueue:
+class DeadLetterQueue:
     """First in, first out. Only the letters at both ends are objects; the others take a few bytes."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.stored.delivery import deliveries, positions_of
-from chronosdb.node.partition.stored.expiry import Sieve
+from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.node.partition.writing import proposals
@@ -53,7 +53,7 @@ class Member(Protocol):
     #: The client's number for the subscription.
     subscription: int
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         """How many events may be sent now."""
         ...
 
@@ -115,7 +115,7 @@ class _Group:
         """A member with room, each in turn."""
         for _ in range(len(self.members)):
             self.turn = (self.turn + 1) % len(self.members)
-            if self.members[self.turn].room() > 0:
+            if self.members[self.turn].capacity() > 0:
                 return self.members[self.turn]
         return None
 
@@ -421,8 +421,8 @@ class Dispatcher:
             if taken >= _TURN:
                 self.wake()
                 return True
-            sieve = Sieve(log_ms, now_ms)
-            grants = group.queue.take(member.id, min(_STEP, member.room()), end, now_ms)
+            sieve = ExpiryFilter(log_ms, now_ms)
+            grants = group.queue.take(member.id, min(_STEP, member.capacity()), end, now_ms)
             upto = sum(grant.stop - grant.start for grant in grants)
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.untake(grants, 0, now_ms)
@@ -441,7 +441,7 @@ class Dispatcher:
             for frame, due_ms, so_far in frames:
                 member.deliver(frame, len(due_ms))
                 self._counters.sent(frame, due_ms)
-                if so_far < upto and not member.room():
+                if so_far < upto and not member.capacity():
                     # However large the events are: so much is on its way to a client, and no more.
                     break
             else:

@@ -15,7 +15,7 @@ from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition, max_batch_bytes, open_log
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
-from chronosdb.node.partition.trimming.trimmer import FOR_EVER, RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, RetentionLimits
 from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.views.timer_memory import TimerMemory
@@ -23,14 +23,14 @@ from chronosdb.node.partition.writing.acks import Replication
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.wal import DamagedRecord, KeyValue, Log, LogOptions, OutOfRange
+from chronosdb.wal import CorruptRecord, KeyValue, Log, LogOptions, OutOfRange
 
 #: The newest epochs whose fingerprints are read when a replica opens, at one small read each.
 _FINGERPRINTS: Final = 16
 
 
 @dataclass(slots=True)
-class OpenCopy:
+class OpenReplica:
     """A log and what is known from it."""
 
     log: Log
@@ -54,7 +54,7 @@ class OpenPartition:
     on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
     #: Its topic's on this node: they go on from one leader's term to the next.
     counters: Counters = field(default_factory=Counters)
-    retention: RetentionLimits = FOR_EVER
+    retention: RetentionLimits = KEEP_FOREVER
     timer_memory: TimerMemory | None = None
 
     def open(self) -> Partition:
@@ -73,7 +73,7 @@ class OpenPartition:
             timer_memory=self.timer_memory,
         )
 
-    def open_copy(self, committed_lsn: int = 0) -> OpenCopy:
+    def open_replica(self, committed_lsn: int = 0) -> OpenReplica:
         """The log, its state up to what is committed, and its reigns. Blocks.
 
         Raises:
@@ -94,18 +94,18 @@ class OpenPartition:
         )
         try:
             state.recover(min(committed_lsn, log.end_lsn))
-            epochs = EpochHistory(state.epochs.reigns)
-            for reign in epochs.reigns[-_FINGERPRINTS:]:
-                with suppress(DamagedRecord, OutOfRange):
+            epochs = EpochHistory(state.epochs.epoch_starts)
+            for reign in epochs.epoch_starts[-_FINGERPRINTS:]:
+                with suppress(CorruptRecord, OutOfRange):
                     epochs.fingerprints[reign.epoch] = fingerprint(log.read(reign.lsn))
             for record in log.scan(state.applied_lsn):
                 epochs.note_record(record)
-        except DamagedRecord:
+        except CorruptRecord:
             log.close()
             raise
-        return OpenCopy(log, state, epochs)
+        return OpenReplica(log, state, epochs)
 
-    def serve(self, copy: OpenCopy, replication: Replication) -> Partition:
+    def serve(self, copy: OpenReplica, replication: Replication) -> Partition:
         """A partition that leads, of a copy that has applied all of its log."""
         assert copy.state.applied_lsn == copy.log.end_lsn
         # Since it last led, this copy may have been made anew, after a leader that had lost some of it.

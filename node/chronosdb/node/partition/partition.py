@@ -17,12 +17,12 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.reader import first_since
-from chronosdb.node.partition.trimming.trimmer import FOR_EVER, RetentionLimits, Retirement
-from chronosdb.node.partition.views.event_state import Standing, standing
+from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, LogTrimmer, RetentionLimits
+from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing import proposals
-from chronosdb.node.partition.writing.acks import Acks, Replication, unless_damaged
+from chronosdb.node.partition.writing.acks import Acks, Replication, unless_corrupt
 from chronosdb.node.partition.writing.changes import (
     CancelManyProposal,
     ChangeOutcome,
@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 class Found:
     """An event looked up by id."""
 
-    state: Standing
+    state: EventState
     offset: int
     #: The time to which it was rescheduled, if it was.
     moved_ms: int | None
@@ -111,7 +111,7 @@ class Partition:
             on_dead_letters=lambda letters: on_dead_letters(self, letters),
         )
         self.committer.on_fired = self.dispatcher.wake
-        self.retirement = Retirement(
+        self.trimmer = LogTrimmer(
             env.threads,
             log,
             state,
@@ -136,7 +136,7 @@ class Partition:
         options: CommitOptions,
         on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None],
         counters: Counters,
-        retention: RetentionLimits = FOR_EVER,
+        retention: RetentionLimits = KEEP_FOREVER,
         timer_memory: TimerMemory | None = None,
     ) -> Partition:
         """Open or create the log and bring the views up to its end. Blocks: call it in a thread.
@@ -182,7 +182,7 @@ class Partition:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                unless_damaged, self._replication, partial(self.dispatcher.run, nursery)
+                unless_corrupt, self._replication, partial(self.dispatcher.run, nursery)
             )
             nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
             task_status.started()
@@ -222,12 +222,12 @@ class Partition:
         self._acks = Acks(options.acks)
         limits = Limits(self.id.topic, options.max_delay_ms, options.max_pending)
         self.committer.reconfigure(options, limits)
-        self.retirement.reconfigure(retention, options.dedup_window_ms)
+        self.trimmer.reconfigure(retention, options.dedup_window_ms)
 
     def stop(self) -> None:
         """Answer what is queued, save the views, close the log; `run` returns then."""
         self._stopping = True
-        self.retirement.stop()
+        self.trimmer.stop()
         self.dispatcher.stop()
         self.committer.stop()
 
@@ -237,7 +237,7 @@ class Partition:
         `serve` returns when the log is closed.
         """
         self._stopping = True
-        self.retirement.stop()
+        self.trimmer.stop()
         self.dispatcher.stop()
         self.committer.depose(error)
 
@@ -325,7 +325,9 @@ class Partition:
         if known is None or known[0] is None:
             return None
         offset = known[0]
-        return Found(standing(self.state.timers, offset), offset, self.state.timers.due_of(offset))
+        return Found(
+            event_state(self.state.timers, offset), offset, self.state.timers.due_of(offset)
+        )
 
     def change(self, message_id: bytes, due_ms: int | None, outcome: ChangeOutcome) -> None:
         """Cancel an event (`due_ms` None), or let it be due at another time.
@@ -351,7 +353,7 @@ class Partition:
             await self.committer.run()
             nursery.cancel_scope.cancel()
         self.events.close()
-        async with self.retirement.passing:
+        async with self.trimmer.passing:
             # In a thread: of a topic that is deleted hundreds may close at a time, with some fsyncs each.
             with trio.CancelScope(shield=True):
                 await self._threads.run(self._log.close)

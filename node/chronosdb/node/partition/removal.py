@@ -44,7 +44,7 @@ def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: P
     disk.fsync_dir(data_dir.partitions)
 
 
-def is_going(disk: Disk, directory: str) -> bool:
+def is_being_removed(disk: Disk, directory: str) -> bool:
     """Whether a partition's folder is being removed, or has been."""
     return disk.exists(directory + _NOTE) or not disk.exists(directory)
 
@@ -70,7 +70,9 @@ def remove_orphans(
         if identity is None:
             continue
         topic = known.get(identity.topic_id)
-        if topic is not None and (node_id is None or is_held(topic, identity.partition, node_id)):
+        if topic is not None and (
+            node_id is None or has_replica(topic, identity.partition, node_id)
+        ):
             continue
         if identity.topic_id >= cluster.next_topic_id:
             logger.warning("the metadata knows nothing of partition folder %s; left alone", name)
@@ -80,7 +82,7 @@ def remove_orphans(
         remove_partition(disk, data_dir, views, identity)
 
 
-def is_held(topic: TopicInfo, partition: int, node_id: str) -> bool:
+def has_replica(topic: TopicInfo, partition: int, node_id: str) -> bool:
     """Whether a node has a replica; what has none yet, any node may take."""
     if partition >= topic.partitions:
         return False

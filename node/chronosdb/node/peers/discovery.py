@@ -13,25 +13,25 @@ from typing import Final
 import msgspec
 import trio
 
-from chronosdb.node.peers.membership import Member
-from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.peers.membership import PeerInfo
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.wire.unreadable import UNREADABLE
 
 logger = logging.getLogger(__name__)
 
 #: Longer than the cluster takes to elect: as a rule nobody is asked.
 _PATIENCE_S: Final = 1.0
-_DECODER: Final = msgspec.msgpack.Decoder(dict[str, Member])
+_DECODER: Final = msgspec.msgpack.Decoder(dict[str, PeerInfo])
 
 
-class Introductions:
+class PeerDiscovery:
     """Of one node: asks, and answers."""
 
     def __init__(
         self,
-        calls: Calls,
-        known: Callable[[], Mapping[str, Member]],
-        meet: Callable[[Mapping[str, Member]], None],
+        calls: RpcEndpoint,
+        known: Callable[[], Mapping[str, PeerInfo]],
+        meet: Callable[[Mapping[str, PeerInfo]], None],
     ) -> None:
         self._calls = calls
         self._known = known
@@ -49,8 +49,8 @@ class Introductions:
     async def _ask(self, node: str) -> None:
         with trio.move_on_after(_PATIENCE_S):
             try:
-                told = _DECODER.decode(await self._calls.ask(node, "roster", b""))
-            except (CallFailed, *UNREADABLE) as error:
+                told = _DECODER.decode(await self._calls.request(node, "roster", b""))
+            except (RpcFailed, *UNREADABLE) as error:
                 logger.debug("%s does not say whom it knows: %s", node, error)
             else:
                 self._meet(told)

@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.frames import FRAME_BYTES_MAX
-from chronosdb.node.peers.rpc import CallFailed, Calls
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors
 from chronosdb.raft import ClusterView, NodeState
 from chronosdb.wal import WalError
@@ -32,7 +32,7 @@ from chronosdb.wire.errors import (
 logger = logging.getLogger(__name__)
 
 #: How long a node has to answer, unless its asker says otherwise.
-ANSWER_MS: Final = 3_000
+RESPONSE_TIMEOUT_MS: Final = 3_000
 #: What a call adds to its body.
 _CALL_BYTES: Final = 4096
 
@@ -44,7 +44,7 @@ Handler = Callable[[str, Any], Awaitable[m.Message]]
 class Fanout:
     """One node's questions to the others, and its answers to theirs."""
 
-    def __init__(self, me: str, view: Callable[[], ClusterView], calls: Calls) -> None:
+    def __init__(self, me: str, view: Callable[[], ClusterView], calls: RpcEndpoint) -> None:
         self.me = me
         self._view = view
         self._calls = calls
@@ -56,18 +56,23 @@ class Fanout:
         may = {NodeState.ALIVE, NodeState.DRAINING, NodeState.LOST}
         return sorted({name for name, node in self._view().nodes.items() if node.state in may})
 
-    def stays(self, node: str) -> bool:
+    def has_node(self, node: str) -> bool:
         """Whether a node has not been removed."""
         known = self._view().nodes.get(node)
         return known is None or not known.has_left
 
-    def answer(self, kind: type[Q], handler: Callable[[str, Q], Awaitable[m.Message]]) -> None:
+    def serve(self, kind: type[Q], handler: Callable[[str, Q], Awaitable[m.Message]]) -> None:
         """Answer questions of this kind with what `handler(who asks, message)` returns or raises."""
         assert kind not in self._handlers, kind
         self._handlers[kind] = handler
 
-    async def ask(
-        self, node: str, message: m.Message, answer: type[A], *, within_ms: int = ANSWER_MS
+    async def request(
+        self,
+        node: str,
+        message: m.Message,
+        answer: type[A],
+        *,
+        within_ms: int = RESPONSE_TIMEOUT_MS,
     ) -> A:
         """What `node` answers, which may be this one.
 
@@ -79,36 +84,43 @@ class Fanout:
         with trio.move_on_after(within_ms / 1000):
             if node == self.me:
                 return _expected(node, answer, await self._answer(self.me, message))
-            question = f.encode(f.Question(within_ms, cast("f.Asked", message)))
+            question = f.encode(f.RequestEnvelope(within_ms, cast("f.PeerRequest", message)))
             _check_size(question)
             try:
-                reply = f.decode_answer(node, await self._calls.ask(node, "request", question))
-            except CallFailed as error:
+                reply = f.decode_response(
+                    node, await self._calls.request(node, "request", question)
+                )
+            except RpcFailed as error:
                 raise Timeout(f"{error}; try again") from None
             return _expected(node, answer, reply)
         raise Timeout(f"node {node} did not answer within {within_ms} ms; try again")
 
-    async def everyone(
-        self, message: m.Message, answer: type[A], *, within_ms: int = ANSWER_MS
+    async def request_all(
+        self, message: m.Message, answer: type[A], *, within_ms: int = RESPONSE_TIMEOUT_MS
     ) -> dict[str, A | ChronosError]:
         """What each of `nodes` answers, or why it does not; all are asked at once."""
         return await self.each(self.nodes(), message, answer, within_ms=within_ms)
 
     async def each(
-        self, nodes: list[str], message: m.Message, answer: type[A], *, within_ms: int = ANSWER_MS
+        self,
+        nodes: list[str],
+        message: m.Message,
+        answer: type[A],
+        *,
+        within_ms: int = RESPONSE_TIMEOUT_MS,
     ) -> dict[str, A | ChronosError]:
-        """As `everyone`, of these nodes."""
+        """As `request_all`, of these nodes."""
         answers: dict[str, A | ChronosError] = {}
 
-        async def ask(node: str) -> None:
+        async def collect(node: str) -> None:
             try:
-                answers[node] = await self.ask(node, message, answer, within_ms=within_ms)
+                answers[node] = await self.request(node, message, answer, within_ms=within_ms)
             except ChronosError as error:
                 answers[node] = error
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
-                nursery.start_soon(ask, node)
+                nursery.start_soon(collect, node)
         return dict(sorted(answers.items()))
 
     async def _answer(self, asker: str, message: m.Message) -> m.Message:
@@ -119,7 +131,7 @@ class Fanout:
             return await handler(asker, message)
         except WalError as error:
             logger.warning("a request of node %s failed in the log: %s", asker, error)
-            raise errors.of_log(error) from None
+            raise errors.from_log_error(error) from None
 
     async def _serve(self, peer: str, body: bytes) -> bytes:
         reply = f.encode(await self._reply(peer, body))
@@ -131,7 +143,7 @@ class Fanout:
 
     async def _reply(self, peer: str, body: bytes) -> m.Message:
         try:
-            question = f.decode_question(peer, body)
+            question = f.decode_request(peer, body)
         except ProtocolError as error:
             return _failed(error)
         with trio.move_on_after(question.within_ms / 1000):

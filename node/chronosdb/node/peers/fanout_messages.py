@@ -55,7 +55,7 @@ class GroupParts(Message, frozen=True, array_like=True, tag=202):
     groups: list[GroupPart]
 
 
-class ClaimGroup(Message, frozen=True, array_like=True, tag=203):
+class LockGroup(Message, frozen=True, array_like=True, tag=203):
     """Nobody is to join this group here for `for_ms`, unless it has members and not `force`."""
 
     topic: Name
@@ -65,13 +65,13 @@ class ClaimGroup(Message, frozen=True, array_like=True, tag=203):
     force: bool
 
 
-class Claimed(Message, frozen=True, array_like=True, tag=204):
+class GroupLocked(Message, frozen=True, array_like=True, tag=204):
     """Who takes part here. If anyone, and there was no `force`, the group is not claimed."""
 
     members: list[str]
 
 
-class ReleaseGroup(Message, frozen=True, array_like=True, tag=205):
+class UnlockGroup(Message, frozen=True, array_like=True, tag=205):
     """That change of the group is over. Done."""
 
     topic: Name
@@ -79,7 +79,7 @@ class ReleaseGroup(Message, frozen=True, array_like=True, tag=205):
     token: Token
 
 
-class MoveGroup(Message, frozen=True, array_like=True, tag=206):
+class ResetCursors(Message, frozen=True, array_like=True, tag=206):
     """Let a claimed group begin again in those of `partitions` that are led here. GroupMoved.
 
     With `dry_run` it need not be claimed, and nothing moves.
@@ -114,7 +114,7 @@ class ReadNode(Message, frozen=True, array_like=True, tag=220):
     topic: Name | None
 
 
-class Heard(Struct, frozen=True, array_like=True):
+class HeartbeatStatus(Struct, frozen=True, array_like=True):
     """What the controller heard of a node: how long ago, and by how much its clock is ahead."""
 
     node: str
@@ -134,7 +134,7 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
     """What it knows; `heard` is empty unless it leads the metadata."""
 
     version: str
-    heard: list[Heard]
+    heard: list[HeartbeatStatus]
     lags: list[Lag]
     #: The problems that only this node can see.
     problems: tuple[m.Problem, ...] = ()
@@ -143,7 +143,7 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
     calendar: str = ""
 
 
-Asked: TypeAlias = (
+PeerRequest: TypeAlias = (
     m.Publish
     | m.Change
     | m.DescribeGroup
@@ -152,13 +152,13 @@ Asked: TypeAlias = (
     | m.DeleteSchedule
     | PublishOccurrence
     | ListGroupParts
-    | ClaimGroup
-    | ReleaseGroup
-    | MoveGroup
+    | LockGroup
+    | UnlockGroup
+    | ResetCursors
     | EndGroup
     | ReadNode
 )
-Answered: TypeAlias = (
+PeerResponse: TypeAlias = (
     m.Done
     | m.Failed
     | m.Published
@@ -167,7 +167,7 @@ Answered: TypeAlias = (
     | m.GroupMoved
     | m.ScheduleReply
     | GroupParts
-    | Claimed
+    | GroupLocked
     | GroupEnded
     | NodeReading
 )
@@ -176,24 +176,24 @@ Answered: TypeAlias = (
 NO_REQUEST: Final = 0
 
 
-class Question(Struct, frozen=True, array_like=True):
+class RequestEnvelope(Struct, frozen=True, array_like=True):
     """A message, and for how long whoever asks will wait for its answer."""
 
     within_ms: Limit
-    message: Asked
+    message: PeerRequest
 
 
 encode = msgspec.msgpack.Encoder().encode
-_question = msgspec.msgpack.Decoder(Question)
-_answer: Final[msgspec.msgpack.Decoder[m.Message]] = msgspec.msgpack.Decoder(Answered)
+_question = msgspec.msgpack.Decoder(RequestEnvelope)
+_answer: Final[msgspec.msgpack.Decoder[m.Message]] = msgspec.msgpack.Decoder(PeerResponse)
 
 
-def decode_question(node: str, body: bytes) -> Question:
+def decode_request(node: str, body: bytes) -> RequestEnvelope:
     """What a node asks. Raises ProtocolError: these bytes ask nothing."""
     return _decoded(_question, node, body)
 
 
-def decode_answer(node: str, body: bytes) -> m.Message:
+def decode_response(node: str, body: bytes) -> m.Message:
     """What a node answers. Raises ProtocolError: these bytes are no answer."""
     return _decoded(_answer, node, body)
 

@@ -91,7 +91,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
     level: _Level = 0
 
 
-class Sorry(msgspec.Struct, frozen=True, array_like=True, tag="sorry"):
+class Rejection(msgspec.Struct, frozen=True, array_like=True, tag="sorry"):
     """The acceptor's answer otherwise. Proves nothing: anyone can say so."""
 
     refusal: _Id
@@ -113,7 +113,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, tag="verdict"):
 
 
 @dataclass(frozen=True, slots=True)
-class Self:
+class LocalNode:
     """Who a node is to its peers."""
 
     cluster_id: str
@@ -133,17 +133,17 @@ class Keys:
     acceptor: bytes
 
 
-class Judge(Protocol):
+class PeerValidator(Protocol):
     """Knows the nodes of the cluster."""
 
     def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
         """Note the level that an authenticated node supports; return why it is refused, or None."""
 
 
-class Dialling:
+class OutboundHandshake:
     """The dialler's side of one handshake."""
 
-    def __init__(self, me: Self, receiver: str, judge: Judge, nonce: bytes) -> None:
+    def __init__(self, me: LocalNode, receiver: str, judge: PeerValidator, nonce: bytes) -> None:
         self._me = me
         self._receiver = receiver
         self._judge = judge
@@ -162,7 +162,7 @@ class Dialling:
             BadFrame: it makes no sense.
         """
         answer = _decoded(frame, _CHALLENGE)
-        if isinstance(answer, Sorry):
+        if isinstance(answer, Rejection):
             raise Refused(_refusal(answer.refusal), answer.text)
         self._birth, self._level = answer.birth, answer.level
         self._transcript = _transcript(self.hello, frame)
@@ -176,7 +176,7 @@ class Dialling:
             BadFrame: it makes no sense.
         """
         answer = _decoded(frame, _VERDICT)
-        if isinstance(answer, Sorry):
+        if isinstance(answer, Rejection):
             raise Refused(_refusal(answer.refusal), answer.text)
         text = f"{answer.refusal}:{answer.text}".encode()
         expected = _mac(self._me.secret, "acceptor", self._transcript + text)
@@ -190,10 +190,10 @@ class Dialling:
         return _keys(self._me.secret, self._transcript)
 
 
-class Answering:
+class InboundHandshake:
     """The acceptor's side of one handshake."""
 
-    def __init__(self, me: Self, judge: Judge, nonce: bytes) -> None:
+    def __init__(self, me: LocalNode, judge: PeerValidator, nonce: bytes) -> None:
         self._me = me
         self._judge = judge
         self._nonce = nonce
@@ -256,9 +256,13 @@ class Answering:
 
 _T = TypeVar("_T")
 _HELLO = msgspec.msgpack.Decoder(Hello)
-_CHALLENGE: msgspec.msgpack.Decoder[Challenge | Sorry] = msgspec.msgpack.Decoder(Challenge | Sorry)
+_CHALLENGE: msgspec.msgpack.Decoder[Challenge | Rejection] = msgspec.msgpack.Decoder(
+    Challenge | Rejection
+)
 _PROOF = msgspec.msgpack.Decoder(Proof)
-_VERDICT: msgspec.msgpack.Decoder[Verdict | Sorry] = msgspec.msgpack.Decoder(Verdict | Sorry)
+_VERDICT: msgspec.msgpack.Decoder[Verdict | Rejection] = msgspec.msgpack.Decoder(
+    Verdict | Rejection
+)
 
 
 def _decoded(frame: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
@@ -269,7 +273,7 @@ def _decoded(frame: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
 
 
 def _sorry(refusal: Refusal, text: str) -> Refused:
-    answer = msgspec.msgpack.encode(Sorry(refusal, text[:_REASON_CHARACTERS_MAX]))
+    answer = msgspec.msgpack.encode(Rejection(refusal, text[:_REASON_CHARACTERS_MAX]))
     return Refused(refusal, text, answer=answer)
 
 

@@ -15,7 +15,13 @@ from typing import Final
 import trio
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
-from chronosdb.node.peers.handshake import Dialling, Judge, Keys, Refused, Self
+from chronosdb.node.peers.handshake import (
+    Keys,
+    LocalNode,
+    OutboundHandshake,
+    PeerValidator,
+    Refused,
+)
 from chronosdb.node.peers.outbox import Outbox
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.addresses import split_address
@@ -36,13 +42,13 @@ _GOOD_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class LinkOwner:
+class LinkContext:
     """What a link needs of the node."""
 
-    me: Self
+    me: LocalNode
     #: Where others are, by name, as this start was told. They may have moved since they were heard of.
     told: Mapping[str, str]
-    judge: Judge
+    judge: PeerValidator
     network: Network
     random: Callable[[], float]
     random_bytes: Callable[[int], bytes]
@@ -54,7 +60,7 @@ class LinkOwner:
 class Link:
     """Sends to one peer while it can be reached."""
 
-    def __init__(self, owner: LinkOwner, peer: str, address: str) -> None:
+    def __init__(self, owner: LinkContext, peer: str, address: str) -> None:
         self._owner = owner
         self._peer = peer
         self.address = address
@@ -72,9 +78,9 @@ class Link:
         return self._outbox is not None
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether something large may be sent."""
-        return self._outbox is not None and self._outbox.has_room
+        return self._outbox is not None and self._outbox.has_capacity
 
     def send(self, channel: int, body: bytes) -> bool:
         """Send a frame; False if it is lost already."""
@@ -125,7 +131,7 @@ class Link:
 
     async def _shake_hands(self, stream: trio.abc.Stream, reader: FrameReader) -> Keys:
         owner = self._owner
-        dialling = Dialling(owner.me, self._peer, owner.judge, nonce(owner.random_bytes))
+        dialling = OutboundHandshake(owner.me, self._peer, owner.judge, nonce(owner.random_bytes))
         await stream.send_all(framed(dialling.hello))
         proof = dialling.prove(await read_frame(stream, reader))
         await stream.send_all(framed(proof))

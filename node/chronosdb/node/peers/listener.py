@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 import trio
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
-from chronosdb.node.peers.handshake import Answering, Judge, Keys, Refused, Self
+from chronosdb.node.peers.handshake import InboundHandshake, Keys, LocalNode, PeerValidator, Refused
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.environment import Listeners
 
@@ -36,11 +36,11 @@ Handler: TypeAlias = Callable[[str, bytes], None]
 
 
 @dataclass(frozen=True, slots=True)
-class ListenerOwner:
+class ListenerContext:
     """What a listener needs of the node."""
 
-    me: Self
-    judge: Judge
+    me: LocalNode
+    judge: PeerValidator
     random_bytes: Callable[[int], bytes]
     #: The handler of each channel.
     handlers: dict[int, Handler]
@@ -51,7 +51,7 @@ class ListenerOwner:
 class Listener:
     """Accepts peers."""
 
-    def __init__(self, owner: ListenerOwner) -> None:
+    def __init__(self, owner: ListenerContext) -> None:
         self._owner = owner
         #: Connections that have not proved who they are, oldest first.
         self._strangers: dict[trio.CancelScope, None] = {}
@@ -83,7 +83,9 @@ class Listener:
 
     async def _welcome(self, stream: trio.abc.Stream) -> None:
         reader = FrameReader()
-        answering = Answering(self._owner.me, self._owner.judge, nonce(self._owner.random_bytes))
+        answering = InboundHandshake(
+            self._owner.me, self._owner.judge, nonce(self._owner.random_bytes)
+        )
         keys = None
         try:
             with self._stranger(), trio.fail_after(_HANDSHAKE_S):
@@ -154,7 +156,9 @@ class Listener:
                 reader.receive(data)
 
 
-async def _shake_hands(stream: trio.abc.Stream, reader: FrameReader, answering: Answering) -> Keys:
+async def _shake_hands(
+    stream: trio.abc.Stream, reader: FrameReader, answering: InboundHandshake
+) -> Keys:
     """Raises Refused, after telling the dialler why."""
     try:
         challenge = answering.challenge(await read_frame(stream, reader))

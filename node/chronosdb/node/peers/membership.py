@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from chronosdb.node.datadir.json_file import read_setup
+from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.peers.handshake import Refusal
 from chronosdb.raft import NodeInfo
 from chronosdb.wal import Disk
@@ -15,7 +15,7 @@ from chronosdb.wal import Disk
 _FORMAT: Final = 1
 
 
-class Member(msgspec.Struct, frozen=True):
+class PeerInfo(msgspec.Struct, frozen=True):
     """Another node."""
 
     #: Where it listens for peers, "host:port"; empty if that is not known yet.
@@ -25,10 +25,10 @@ class Member(msgspec.Struct, frozen=True):
     removed: bool = False
 
 
-class Roster:
+class PeerList:
     """All other nodes by name."""
 
-    def __init__(self, members: Mapping[str, Member]) -> None:
+    def __init__(self, members: Mapping[str, PeerInfo]) -> None:
         self.members = members
         #: Peers that do not support this feature level are refused.
         self.required_level = 0
@@ -40,7 +40,7 @@ class Roster:
         return self.levels.get(node, self.required_level) < self.required_level
 
     def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
-        """See `handshake.Judge`."""
+        """See `handshake.PeerValidator`."""
         member = self.members.get(node)
         if member is None:
             return Refusal.UNKNOWN, f"node {node} is not admitted to this cluster"
@@ -60,12 +60,12 @@ class Roster:
         return None
 
 
-def members_of(known: Mapping[str, Member], nodes: Mapping[str, NodeInfo]) -> dict[str, Member]:
+def peers_of(known: Mapping[str, PeerInfo], nodes: Mapping[str, NodeInfo]) -> dict[str, PeerInfo]:
     """All nodes: those that were known before, and what the metadata says now."""
     members = dict(known)
     for name, node in nodes.items():
-        before = members.get(name, Member(""))
-        members[name] = Member(
+        before = members.get(name, PeerInfo(""))
+        members[name] = PeerInfo(
             node.peer_address or before.address,
             node.birth or before.birth,
             removed=node.has_left,
@@ -73,7 +73,7 @@ def members_of(known: Mapping[str, Member], nodes: Mapping[str, NodeInfo]) -> di
     return members
 
 
-def write_roster(disk: Disk, path: str, members: Mapping[str, Member]) -> None:
+def write_peer_list(disk: Disk, path: str, members: Mapping[str, PeerInfo]) -> None:
     """Keep what is known of other nodes over a restart.
 
     The metadata has it, too, but a node that starts has applied nothing until it has heard of a
@@ -82,19 +82,19 @@ def write_roster(disk: Disk, path: str, members: Mapping[str, Member]) -> None:
     disk.write_file_atomic(path, msgspec.json.encode(_File(_FORMAT, dict(members))))
 
 
-def read_roster(disk: Disk, path: str) -> dict[str, Member]:
+def read_peer_list(disk: Disk, path: str) -> dict[str, PeerInfo]:
     """What was known last; nobody if nothing was written.
 
     Raises:
         ConfigError: the file cannot be read.
     """
-    file = read_setup(disk, path, _DECODER, _FORMAT)
+    file = read_json_file(disk, path, _DECODER, _FORMAT)
     return {} if file is None else file.members
 
 
 class _File(msgspec.Struct, frozen=True):
     format: int
-    members: dict[str, Member]
+    members: dict[str, PeerInfo]
 
 
 _DECODER: Final = msgspec.json.Decoder(_File)

@@ -29,7 +29,7 @@ class Outbox:
         self._filled = Signal()
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether something large may be added."""
         return self._nbytes < _ROOM_BYTES
 

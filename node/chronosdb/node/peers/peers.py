@@ -7,17 +7,17 @@ from collections.abc import Callable, Mapping
 
 import trio
 
-from chronosdb.node.peers.handshake import Refusal, Refused, Self
-from chronosdb.node.peers.link import Link, LinkOwner
-from chronosdb.node.peers.listener import Handler, Listener, ListenerOwner
-from chronosdb.node.peers.membership import Member, Roster
+from chronosdb.node.peers.handshake import LocalNode, Refusal, Refused
+from chronosdb.node.peers.link import Link, LinkContext
+from chronosdb.node.peers.listener import Handler, Listener, ListenerContext
+from chronosdb.node.peers.membership import PeerInfo, PeerList
 from chronosdb.node.runtime.environment import Listeners, Network
-from chronosdb.node.runtime.random_source import Chance
+from chronosdb.node.runtime.random_source import RandomSource
 
 logger = logging.getLogger(__name__)
 
 
-class Expelled(Exception):
+class RemovedFromCluster(Exception):
     """The cluster does not want this node any more, and says why. Start no more."""
 
 
@@ -25,23 +25,27 @@ class Peers:
     """The node's side of the cluster's connections."""
 
     def __init__(
-        self, me: Self, network: Network, random: Chance, told: Mapping[str, str] | None = None
+        self,
+        me: LocalNode,
+        network: Network,
+        random: RandomSource,
+        told: Mapping[str, str] | None = None,
     ) -> None:
         """`told`: where others are, by name, as this start was told."""
-        self._roster = Roster({})
+        self._peer_list = PeerList({})
         self._links: dict[str, tuple[Link, trio.CancelScope]] = {}
         self._nursery: trio.Nursery | None = None
         self._handlers: dict[int, Handler] = {}
         self._watchers: list[tuple[Callable[[str], None], Callable[[str], None]]] = []
         self._listeners: list[Callable[[str], None]] = []
-        self._expelled: Expelled | None = None
+        self._expelled: RemovedFromCluster | None = None
         self._listener = Listener(
-            ListenerOwner(me, self._roster, random.randbytes, self._handlers, self._heard)
+            ListenerContext(me, self._peer_list, random.randbytes, self._handlers, self._heard)
         )
-        self._owner = LinkOwner(
+        self._owner = LinkContext(
             me,
             told or {},
-            self._roster,
+            self._peer_list,
             network,
             random.random,
             random.randbytes,
@@ -52,7 +56,7 @@ class Peers:
         self._me = me
 
     @property
-    def expelled(self) -> Expelled | None:
+    def expelled(self) -> RemovedFromCluster | None:
         """Set once a node of the cluster has said that this one is not wanted."""
         return self._expelled
 
@@ -69,10 +73,10 @@ class Peers:
         """Hear of each peer whose words come in on a new connection: what was on the old one is lost."""
         self._listeners.append(on_heard)
 
-    def know(self, members: Mapping[str, Member]) -> None:
+    def set_peers(self, members: Mapping[str, PeerInfo]) -> None:
         """From now on these are the other nodes. Who is not among them, or was removed, is cut off."""
         assert self._me.node_id not in members, members
-        self._roster.members = dict(members)
+        self._peer_list.members = dict(members)
         wanted = {
             name: one.address for name, one in members.items() if one.address and not one.removed
         }
@@ -86,23 +90,23 @@ class Peers:
 
     def levels(self) -> dict[str, int | None]:
         """Return the feature level that each member supports; None before its first handshake."""
-        members, levels = self._roster.members, self._roster.levels
+        members, levels = self._peer_list.members, self._peer_list.levels
         return {name: levels.get(name) for name, one in members.items() if not one.removed}
 
     def require_level(self, level: int) -> None:
         """Disconnect peers that do not support this feature level, and refuse them from now on."""
-        self._roster.required_level = level
-        for name in [name for name in self._links if self._roster.is_outdated(name)]:
+        self._peer_list.required_level = level
+        for name in [name for name in self._links if self._peer_list.is_outdated(name)]:
             self._links.pop(name)[1].cancel()
-        self.know(self._roster.members)
+        self.set_peers(self._peer_list.members)
 
     def is_up(self, peer: str) -> bool:
         """Whether what is sent to this peer has a chance to arrive."""
         return peer in self._links and self._links[peer][0].is_up
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         """Whether something large may be sent to it now."""
-        return peer in self._links and self._links[peer][0].has_room
+        return peer in self._links and self._links[peer][0].has_capacity
 
     def send(self, peer: str, channel: int, body: bytes) -> bool:
         """Send a frame without waiting; False if it is lost already."""
@@ -124,8 +128,8 @@ class Peers:
             self._nursery.start_soon(_run_link, *self._links[peer])
 
     def _unwanted(self, peer: str) -> bool:
-        member = self._roster.members.get(peer)
-        return member is None or member.removed or self._roster.is_outdated(peer)
+        member = self._peer_list.members.get(peer)
+        return member is None or member.removed or self._peer_list.is_outdated(peer)
 
     def _up(self, peer: str) -> None:
         for on_up, _ in self._watchers:
@@ -142,7 +146,7 @@ class Peers:
     def _refused(self, peer: str, refused: Refused) -> None:
         """A proven refusal for good ends this node; anything else may be a mistake, or a lie."""
         if refused.proven and refused.refusal in {Refusal.REMOVED, Refusal.BIRTH}:
-            self._expelled = Expelled(f"peer {peer} says: {refused}")
+            self._expelled = RemovedFromCluster(f"peer {peer} says: {refused}")
             self._down(peer)
 
 

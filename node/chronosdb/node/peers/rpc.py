@@ -15,8 +15,8 @@ from msgspec import Meta
 
 from chronosdb.node.peers.frames import BadFrame, Channel
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.runtime.future import Reply
-from chronosdb.node.runtime.random_source import Chance
+from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.random_source import RandomSource
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: Questions of one peer that are being answered at one time.
@@ -25,38 +25,38 @@ _UNANSWERED_MAX: Final = 512
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
-class CallFailed(Exception):
+class RpcFailed(Exception):
     """No answer: the peer may or may not have done what it was asked."""
 
 
-class _Question(msgspec.Struct, frozen=True, array_like=True, tag=0):
+class _Request(msgspec.Struct, frozen=True, array_like=True, tag=0):
     number: _Number
     method: str
     body: bytes
 
 
-class _Answer(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class _Response(msgspec.Struct, frozen=True, array_like=True, tag=1):
     number: _Number
     ok: bool
     body: bytes
 
 
 Method: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
-_DECODER: msgspec.msgpack.Decoder[_Question | _Answer] = msgspec.msgpack.Decoder(
-    _Question | _Answer
+_DECODER: msgspec.msgpack.Decoder[_Request | _Response] = msgspec.msgpack.Decoder(
+    _Request | _Response
 )
 
 
-class Calls:
+class RpcEndpoint:
     """Asks peers, and answers them."""
 
-    def __init__(self, peers: Peers, random: Chance) -> None:
+    def __init__(self, peers: Peers, random: RandomSource) -> None:
         self._peers = peers
         self._methods: dict[str, Method] = {}
         # Answers to an earlier life of this node must not look like answers to this one.
         self._last = random.getrandbits(62)
         #: By number: who was asked, and where its answer goes; None if it will not answer.
-        self._waiting: dict[int, tuple[str, Reply[_Answer | None]]] = {}
+        self._waiting: dict[int, tuple[str, Future[_Response | None]]] = {}
         #: How many questions of each peer are being answered.
         self._answering: dict[str, int] = {}
         self._nursery: trio.Nursery | None = None
@@ -69,24 +69,24 @@ class Calls:
         """Answer questions of this name with what `method(peer, body)` returns."""
         self._methods[name] = method
 
-    async def ask(self, peer: str, method: str, body: bytes) -> bytes:
+    async def request(self, peer: str, method: str, body: bytes) -> bytes:
         """What a peer's method returned.
 
         Raises:
             CallFailed: the peer cannot be reached, or did not answer before a connection was lost.
         """
         self._last += 1
-        number, reply = self._last, Reply[_Answer | None]()
-        question = msgspec.msgpack.encode(_Question(number, method, body))
+        number, reply = self._last, Future[_Response | None]()
+        question = msgspec.msgpack.encode(_Request(number, method, body))
         if not self._peers.send(peer, Channel.CALLS, question):
-            raise CallFailed(f"peer {peer} cannot be reached")
+            raise RpcFailed(f"peer {peer} cannot be reached")
         self._waiting[number] = (peer, reply)
         try:
             answer = await reply.get()
         finally:
             self._waiting.pop(number, None)
         if answer is None or not answer.ok:
-            raise CallFailed(f"peer {peer} did not answer")
+            raise RpcFailed(f"peer {peer} did not answer")
         return answer.body
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -101,31 +101,31 @@ class Calls:
             message = _DECODER.decode(body)
         except UNREADABLE as error:
             raise BadFrame(f"no question and no answer: {error}") from None
-        if isinstance(message, _Question):
+        if isinstance(message, _Request):
             self._accept(peer, message)
         else:
             self._settle(peer, message)
 
-    def _accept(self, peer: str, question: _Question) -> None:
+    def _accept(self, peer: str, question: _Request) -> None:
         busy = self._answering.get(peer, 0)
         known = question.method in self._methods
         if self._nursery is None or busy >= _UNANSWERED_MAX or not known:
-            self._send(peer, _Answer(question.number, ok=False, body=b""))
+            self._send(peer, _Response(question.number, ok=False, body=b""))
             return
         self._answering[peer] = busy + 1
         self._nursery.start_soon(self._answer, peer, question)
 
-    async def _answer(self, peer: str, question: _Question) -> None:
+    async def _answer(self, peer: str, question: _Request) -> None:
         try:
             body = await self._methods[question.method](peer, question.body)
         finally:
             self._answering[peer] -= 1
-        self._send(peer, _Answer(question.number, ok=True, body=body))
+        self._send(peer, _Response(question.number, ok=True, body=body))
 
-    def _send(self, peer: str, answer: _Answer) -> None:
+    def _send(self, peer: str, answer: _Response) -> None:
         self._peers.send(peer, Channel.CALLS, msgspec.msgpack.encode(answer))
 
-    def _settle(self, peer: str, answer: _Answer) -> None:
+    def _settle(self, peer: str, answer: _Response) -> None:
         asked, reply = self._waiting.get(answer.number, ("", None))
         if reply is not None and asked == peer:
             del self._waiting[answer.number]

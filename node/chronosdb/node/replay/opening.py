@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.history import History
-from chronosdb.node.replay.scans import UNBOUNDED, Course, FireCourse, PublishCourse, Span
-from chronosdb.node.replay.schedule_scan import ScheduleCourse
+from chronosdb.node.replay.scans import UNBOUNDED, FireScan, PublishScan, Scan, Span
+from chronosdb.node.replay.schedule_scan import ScheduleScan
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound
 from chronosdb.wire.limits import MIN_TIME_MS
@@ -33,7 +33,7 @@ def first_place(history: History, wanted: m.Replay, topic_id: int) -> m.ReplayPl
     if place is not None and place.topic not in {0, topic_id}:
         raise is_gone(history, name)
     if wanted.by == "scheduled":
-        if until < history.state.restated_lsn:
+        if until < history.state.rewritten_lsn:
             # Of what was below the cut, some was deleted since, and some is stored behind it now.
             raise is_gone(history, name)
         start_ms = MIN_TIME_MS if wanted.start is None else wanted.start
@@ -48,18 +48,18 @@ def first_place(history: History, wanted: m.Replay, topic_id: int) -> m.ReplayPl
     return m.ReplayPlace(until, max(at, first), 0, topic_id)
 
 
-def course_from(history: History, wanted: m.Replay, place: m.ReplayPlace) -> Course:
+def scan_from(history: History, wanted: m.Replay, place: m.ReplayPlace) -> Scan:
     """The events from `place` on."""
     span = Span(
         MIN_TIME_MS if wanted.start is None else wanted.start,
         UNBOUNDED if wanted.end is None else wanted.end,
     )
     if wanted.by == "scheduled":
-        return ScheduleCourse(history, place.until, span, after=(place.at, place.offset))
+        return ScheduleScan(history, place.until, span, after=(place.at, place.offset))
     stop = UNBOUNDED if place.until == NO_CUT else place.until
     if wanted.by == "offset":
         stop, span = min(stop, span.end_ms), Span(MIN_TIME_MS, UNBOUNDED)
-    course = FireCourse if wanted.by == "fired" else PublishCourse
+    course = FireScan if wanted.by == "fired" else PublishScan
     return course(history, place.at, stop, span, follows=wanted.follow)
 
 

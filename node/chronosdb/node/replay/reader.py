@@ -20,7 +20,7 @@ class Selection(NamedTuple):
     events: Page
 
 
-class Gatherer:
+class ReplayReader:
     """Makes pages of one partition's events; with `key`, only of those that have it."""
 
     def __init__(self, events: Fetcher, key: bytes | None) -> None:

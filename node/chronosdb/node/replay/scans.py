@@ -15,7 +15,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due, Int64s, joined
 from chronosdb.node.partition.stored.reader import EventReader, Stored
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.wal import DamagedRecord, Record
+from chronosdb.wal import CorruptRecord, Record
 from chronosdb.wire.limits import MIN_TIME_MS
 
 #: Beyond any offset, position and time.
@@ -47,7 +47,7 @@ class Rows(NamedTuple):
 NO_ROWS: Final = Rows(np.empty(0, np.int64))
 
 
-class Course(Protocol):
+class Scan(Protocol):
     """Where the events of a replay come from."""
 
     async def next(self) -> Rows | None:
@@ -60,7 +60,7 @@ class Course(Protocol):
         ...
 
 
-class PublishCourse:
+class PublishScan:
     """Events by offset, from `at` to before `stop`, of those that were published in `span`."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
@@ -71,7 +71,7 @@ class PublishCourse:
         self._follows = follows
 
     async def next(self) -> Rows | None:
-        """See `Course.next`."""
+        """See `Scan.next`."""
         committed = min(self._stop, self._history.end_offset)
         if self._at < committed and self._span == (MIN_TIME_MS, UNBOUNDED):
             start, self._at = self._at, min(self._at + _ROWS, committed)
@@ -104,7 +104,7 @@ class PublishCourse:
         return self._span.start_ms <= first.published_ms <= last.published_ms < self._span.end_ms
 
 
-class FireCourse:
+class FireScan:
     """Events by position, from `at` to before `stop`, of those that fired in `span`."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
@@ -115,7 +115,7 @@ class FireCourse:
         self._follows = follows
 
     async def next(self) -> Rows | None:
-        """See `Course.next`."""
+        """See `Scan.next`."""
         committed = min(self._stop, self._history.end_position)
         if self._at >= committed:
             return self._next(committed)
@@ -147,7 +147,7 @@ class FireCourse:
                     self._at += dues[-1].size
                     if self._at - start >= _ROWS or self._at == committed:
                         break
-        except DamagedRecord:
+        except CorruptRecord:
             # Damage on the way need not be in what is wanted next: then who looks there finds out.
             if not dues:
                 raise

@@ -68,7 +68,7 @@ class _Stretch:
         self.moved = _Extent()
 
 
-class ScheduleCourse:
+class ScheduleScan:
     """Events due in `span`, behind `after`, of the log below `cut_lsn`."""
 
     def __init__(
@@ -91,7 +91,7 @@ class ScheduleCourse:
         self._exhausted = False
 
     async def next(self) -> Rows | None:
-        """See `Course.next`; this one follows nothing, and its rows are never none."""
+        """See `Scan.next`; this one follows nothing, and its rows are never none."""
         if self._stretches is None:
             self._stretches = await self._survey()
         while not self._exhausted:

@@ -11,9 +11,9 @@ import trio
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.replay.opening import course_from, first_place, is_gone
-from chronosdb.node.replay.reader import Gatherer, Selection
-from chronosdb.node.replay.scans import Course, Rows
+from chronosdb.node.replay.opening import first_place, is_gone, scan_from
+from chronosdb.node.replay.reader import ReplayReader, Selection
+from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
@@ -35,11 +35,11 @@ class Replays:
     """The replays of one connection."""
 
     def __init__(
-        self, broker: Broker, send: Send, has_room: Callable[[], bool], spawn: Spawn
+        self, broker: Broker, send: Send, has_capacity: Callable[[], bool], spawn: Spawn
     ) -> None:
         self._broker = broker
         self._send = send
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._spawn = spawn
         #: Invariant: exactly the streams that were opened and have not ended.
         self._streams: dict[int, _Stream] = {}
@@ -61,9 +61,9 @@ class Replays:
         partition = self._broker.partition(message.topic, message.partition)
         history = partition.history()
         place = first_place(history, message, partition.id.topic_id)
-        course = course_from(history, message, place)
+        course = scan_from(history, message, place)
         stream = _Stream(
-            message, partition, history, course, send=self._send, has_room=self._has_room
+            message, partition, history, course, send=self._send, has_capacity=self._has_capacity
         )
         self._streams[message.stream] = stream
         self._spawn(lambda: self._run(stream))
@@ -103,10 +103,10 @@ class _Stream:
         message: m.Replay,
         partition: Partition,
         history: History,
-        course: Course,
+        course: Scan,
         *,
         send: Send,
-        has_room: Callable[[], bool],
+        has_capacity: Callable[[], bool],
     ) -> None:
         self.number = message.stream
         #: Bytes that the client has room for; below 0 after one event that is larger.
@@ -116,9 +116,9 @@ class _Stream:
         self._partition = partition
         self._history = history
         self._course = course
-        self._gatherer = Gatherer(history.events, message.key)
+        self._gatherer = ReplayReader(history.events, message.key)
         self._send = send
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._wake = Signal()
         self._scope = trio.CancelScope()
 
@@ -168,7 +168,7 @@ class _Stream:
 
     async def _room(self) -> None:
         """Wait until a frame may be sent. Only this task spends credit."""
-        while self.credit <= 0 or not self._has_room():
+        while self.credit <= 0 or not self._has_capacity():
             await self._wake.wait()
 
     def _failed(self, error: ChronosError | WalError) -> m.ReplayEnd:
@@ -176,7 +176,7 @@ class _Stream:
             # A log that is closed is a node that stops in order.
             level = logging.DEBUG if isinstance(error, LogClosed) else logging.ERROR
             logger.log(level, "a replay of %s met its log: %s", self._name, error)
-            error = errors.of_log(error)
+            error = errors.from_log_error(error)
         return m.ReplayEnd(self.number, error.code, error.message, error.retryable, error.details)
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.partition.opening import OpenCopy
+from chronosdb.node.partition.opening import OpenReplica
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import Log, Record
 
@@ -26,7 +26,7 @@ _KEPT_BYTES: Final = 8 * 1024 * 1024
 class Applier:
     """Of one copy."""
 
-    def __init__(self, threads: Threads, copy: OpenCopy) -> None:
+    def __init__(self, threads: Threads, copy: OpenReplica) -> None:
         self._threads = threads
         self._log = copy.log
         self._state = copy.state

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from chronosdb.node.datadir.json_file import read_setup
+from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.replication.messages import Trust
 from chronosdb.wal import Disk
 
@@ -62,7 +62,7 @@ class Fences:
 
     def trust(self, name: str) -> Trust:
         """Return how far an election can rely on a replica."""
-        if self.is_part(name):
+        if self.is_incomplete(name):
             return Trust.INCOMPLETE
         return Trust.UNVERIFIED if name in self._file.unverified else Trust.WITNESS
 
@@ -70,7 +70,7 @@ class Fences:
         """What the partition was last promised to; 0: nothing."""
         return self._file.epochs.get(name, 0)
 
-    def is_part(self, name: str) -> bool:
+    def is_incomplete(self, name: str) -> bool:
         """Whether the copy lacks something that it once had, or should have."""
         return name in self._file.parts
 
@@ -82,7 +82,7 @@ class Fences:
         """Note that there are these copies from now on. Durable on return; raises DiskFull."""
         self._write(held=self._file.held.union(topics), topics={**self.topics, **topics})
 
-    def promise(self, wants: Mapping[str, int]) -> None:
+    def persist_epochs(self, wants: Mapping[str, int]) -> None:
         """Refuse everything below these epochs, for ever. Durable on return.
 
         Raises:
@@ -92,9 +92,9 @@ class Fences:
         if raised:
             self._write(epochs={**self._file.epochs, **raised})
 
-    def mark_part(self, name: str) -> None:
+    def mark_incomplete(self, name: str) -> None:
         """Note that a replica has lost records. Durable on return; raises DiskFull."""
-        if not self.is_part(name):
+        if not self.is_incomplete(name):
             self._write(parts=self._file.parts | {name})
 
     def mark_unverified(self, names: Collection[str]) -> None:
@@ -102,7 +102,7 @@ class Fences:
         if not self._file.unverified.issuperset(names):
             self._write(unverified=self._file.unverified.union(names))
 
-    def mark_whole(self, name: str) -> None:
+    def mark_complete(self, name: str) -> None:
         """Note that a replica has caught up. Durable on return; raises DiskFull."""
         self._write(parts=self._file.parts - {name}, unverified=self._file.unverified - {name})
 
@@ -125,4 +125,4 @@ class Fences:
 
 
 def _read(disk: Disk, path: str) -> _File:
-    return read_setup(disk, path, _DECODER, _FORMAT) or _File(_FORMAT, {}, frozenset())
+    return read_json_file(disk, path, _DECODER, _FORMAT) or _File(_FORMAT, {}, frozenset())

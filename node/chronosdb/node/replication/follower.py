@@ -16,21 +16,21 @@ import trio
 from chronosdb.node.integrity.quarantine import save_tail
 from chronosdb.node.integrity.watermarks import LogWatermarks
 from chronosdb.node.partition.index.indexer import Indexer
-from chronosdb.node.partition.opening import OpenCopy, OpenPartition
-from chronosdb.node.partition.stored.carry_index import CarriedIndex
-from chronosdb.node.partition.trimming.prefix import Forgettable, what_goes
+from chronosdb.node.partition.opening import OpenPartition, OpenReplica
+from chronosdb.node.partition.stored.carry_index import CarryIndex
+from chronosdb.node.partition.trimming.prefix import ObsoleteEntries, find_obsolete_entries
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.messages import (
-    REIGNS_MAX,
-    AppendAnswer,
+    EPOCH_STARTS_MAX,
     AppendItem,
-    BeginAnswer,
+    AppendResult,
+    BeginResult,
     PlainPoint,
     Status,
 )
 from chronosdb.node.runtime.clock import Signal
-from chronosdb.wal import BadCopy, DamagedRecord, DiskFull, Log, LogDamaged, Point, Record
+from chronosdb.wal import BadCopy, CorruptRecord, DiskFull, Log, LogCorrupt, Point, Record
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Follower:
     def __init__(
         self,
         plan: OpenPartition,
-        copy: OpenCopy,
+        copy: OpenReplica,
         *,
         name: str,
         lock: trio.Lock,
@@ -113,7 +113,7 @@ class Follower:
             while True:
                 try:
                     await self._apply()
-                except DamagedRecord as error:
+                except CorruptRecord as error:
                     # Whoever looks after damage has it mended; then it can be read.
                     logger.warning("%s: it waits until this is mended: %s", self._name, error)
                 await trio.sleep(_DAMAGE_PAUSE_S)
@@ -143,35 +143,37 @@ class Follower:
             await self.save()
         await trio.lowlevel.checkpoint()
 
-    def is_over(self, damage: LogDamaged | DamagedRecord) -> bool:
+    def is_over(self, damage: LogCorrupt | CorruptRecord) -> bool:
         """Whether the leader has let go what is damaged: nobody can mend it, and it goes here, too."""
-        return place_of(damage) < self._leader_start_lsn
+        return first_corrupt_lsn(damage) < self._leader_start_lsn
 
     async def save(self) -> None:
         """Save the views."""
         if self._copy.log.has_space():
-            with suppress(DamagedRecord):  # the next start finds it, too
+            with suppress(CorruptRecord):  # the next start finds it, too
                 await self._checkpointer.save()
 
-    def begin(self, epoch: int) -> BeginAnswer:
+    def begin(self, epoch: int) -> BeginResult:
         """A leader of `epoch`, the newest there is, begins; the caller holds the lock."""
         log = self._copy.log
         # Never again the number of an earlier one, also not of one before a restart.
         self._session = self._env.random.getrandbits(_SESSION_BITS) + 1
         self._pieces.clear()
         self._agreed = False
-        reigns = [(reign.epoch, reign.lsn) for reign in self._copy.epochs.reigns[-REIGNS_MAX:]]
+        epoch_starts = [
+            (reign.epoch, reign.lsn) for reign in self._copy.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
+        ]
         known = self._copy.epochs.fingerprints
-        fingerprints = {number: known[number] for number, _ in reigns if number in known}
-        return BeginAnswer(
-            Status.OK, epoch, self._session, log.start_lsn, log.end_lsn, reigns, fingerprints
+        fingerprints = {number: known[number] for number, _ in epoch_starts if number in known}
+        return BeginResult(
+            Status.OK, epoch, self._session, log.start_lsn, log.end_lsn, epoch_starts, fingerprints
         )
 
     def end_session(self) -> None:
         """Take no append before another beginning."""
         self._session = 0
 
-    async def append(self, item: AppendItem) -> AppendAnswer:
+    async def append(self, item: AppendItem) -> AppendResult:
         """Records, or news; the caller holds the lock, and has looked at the epoch.
 
         Raises:
@@ -179,19 +181,19 @@ class Follower:
             LogFailed: the disk failed.
         """
         if item.session != self._session:
-            return AppendAnswer(Status.AGAIN, item.epoch)
+            return AppendResult(Status.AGAIN, item.epoch)
         log = self._copy.log
         try:
             status = await self._follow(item)
         except DiskFull:
             status = Status.FULL
-        except (BadCopy, DamagedRecord) as error:
+        except (BadCopy, CorruptRecord) as error:
             status = self._misfit(str(error))
         if status is Status.FULL:
             # What the leader has let go makes room, though what it stored again may not be here yet.
             self._leader_start_lsn = item.start_lsn
             self._news.set()
-        return AppendAnswer(status, item.epoch, log.end_lsn)
+        return AppendResult(status, item.epoch, log.end_lsn)
 
     async def _follow(self, item: AppendItem) -> Status:
         log = self._copy.log
@@ -289,10 +291,10 @@ class Follower:
         A leader knows how much that is only once a record of its own epoch is committed: after a
         restart it begins with what its last checkpoint says.
         """
-        reigns = self._copy.epochs.reigns
-        if not reigns or reigns[-1].epoch != item.epoch:
+        epoch_starts = self._copy.epochs.epoch_starts
+        if not epoch_starts or epoch_starts[-1].epoch != item.epoch:
             return False
-        return reigns[-1].lsn < item.high_watermark <= self._copy.log.end_lsn
+        return epoch_starts[-1].lsn < item.high_watermark <= self._copy.log.end_lsn
 
     async def _drop_segments(self) -> None:
         """Let go what the leader has let go, and no checkpoint needs."""
@@ -304,13 +306,13 @@ class Follower:
         if not ends:
             return
         lsn = ends[-1]
-        reached = state.forgotten_lsn
+        reached = state.dedup_expired_lsn
         if reached < lsn and log.has_space():  # nothing else tells the ids of what is deleted
             await self.save()
-            if reached < state.forgotten_lsn < lsn:
+            if reached < state.dedup_expired_lsn < lsn:
                 self._news.set()
                 return
-        gone = await self._env.threads.run(what_goes, log, lsn)
+        gone = await self._env.threads.run(find_obsolete_entries, log, lsn)
         async with self._checkpointer.saving, self._lock:
             try:
                 await self._env.threads.run(_drop, log, state.carried, gone, lsn)
@@ -329,7 +331,7 @@ class Follower:
         state.slide_window(state.applied_ms, self._plan.options.dedup_window_ms)
 
 
-def _drop(log: Log, carried: CarriedIndex, gone: Forgettable, lsn: int) -> None:
+def _drop(log: Log, carried: CarryIndex, gone: ObsoleteEntries, lsn: int) -> None:
     log.sync()  # first what says again what was alive there
     log.drop_before(lsn)
     if log.has_space():  # rows that stay mean nothing
@@ -343,6 +345,6 @@ def _write(log: Log, raw: bytes, sync: bool) -> list[Record]:
     return records
 
 
-def place_of(damage: LogDamaged | DamagedRecord) -> int:
+def first_corrupt_lsn(damage: LogCorrupt | CorruptRecord) -> int:
     """The LSN of the first record that is missing."""
-    return damage.recovery.end_lsn if isinstance(damage, LogDamaged) else damage.lsn
+    return damage.recovery.end_lsn if isinstance(damage, LogCorrupt) else damage.lsn

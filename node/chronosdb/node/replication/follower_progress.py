@@ -9,12 +9,17 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.views.epochs import EpochHistory, Extent, agreement, before_fork
+from chronosdb.node.partition.views.epochs import (
+    EpochHistory,
+    Extent,
+    before_fork,
+    common_prefix_end,
+)
 from chronosdb.node.replication.messages import (
-    AppendAnswer,
     AppendItem,
-    BeginAnswer,
+    AppendResult,
     BeginItem,
+    BeginResult,
     PlainPoint,
     Status,
 )
@@ -28,7 +33,7 @@ _PAUSE_MIN_S: Final = 0.02
 _PAUSE_MAX_S: Final = 1.0
 
 
-class Term(Protocol):
+class LeaderEpoch(Protocol):
     """A leader's term, as its feeds see it."""
 
     identity: PartitionId
@@ -63,10 +68,10 @@ class Term(Protocol):
         ...
 
 
-class Feed:
+class FollowerProgress:
     """One follower's."""
 
-    def __init__(self, term: Term, node: str, piece_bytes: int) -> None:
+    def __init__(self, term: LeaderEpoch, node: str, piece_bytes: int) -> None:
         self._term = term
         self.node = node
         self._piece_bytes = piece_bytes
@@ -139,7 +144,7 @@ class Feed:
         version = 0 if self.counts else self._term.version
         return BeginItem(identity.topic_id, identity.partition, self._term.epoch, version)
 
-    def begun(self, answer: BeginAnswer) -> None:
+    def begun(self, answer: BeginResult) -> None:
         """It has answered that."""
         if answer.status is Status.STALE:
             self._term.refused(answer.epoch)
@@ -147,13 +152,13 @@ class Feed:
             self.failed()
             return
         log, epochs = self._term.log, self._term.epochs
-        mine = Extent(log.start_lsn, log.end_lsn, epochs.reigns, epochs.fingerprints)
-        theirs = Extent(answer.start_lsn, answer.end_lsn, answer.reigns, answer.fingerprints)
-        lsn = agreement(mine, before_fork(mine, theirs))
+        mine = Extent(log.start_lsn, log.end_lsn, epochs.epoch_starts, epochs.fingerprints)
+        theirs = Extent(answer.start_lsn, answer.end_lsn, answer.epoch_starts, answer.fingerprints)
+        lsn = common_prefix_end(mine, before_fork(mine, theirs))
         start = log.segments()[0].start
         self._reset = self._forked_lsn = None
         if lsn is None or lsn < start.lsn:
-            self._forked_lsn = epochs.reigns[0].lsn if lsn is None else lsn
+            self._forked_lsn = epochs.epoch_starts[0].lsn if lsn is None else lsn
             lsn = start.lsn
             self._reset = PlainPoint(start.lsn, start.offset, start.position, start.ts_ms)
         self._term.begun(self.node, lsn)
@@ -193,7 +198,7 @@ class Feed:
         )
 
     def appended(
-        self, item: AppendItem, answer: AppendAnswer, sent_lsn: int, sent_s: float
+        self, item: AppendItem, answer: AppendResult, sent_lsn: int, sent_s: float
     ) -> None:
         """It has answered; when it was sent, the log ended at `sent_lsn`."""
         if answer.status is Status.STALE:

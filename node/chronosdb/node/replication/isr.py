@@ -27,7 +27,7 @@ _REVIEW_S: Final = 0.5
 _PATIENCE_S: Final = 5.0
 
 
-class InSync:
+class IsrTracker:
     """The ISR during one term."""
 
     def __init__(

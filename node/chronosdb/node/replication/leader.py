@@ -15,18 +15,18 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.partition.opening import OpenCopy, OpenPartition
+from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.writing.acks import Deposed, unless_damaged
+from chronosdb.node.partition.writing.acks import Deposed, unless_corrupt
 from chronosdb.node.replication import quorum
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.assignment import Assignment, LeaseView
-from chronosdb.node.replication.follower_progress import Feed
-from chronosdb.node.replication.isr import InSync
+from chronosdb.node.replication.follower_progress import FollowerProgress
+from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.sender import Sender
 from chronosdb.node.runtime.clock import Signal
-from chronosdb.wal import DamagedRecord, DiskFull, Log, Record
+from chronosdb.wal import CorruptRecord, DiskFull, Log, Record
 from chronosdb.wire.errors import ChronosError, NotLeader
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ async def no_hook(_partition: Partition) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class TermHooks:
+class LeaderHooks:
     """Who is told of partitions that are led."""
 
     on_opened: Callable[[Partition], Awaitable[None]]
@@ -50,25 +50,25 @@ class TermHooks:
 
 
 @dataclass(frozen=True, slots=True)
-class TermOwner:
+class LeaderContext:
     """What a term needs of its node."""
 
     me: str
     lease: LeaseView
     sender: Callable[[str], Sender]
     piece_bytes: int
-    hooks: TermHooks
+    hooks: LeaderHooks
 
 
 class Leadership:
-    """One term of one partition; implements `Replication` for its committer and `Term` for its feeds."""
+    """One term of one partition; implements `Replication` for its committer and `LeaderEpoch` for its feeds."""
 
     def __init__(
         self,
-        owner: TermOwner,
+        owner: LeaderContext,
         plan: OpenPartition,
-        copy: OpenCopy,
-        in_sync: InSync,
+        copy: OpenReplica,
+        in_sync: IsrTracker,
         *,
         name: str,
         high_watermark: int,
@@ -90,14 +90,14 @@ class Leadership:
         #: The end of this term's EPOCH record; None: it is not written yet.
         self._epoch_end_lsn: int | None = None
         in_sync.on_changed = self._reassigned
-        self._feeds: dict[str, Feed] = {}
+        self._feeds: dict[str, FollowerProgress] = {}
         #: Of the assignment by which they are.
         self._fed_version = in_sync.assignment.version
         #: Set, and replaced, when anything has moved that somebody may wait for.
         self._moved = trio.Event()
         self._error: ChronosError | None = None
         #: What ended the term, if it was that: damage, or no room for its EPOCH record.
-        self.trouble: DamagedRecord | DiskFull | None = None
+        self.trouble: CorruptRecord | DiskFull | None = None
         self._partition: Partition | None = None
         self._leads = False
         self._handed_over = Signal()
@@ -130,7 +130,7 @@ class Leadership:
             nursery.start_soon(self._take_back)
             try:
                 with suppress(Deposed):
-                    await unless_damaged(self, self._begin)
+                    await unless_corrupt(self, self._begin)
                     self._check()
                     await self._serve()
             finally:
@@ -171,7 +171,7 @@ class Leadership:
             for replay in list(self._partition.committer.listeners):
                 replay()
 
-    async def hand_over(self, to: str) -> bool:
+    async def transfer_leadership(self, to: str) -> bool:
         """Let a follower become level, and write nothing more for a moment; whether it is level.
 
         Whoever asked has another leader elected meanwhile. Should that fail, this one goes on.
@@ -251,9 +251,9 @@ class Leadership:
 
     def _write_epoch(self) -> Record:
         """In a thread. Raises DiskFull: nothing was written."""
-        keep_room(self.log, self._owner.me)
+        reserve_epoch_record(self.log, self._owner.me)
         now_ms = self._plan.env.clock.now_ms()
-        return self.log.append([records.epoch_begins(self._owner.me, now_ms, self.epoch)])[0]
+        return self.log.append([records.epoch_start(self._owner.me, now_ms, self.epoch)])[0]
 
     async def _serve(self) -> None:
         """Be the partition's leader, for all to see."""
@@ -300,13 +300,13 @@ class Leadership:
             self._check()
             await self._moved.wait()
 
-    async def everywhere(self, lsn: int) -> None:
+    async def fully_replicated(self, lsn: int) -> None:
         """See `Replication.everywhere`."""
         while quorum.everywhere(self._in_sync.isrs, self._in_sync.synced) < lsn:
             self._check()
             await self._moved.wait()
 
-    def damaged(self, error: DamagedRecord) -> None:
+    def report_corruption(self, error: CorruptRecord) -> None:
         """See `Replication.damaged`."""
         self.trouble = error
         self.depose(f"its log is damaged here: {error}")
@@ -314,27 +314,27 @@ class Leadership:
     # What its followers say.
 
     def counts(self, node: str) -> bool:
-        """See `Term.counts`."""
+        """See `LeaderEpoch.counts`."""
         return node in self._in_sync.assignment.isr
 
     @property
     def version(self) -> int:
-        """See `Term.version`."""
+        """See `LeaderEpoch.version`."""
         return self._in_sync.assignment.version
 
     def begun(self, node: str, lsn: int) -> None:
-        """See `Term.begun`."""
+        """See `LeaderEpoch.begun`."""
         self._in_sync.has_only(node, lsn, trio.current_time())
 
     def reached(self, node: str, lsn: int, sent_lsn: int, sent_s: float) -> None:
-        """See `Term.reached`."""
+        """See `LeaderEpoch.reached`."""
         is_level = lsn >= self.log.end_lsn
         self._in_sync.reached(node, lsn)
         self._in_sync.was_level(node, None if is_level else sent_s if lsn >= sent_lsn else 0.0)
         self.count()
 
     def refused(self, epoch: int) -> None:
-        """See `Term.refused`."""
+        """See `LeaderEpoch.refused`."""
         identity = self.identity
         self._owner.lease.refused(identity.topic_id, identity.partition, self.epoch)
         self.depose(f"a replica was promised to epoch {epoch}")
@@ -373,12 +373,12 @@ class Leadership:
             return
         for node in wanted:
             if node not in self._feeds:
-                self._feeds[node] = Feed(self, node, self._owner.piece_bytes)
+                self._feeds[node] = FollowerProgress(self, node, self._owner.piece_bytes)
                 self._in_sync.grew(node, trio.current_time())
                 self._owner.sender(node).add(self._feeds[node])
         self._in_sync.streams = lambda node: node in self._feeds and self._feeds[node].streams
 
 
-def keep_room(log: Log, me: str) -> None:
+def reserve_epoch_record(log: Log, me: str) -> None:
     """Have space for the record that a term begins with. Blocks; raises DiskFull."""
-    log.reserve(records.epoch_begins(me, 0, 0).nbytes, emergency=True)
+    log.reserve(records.epoch_start(me, 0, 0).nbytes, emergency=True)

@@ -18,7 +18,7 @@ ITEMS_MAX: Final = 64
 #: Partitions in one `fence`.
 FENCES_MAX: Final = 4096
 #: The newest reigns of a log are enough to find where it left the leader's.
-REIGNS_MAX: Final = 256
+EPOCH_STARTS_MAX: Final = 256
 
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 _Epoch: TypeAlias = Annotated[int, Meta(ge=0, le=2**32 - 1)]
@@ -64,7 +64,7 @@ class BeginItem(Struct, frozen=True, array_like=True):
     version: _Number = 0
 
 
-class BeginAnswer(Struct, frozen=True, array_like=True):
+class BeginResult(Struct, frozen=True, array_like=True):
     """What the follower has."""
 
     status: Status
@@ -74,9 +74,9 @@ class BeginAnswer(Struct, frozen=True, array_like=True):
     session: _Number = 0
     start_lsn: _Number = 0
     end_lsn: _Number = 0
-    reigns: Annotated[list[_Reign], Meta(max_length=REIGNS_MAX)] = []
+    epoch_starts: Annotated[list[_Reign], Meta(max_length=EPOCH_STARTS_MAX)] = []
     #: By epoch; tell two uses of one epoch number apart.
-    fingerprints: Annotated[dict[_Epoch, _Number], Meta(max_length=REIGNS_MAX)] = {}
+    fingerprints: Annotated[dict[_Epoch, _Number], Meta(max_length=EPOCH_STARTS_MAX)] = {}
 
 
 class PlainPoint(Struct, frozen=True, array_like=True):
@@ -112,7 +112,7 @@ class AppendItem(Struct, frozen=True, array_like=True):
     regressed: bool = False
 
 
-class AppendAnswer(Struct, frozen=True, array_like=True):
+class AppendResult(Struct, frozen=True, array_like=True):
     """Where the follower is now."""
 
     status: Status
@@ -121,42 +121,42 @@ class AppendAnswer(Struct, frozen=True, array_like=True):
     end_lsn: _Number = 0
 
 
-class Begin(Struct, frozen=True, array_like=True):
+class BeginRequest(Struct, frozen=True, array_like=True):
     """Body of `begin`."""
 
     items: Annotated[list[BeginItem], Meta(max_length=ITEMS_MAX)]
 
 
-class Begun(Struct, frozen=True, array_like=True):
+class BeginResponse(Struct, frozen=True, array_like=True):
     """Answer to `begin`."""
 
-    answers: Annotated[list[BeginAnswer], Meta(max_length=ITEMS_MAX)]
+    answers: Annotated[list[BeginResult], Meta(max_length=ITEMS_MAX)]
 
 
-class Append(Struct, frozen=True, array_like=True):
+class AppendRequest(Struct, frozen=True, array_like=True):
     """Body of `append`."""
 
     items: Annotated[list[AppendItem], Meta(max_length=ITEMS_MAX)]
 
 
-class Appended(Struct, frozen=True, array_like=True):
+class AppendResponse(Struct, frozen=True, array_like=True):
     """Answer to `append`."""
 
-    answers: Annotated[list[AppendAnswer], Meta(max_length=ITEMS_MAX)]
+    answers: Annotated[list[AppendResult], Meta(max_length=ITEMS_MAX)]
 
 
-class Fence(Struct, frozen=True, array_like=True):
+class FenceRequest(Struct, frozen=True, array_like=True):
     """Body of `fence`: refuse from now on everything below these epochs."""
 
     #: (topic id, partition, epoch).
     wants: Annotated[list[tuple[_Number, _Number, _Epoch]], Meta(max_length=FENCES_MAX)]
 
 
-class Fenced(Struct, frozen=True, array_like=True):
+class FenceResponse(Struct, frozen=True, array_like=True):
     """Answer to `fence`: how far the copies are that were fenced. One that is missing cannot be vouched for."""
 
     #: (topic id, partition, epoch of the last record, end of what is durable).
-    standings: Annotated[
+    positions: Annotated[
         list[tuple[_Number, _Number, _Epoch, _Number]], Meta(max_length=FENCES_MAX)
     ]
     #: The same for replicas that are no witnesses, each with the reason.
@@ -165,8 +165,8 @@ class Fenced(Struct, frozen=True, array_like=True):
     ] = []
 
 
-class Handover(Struct, frozen=True, array_like=True):
-    """Body of `handover`: let `to` have everything, and stop leading; the answer is whether that is so."""
+class TransferRequest(Struct, frozen=True, array_like=True):
+    """Body of `prepare_transfer`: let `to` have everything, and stop leading; the answer is whether that is so."""
 
     topic_id: _Number
     partition: _Number
@@ -174,7 +174,7 @@ class Handover(Struct, frozen=True, array_like=True):
     to: str
 
 
-class RecordItem(Struct, frozen=True, array_like=True):
+class RecordRequest(Struct, frozen=True, array_like=True):
     """Body of `record`: somebody's record at `lsn` is damaged; a piece of it from this byte on, please."""
 
     topic_id: _Number
@@ -183,12 +183,12 @@ class RecordItem(Struct, frozen=True, array_like=True):
     skip: _Number
 
 
-class RecordAnswer(Struct, frozen=True, array_like=True):
+class RecordResponse(Struct, frozen=True, array_like=True):
     """What the log says that it comes from, and the piece; empty: it has no such record."""
 
     start_lsn: _Number
     end_lsn: _Number
-    reigns: Annotated[list[_Reign], Meta(max_length=REIGNS_MAX)]
+    epoch_starts: Annotated[list[_Reign], Meta(max_length=EPOCH_STARTS_MAX)]
     #: Below this everything is committed.
     high_watermark: _Number
     #: Whether the record ends with these bytes.

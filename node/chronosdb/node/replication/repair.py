@@ -2,7 +2,7 @@
 
 Damaged records, put right with the bytes of another copy.
 
-Two logs are equal up to where their epochs say so (`epochs.agreement`), and whatever is committed is equal
+Two logs are equal up to where their epochs say so (`epochs.common_prefix_end`), and whatever is committed is equal
 everywhere. So another copy's record is believed if both logs agree up to its end; or, where this log cannot be
 read behind the damage, if they agree up to its beginning and the other knows that it is committed.
 
@@ -22,28 +22,28 @@ from typing import Final, TypeAlias
 
 import trio
 
-from chronosdb.node.partition.opening import OpenCopy, OpenPartition
+from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.views.epochs import Extent, agreement
+from chronosdb.node.partition.views.epochs import Extent, common_prefix_end
 from chronosdb.node.partition.views.state import durable_lsn
-from chronosdb.node.peers.rpc import CallFailed, Calls
-from chronosdb.node.replication.follower import CommittedLost, Follower, place_of
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
+from chronosdb.node.replication.follower import CommittedLost, Follower, first_corrupt_lsn
 from chronosdb.node.replication.messages import (
-    REIGNS_MAX,
+    EPOCH_STARTS_MAX,
     BadMessage,
-    RecordAnswer,
-    RecordItem,
+    RecordRequest,
+    RecordResponse,
     decode,
     encode,
 )
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import (
     BadCopy,
-    DamagedRecord,
+    CorruptRecord,
     DiskFull,
     Log,
     LogClosed,
-    LogDamaged,
+    LogCorrupt,
     LogMissing,
     OutOfRange,
     PartialRepair,
@@ -57,31 +57,31 @@ logger = logging.getLogger(__name__)
 _CALL_S: Final = 5.0
 
 #: What keeps a copy from following and leading.
-Trouble: TypeAlias = LogDamaged | DamagedRecord | CommittedLost | DiskFull
+ReplicaFault: TypeAlias = LogCorrupt | CorruptRecord | CommittedLost | DiskFull
 #: A log with read errors is quarantined only after they have lasted this long.
 _READ_ERROR_GRACE_S: Final = 10.0
 
 
 @dataclass(slots=True)
-class Mended:
+class RepairCounters:
     """What became of damage on this node. Invariant: none ever falls."""
 
     #: Records that were put right.
     records: int = 0
     #: Copies that were set aside, to be copied anew.
-    set_aside: int = 0
+    quarantined: int = 0
 
 
-class Mender:
+class Repairer:
     """One node's: asks the others for what is damaged here."""
 
-    def __init__(self, me: str, calls: Calls, threads: Threads) -> None:
+    def __init__(self, me: str, calls: RpcEndpoint, threads: Threads) -> None:
         self._me = me
         self._calls = calls
         self._threads = threads
-        self.mended = Mended()
+        self.repairs = RepairCounters()
 
-    async def mend(
+    async def repair(
         self,
         identity: PartitionId,
         replicas: Sequence[str],
@@ -109,14 +109,14 @@ class Mender:
                 )
             except UnreadableTail:
                 raise
-            except (BadCopy, DamagedRecord, OutOfRange, LogClosed, OSError) as error:
+            except (BadCopy, CorruptRecord, OutOfRange, LogClosed, OSError) as error:
                 logger.warning("%s: cannot repair from node %s: %s", name, node, error)
                 continue
             if written is None:
                 continue
             if not written:
                 return True
-            self.mended.records += len(written)
+            self.repairs.records += len(written)
             logger.warning(
                 "%s: the record at lsn %d was damaged; %d bytes were put right as node %s has them",
                 name,
@@ -161,13 +161,13 @@ class Mender:
         """
         raw = b""
         while True:
-            item = RecordItem(identity.topic_id, identity.partition, lsn, len(raw))
-            answer: RecordAnswer | None = None
+            item = RecordRequest(identity.topic_id, identity.partition, lsn, len(raw))
+            answer: RecordResponse | None = None
             with trio.move_on_after(_CALL_S):
                 try:
-                    body = await self._calls.ask(node, "record", encode(item))
-                    answer = decode(body, RecordAnswer)
-                except CallFailed:
+                    body = await self._calls.request(node, "record", encode(item))
+                    answer = decode(body, RecordResponse)
+                except RpcFailed:
                     return b""
                 except BadMessage as error:
                     logger.warning("peer %s answers record with %s", node, error)
@@ -176,14 +176,14 @@ class Mender:
                 return b""
             raw += answer.raw
             if answer.whole:
-                return raw if vouches(answer, mine, first_lsn, lsn + len(raw)) else b""
+                return raw if is_valid_source(answer, mine, first_lsn, lsn + len(raw)) else b""
 
 
-def vouches(answer: RecordAnswer, mine: Extent, lsn: int, next_lsn: int) -> bool:
+def is_valid_source(answer: RecordResponse, mine: Extent, lsn: int, next_lsn: int) -> bool:
     """Whether a record from `lsn` to `next_lsn` in another log must be the one that belongs into this log."""
-    theirs = Extent(answer.start_lsn, answer.end_lsn, answer.reigns)
+    theirs = Extent(answer.start_lsn, answer.end_lsn, answer.epoch_starts)
     # Neither leads: what is equal is equal, whoever is asked.
-    equal_lsn = agreement(theirs, mine)
+    equal_lsn = common_prefix_end(theirs, mine)
     if equal_lsn is None or equal_lsn < lsn:
         return False
     return next_lsn <= max(equal_lsn, answer.high_watermark)
@@ -197,61 +197,65 @@ def extent_around(log: Log, lsn: int) -> Extent:
         OutOfRange: the log does not reach there.
     """
     epoch, end_lsn = log.epoch_before(lsn), lsn
-    reigns = [(epoch, log.start_lsn)] if epoch else []
-    for record in log.sound_behind(lsn):
+    epoch_starts = [(epoch, log.start_lsn)] if epoch else []
+    for record in log.valid_records_after(lsn):
         if record.epoch != epoch:
             epoch = record.epoch
-            reigns.append((epoch, end_lsn))
+            epoch_starts.append((epoch, end_lsn))
         end_lsn = record.next_lsn
-    return Extent(log.start_lsn, end_lsn, reigns)
+    return Extent(log.start_lsn, end_lsn, epoch_starts)
 
 
-def answer_record(
-    copy: OpenCopy, item: RecordItem, high_watermark: int, piece_bytes: int
-) -> RecordAnswer:
+def serve_record(
+    copy: OpenReplica, item: RecordRequest, high_watermark: int, piece_bytes: int
+) -> RecordResponse:
     """What another node asks for; an empty piece: there is no such record, or it is damaged here too. Blocks."""
     log = copy.log
-    reigns = [(reign.epoch, reign.lsn) for reign in copy.epochs.reigns[-REIGNS_MAX:]]
+    epoch_starts = [
+        (reign.epoch, reign.lsn) for reign in copy.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
+    ]
     try:
         raw = log.raw(item.lsn, 1)
-    except (OutOfRange, DamagedRecord, LogClosed):
+    except (OutOfRange, CorruptRecord, LogClosed):
         raw = b""
     stop = item.skip + piece_bytes
     piece = raw[item.skip : stop]
-    return RecordAnswer(log.start_lsn, log.end_lsn, reigns, high_watermark, stop >= len(raw), piece)
+    return RecordResponse(
+        log.start_lsn, log.end_lsn, epoch_starts, high_watermark, stop >= len(raw), piece
+    )
 
 
 class ReadErrorGrace:
     """Delays quarantining a log that has read errors: unlike wrong bytes, they may be transient."""
 
     def __init__(self) -> None:
-        self._trouble: Trouble | None = None
+        self._trouble: ReplicaFault | None = None
         self._since_s = 0.0
 
-    def is_over(self, trouble: Trouble) -> bool:
+    def is_over(self, trouble: ReplicaFault) -> bool:
         """Return whether the log may be quarantined. Call this after each failed repair."""
         if trouble is not self._trouble:
             self._trouble, self._since_s = trouble, trio.current_time()
         unreadable = isinstance(trouble, UnreadableRecord) or (
-            isinstance(trouble, LogDamaged) and trouble.recovery.unreadable
+            isinstance(trouble, LogCorrupt) and trouble.recovery.unreadable
         )
         return not unreadable or trio.current_time() - self._since_s >= _READ_ERROR_GRACE_S
 
 
-async def until_damaged(follower: Follower) -> DamagedRecord | None:
+async def until_corrupt(follower: Follower) -> CorruptRecord | None:
     """Follow until the views cannot be saved for what is damaged; the log must be opened anew then."""
     try:
         await follower.run()
-    except* DamagedRecord as errors:
-        damage = [error for error in errors.exceptions if isinstance(error, DamagedRecord)]
+    except* CorruptRecord as errors:
+        damage = [error for error in errors.exceptions if isinstance(error, CorruptRecord)]
     return damage[0]
 
 
-async def mend_closed(
-    mender: Mender,
+async def repair_closed(
+    repairer: Repairer,
     plan: OpenPartition,
     replicas: Sequence[str],
-    damage: LogDamaged | DamagedRecord,
+    damage: LogCorrupt | CorruptRecord,
     lock: trio.Lock,
 ) -> bool:
     """Whether another copy could put the first damaged record of a log right, that nobody has open.
@@ -262,30 +266,30 @@ async def mend_closed(
     run = plan.env.threads.run
     try:
         log = await run(_open_for_repair, plan)
-    except (LogDamaged, LogMissing, DiskFull):  # not a record of the last segment, or not now
+    except (LogCorrupt, LogMissing, DiskFull):  # not a record of the last segment, or not now
         return False
     # It may be damaged further ahead by now.
-    lsn = log.recovery.end_lsn if log.recovery.damage else place_of(damage)
+    lsn = log.recovery.end_lsn if log.recovery.damage else first_corrupt_lsn(damage)
     try:
         if lsn < log.start_lsn:
             return True  # it has been let go meanwhile
         if not log.recovery.damage and await run(_was_transient, log, damage):
             return True
         mine = await run(extent_around, log, lsn)
-        return await mender.mend(plan.identity, replicas, log, mine, lsn=lsn, lock=lock)
-    except (DamagedRecord, OutOfRange, OSError):  # what comes before it is, too
+        return await repairer.repair(plan.identity, replicas, log, mine, lsn=lsn, lock=lock)
+    except (CorruptRecord, OutOfRange, OSError):  # what comes before it is, too
         return False
     finally:
         await run(log.close)
 
 
-def _was_transient(log: Log, damage: LogDamaged | DamagedRecord) -> bool:
+def _was_transient(log: Log, damage: LogCorrupt | CorruptRecord) -> bool:
     """Return whether `damage` was a read error that is gone from a log that now opens. Blocks."""
-    if isinstance(damage, LogDamaged):
+    if isinstance(damage, LogCorrupt):
         return damage.recovery.unreadable
     try:
         log.read(damage.lsn)
-    except DamagedRecord:
+    except CorruptRecord:
         return False
     return isinstance(damage, UnreadableRecord)
 
@@ -301,7 +305,7 @@ def _open_for_repair(plan: OpenPartition) -> Log:
         raise LogMissing(f"there is no {plan.directory}")
     try:
         return _open(plan, writable=True)
-    except LogDamaged:
+    except LogCorrupt:
         return _open(plan, writable=False)
 
 

@@ -20,32 +20,32 @@ import trio
 
 from chronosdb.node.integrity.quarantine import Manifest, move_aside, quarantine
 from chronosdb.node.integrity.watermarks import LogWatermarks, Watermarks
-from chronosdb.node.partition.opening import OpenCopy, OpenPartition
+from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views.epochs import Extent
 from chronosdb.node.replication.assignment import Assignment, Propose
 from chronosdb.node.replication.fences import Fences
-from chronosdb.node.replication.follower import CommittedLost, Follower, place_of
-from chronosdb.node.replication.isr import InSync
-from chronosdb.node.replication.leader import Leadership, TermOwner, keep_room
+from chronosdb.node.replication.follower import CommittedLost, Follower, first_corrupt_lsn
+from chronosdb.node.replication.isr import IsrTracker
+from chronosdb.node.replication.leader import LeaderContext, Leadership, reserve_epoch_record
 from chronosdb.node.replication.messages import (
-    AppendAnswer,
     AppendItem,
-    BeginAnswer,
+    AppendResult,
     BeginItem,
+    BeginResult,
     Status,
     Trust,
 )
 from chronosdb.node.replication.repair import (
-    Mender,
     ReadErrorGrace,
-    Trouble,
-    mend_closed,
-    until_damaged,
+    Repairer,
+    ReplicaFault,
+    repair_closed,
+    until_corrupt,
 )
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.wal import DamagedRecord, DiskFull, Log, LogDamaged, Point, UnreadableTail
+from chronosdb.wal import CorruptRecord, DiskFull, Log, LogCorrupt, Point, UnreadableTail
 
 #: Between two looks whether a full disk has room.
 _ROOM_S: Final = 1.0
@@ -57,11 +57,11 @@ _PAUSE_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class CopyOwner:
+class ReplicaContext:
     """The node, as its copies see it."""
 
     threads: Threads
-    term: TermOwner
+    term: LeaderContext
     propose: Propose
     lag_max_s: float
     fences: Fences
@@ -69,12 +69,12 @@ class CopyOwner:
     promising: trio.Lock
     #: Copies that are being opened and of which the fences do not know yet.
     arriving: dict[str, str]
-    mender: Mender
+    repairer: Repairer
     watermarks: Watermarks
 
-    def in_sync(self, identity: PartitionId, assignment: Assignment, name: str) -> InSync:
+    def in_sync(self, identity: PartitionId, assignment: Assignment, name: str) -> IsrTracker:
         """The ISR during a term that begins here."""
-        return InSync(
+        return IsrTracker(
             identity,
             assignment,
             me=self.term.me,
@@ -83,7 +83,7 @@ class CopyOwner:
             name=name,
         )
 
-    async def until_room(self, log: Log, lock: trio.Lock, refuse: Callable[[], None]) -> None:
+    async def wait_for_space(self, log: Log, lock: trio.Lock, refuse: Callable[[], None]) -> None:
         """Wait until a term could begin in a log, and `refuse` to lead meanwhile; then the space is kept.
 
         Whoever changes the log holds the lock.
@@ -93,7 +93,7 @@ class CopyOwner:
             await trio.sleep(_ROOM_S)
             async with lock:
                 with suppress(DiskFull):
-                    await self.threads.run(keep_room, log, self.term.me)
+                    await self.threads.run(reserve_epoch_record, log, self.term.me)
                     return
 
     async def note_held(self, name: str, topic: str) -> None:
@@ -112,28 +112,28 @@ class CopyOwner:
         finally:
             self.arriving.pop(name, None)
 
-    async def note_part(self, name: str) -> None:
+    async def note_incomplete(self, name: str) -> None:
         """Note that a copy is about to lack something that was committed. Raises DiskFull: it is not noted."""
         async with self.promising:
-            await self.threads.run(self.fences.mark_part, name)
+            await self.threads.run(self.fences.mark_incomplete, name)
 
     async def note_unverified(self, name: str) -> None:
         """Note that a replica may lack records that it acknowledged. Raises DiskFull."""
         async with self.promising:
             await self.threads.run(self.fences.mark_unverified, [name])
 
-    async def note_whole(self, name: str) -> None:
+    async def note_complete(self, name: str) -> None:
         """Note that a copy has everything that was committed; on a full disk that is noted later."""
         if self.fences.trust(name) is not Trust.WITNESS:
             async with self.promising:
                 with suppress(DiskFull):
-                    await self.threads.run(self.fences.mark_whole, name)
+                    await self.threads.run(self.fences.mark_complete, name)
 
 
-class Copy:
+class Replica:
     """One copy. Invariant: it either follows or leads; for moments, while it changes, neither."""
 
-    def __init__(self, owner: CopyOwner, plan: OpenPartition, assignment: Assignment) -> None:
+    def __init__(self, owner: ReplicaContext, plan: OpenPartition, assignment: Assignment) -> None:
         identity = plan.identity
         self.identity = identity
         self.assignment = assignment
@@ -141,7 +141,7 @@ class Copy:
         self._plan = plan
         self._name = f"{identity.topic}/{identity.partition}"
         self._key = identity.directory
-        self._open: OpenCopy | None = None
+        self._open: OpenReplica | None = None
         #: The newest epoch that it was told of.
         self._seen = assignment.epoch
         #: The last epoch that it led, or may have led before a restart.
@@ -157,7 +157,7 @@ class Copy:
         self.watermarks = LogWatermarks(owner.watermarks, identity.log_id, self._committed_lsn)
         #: What keeps it from following and leading: its log cannot be opened (then there is none), or
         #: read where the term had to, has no room for a term's first record, or has what its leader lost.
-        self._trouble: Trouble | None = None
+        self._trouble: ReplicaFault | None = None
         #: The last epoch whose leader wanted to send what this copy, in trouble, could not take.
         self._wanted_by = 0
         self._read_error_grace = ReadErrorGrace()
@@ -172,7 +172,7 @@ class Copy:
         was_lost = is_new and self._owner.fences.was_held(self._key)
         try:
             if was_lost and self._owner.term.me in self.assignment.isr:
-                await self._owner.note_part(self._key)  # what it counts for may be gone
+                await self._owner.note_incomplete(self._key)  # what it counts for may be gone
             await self._open_log(0)
             await self._owner.note_held(self._key, self.identity.topic)
         except DiskFull as error:
@@ -249,7 +249,7 @@ class Copy:
         return None if self._open is None else self._open.log
 
     @property
-    def opened(self) -> OpenCopy | None:
+    def opened(self) -> OpenReplica | None:
         """The log and what is known from it; None while it is being opened, or cannot be."""
         return self._open
 
@@ -259,7 +259,7 @@ class Copy:
         return self._lock
 
     @property
-    def is_damaged(self) -> bool:
+    def is_corrupt(self) -> bool:
         """Whether it waits to be mended, or copied anew."""
         return self._trouble is not None and not isinstance(self._trouble, DiskFull)
 
@@ -286,45 +286,45 @@ class Copy:
             self._call_election()
         self._change()
 
-    async def begin(self, item: BeginItem) -> BeginAnswer:
+    async def begin(self, item: BeginItem) -> BeginResult:
         """See `Follower.begin`."""
         if item.epoch < self.floor:
-            return BeginAnswer(Status.STALE, self.floor)
+            return BeginResult(Status.STALE, self.floor)
         self.see(item.epoch)
         async with self._lock:
             if item.epoch < self.floor:
-                return BeginAnswer(Status.STALE, self.floor)
+                return BeginResult(Status.STALE, self.floor)
             if self._follower is None:
                 self._wanted_by = item.epoch
             elif item.version <= self.assignment.version:
                 return self._follower.begin(item.epoch)
-            return BeginAnswer(Status.AGAIN, self.floor)
+            return BeginResult(Status.AGAIN, self.floor)
 
-    async def append(self, item: AppendItem) -> AppendAnswer:
+    async def append(self, item: AppendItem) -> AppendResult:
         """See `Follower.append`."""
         async with self._lock:
             if item.epoch < self.floor:
-                return AppendAnswer(Status.STALE, self.floor)
+                return AppendResult(Status.STALE, self.floor)
             if self._follower is None:
-                return AppendAnswer(Status.AGAIN, self.floor)
+                return AppendResult(Status.AGAIN, self.floor)
             try:
                 if item.regressed:
                     await self._owner.note_unverified(self._key)
                 answer = await self._follower.append(item)
             except DiskFull:
-                return AppendAnswer(Status.FULL, self.floor)
+                return AppendResult(Status.FULL, self.floor)
             except CommittedLost as error:
                 self._follower.end_session()
                 self._trouble, self._wanted_by = error, item.epoch
                 self._change()
-                return AppendAnswer(Status.AGAIN, self.floor)
+                return AppendResult(Status.AGAIN, self.floor)
             if self._follower.is_whole:
-                await self._owner.note_whole(self._key)
+                await self._owner.note_complete(self._key)
             if self._follower.reset_at is not None:
                 self._change()
             return answer
 
-    async def standing(self, epoch: int) -> tuple[int, int, Trust] | None:
+    async def position(self, epoch: int) -> tuple[int, int, Trust] | None:
         """Return the last record's epoch, the durable end, and how far they can be relied on.
 
         Leaders below `epoch` are refused by then. None: the log is not usable now.
@@ -332,7 +332,7 @@ class Copy:
         while self._leadership is not None and self._leadership.epoch < epoch:
             await self._changed.wait()
         async with self._lock:
-            could_not_lead = isinstance(self._trouble, DamagedRecord | DiskFull)
+            could_not_lead = isinstance(self._trouble, CorruptRecord | DiskFull)
             if self._open is None or self._stopping or could_not_lead:
                 return None
             periodic = self._plan.options.fsync == "periodic"
@@ -370,19 +370,19 @@ class Copy:
                     break
                 await self._changed.wait()
             nursery.cancel_scope.cancel()
-        if isinstance(self._trouble, DamagedRecord):
+        if isinstance(self._trouble, CorruptRecord):
             async with self._lock:
                 await self._shut()
         elif follower.reset_at is not None and not self._stopping:
             await self._begin_anew(follower, follower.reset_at)
 
     async def _run(self, follower: Follower) -> None:
-        self._trouble = await until_damaged(follower)
+        self._trouble = await until_corrupt(follower)
         self._change()
 
     async def _find_room(self, log: Log) -> None:
         """Until it could lead again: what another leader lets go makes room here, too."""
-        await self._owner.until_room(log, self._lock, self._call_election)
+        await self._owner.wait_for_space(log, self._lock, self._call_election)
         if isinstance(self._trouble, DiskFull):
             self._trouble = None
         self._change()
@@ -398,7 +398,7 @@ class Copy:
         )
         try:
             async with self._lock:
-                await self._owner.note_part(self._key)
+                await self._owner.note_incomplete(self._key)
                 await self._owner.threads.run(self._open.log.reset, start)
                 known_lsn = max(self.high_watermark, start.lsn)
                 self._follower = None
@@ -429,7 +429,7 @@ class Copy:
                 self._trouble = self._trouble or term.trouble
             self._change()
 
-    def _term(self, copy: OpenCopy, known_lsn: int) -> Leadership:
+    def _term(self, copy: OpenReplica, known_lsn: int) -> Leadership:
         owner = self._owner
         return Leadership(
             owner.term,
@@ -438,10 +438,10 @@ class Copy:
             owner.in_sync(self.identity, self.assignment, self._name),
             name=self._name,
             high_watermark=known_lsn,
-            on_committed=partial(owner.note_whole, self._key),
+            on_committed=partial(owner.note_complete, self._key),
         )
 
-    async def _mend(self, trouble: Trouble) -> None:
+    async def _mend(self, trouble: ReplicaFault) -> None:
         """Try to get out of trouble."""
         if isinstance(trouble, DiskFull):
             if self._open is not None:
@@ -465,22 +465,24 @@ class Copy:
             return
         must_be_copied = self._open is None or isinstance(trouble, CommittedLost)
         is_permanent = self._read_error_grace.is_over(trouble)
-        if not (must_be_copied and is_permanent and await self._set_aside(trouble)):
+        if not (must_be_copied and is_permanent and await self._quarantined(trouble)):
             self._call_election()
             await self._pause()
 
-    async def _is_mended(self, damage: LogDamaged | DamagedRecord) -> bool:
+    async def _is_mended(self, damage: LogCorrupt | CorruptRecord) -> bool:
         """Whether the first record that is damaged was put right; there may be more."""
         if isinstance(damage, UnreadableTail):
             async with self._lock:
                 await self._shut()
         opened, follower = self._open, self._follower
         if opened is not None and follower is not None:
-            is_right = follower.is_over(damage) or await self.mend_record(opened, place_of(damage))
+            is_right = follower.is_over(damage) or await self.repair_record(
+                opened, first_corrupt_lsn(damage)
+            )
             self._trouble = None if is_right else self._trouble
             return is_right
         replicas = self.assignment.replicas
-        if not await mend_closed(self._owner.mender, self._plan, replicas, damage, self._lock):
+        if not await repair_closed(self._owner.repairer, self._plan, replicas, damage, self._lock):
             return False
         async with self._lock:
             await self._open_log(self.high_watermark)
@@ -488,24 +490,24 @@ class Copy:
             self._led = max(self._led, self.floor)
         return True
 
-    async def mend_record(self, opened: OpenCopy, lsn: int) -> bool:
+    async def repair_record(self, opened: OpenReplica, lsn: int) -> bool:
         """Whether a record that somebody could not read is right now."""
         log = opened.log
-        mine = Extent(log.start_lsn, log.end_lsn, opened.epochs.reigns)
+        mine = Extent(log.start_lsn, log.end_lsn, opened.epochs.epoch_starts)
         try:
-            return await self._owner.mender.mend(
+            return await self._owner.repairer.repair(
                 self.identity, self.assignment.replicas, log, mine, lsn=lsn, lock=self._lock
             )
         except UnreadableTail as error:
             logger.warning("%s: reopening the log to repair it: %s", self._name, error)
             if self._leadership is not None:
-                self._leadership.damaged(error)
+                self._leadership.report_corruption(error)
             elif not isinstance(self._trouble, CommittedLost):
                 self._trouble = error
                 self._change()
             return False
 
-    async def _set_aside(self, why: Exception) -> bool:
+    async def _quarantined(self, why: Exception) -> bool:
         """Begin with nothing, if the newest leader there is wants to send all that is committed."""
         threads = self._owner.threads
         try:
@@ -515,13 +517,13 @@ class Copy:
                 # A replica that diverged has lost nothing that the leader lacks. Marked incomplete,
                 # two of them would block every election.
                 diverged = isinstance(why, CommittedLost)
-                await (self._owner.note_unverified if diverged else self._owner.note_part)(
+                await (self._owner.note_unverified if diverged else self._owner.note_incomplete)(
                     self._key
                 )
                 await self._shut()
                 aside = await threads.run(self._move_aside, why)
                 self._high_watermark = 0
-                self._owner.mender.mended.set_aside += 1
+                self._owner.repairer.repairs.quarantined += 1
                 logger.error("%s: %s; set aside as %s, and copied anew", self._name, why, aside)
                 await self._open_log(0)
         except DiskFull as error:
@@ -562,9 +564,9 @@ class Copy:
         """Follow with what is on disk; what is damaged there has to be mended first."""
         self._open = self._follower = None
         try:
-            opened = await self._owner.threads.run(self._plan.open_copy, known_lsn)
+            opened = await self._owner.threads.run(self._plan.open_replica, known_lsn)
             await self._check_length(opened.log, opened.epochs.last)
-        except (LogDamaged, DamagedRecord, DiskFull) as error:
+        except (LogCorrupt, CorruptRecord, DiskFull) as error:
             logger.warning("%s: it cannot be opened now: %s", self._name, error)
             self._trouble = error
         else:
@@ -587,13 +589,13 @@ class Copy:
                 self.watermarks.synced.value,
             )
             try:
-                await self._owner.note_part(self._key)
+                await self._owner.note_incomplete(self._key)
             except DiskFull:
                 await self._owner.threads.run(log.close)
                 raise
         await self._owner.threads.run(self.watermarks.track, log, last_epoch)
 
-    def _follow_from(self, opened: OpenCopy, known_lsn: int) -> None:
+    def _follow_from(self, opened: OpenReplica, known_lsn: int) -> None:
         self._open = opened
         self._follower = Follower(
             self._plan,

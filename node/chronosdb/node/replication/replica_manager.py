@@ -15,34 +15,34 @@ from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import Calls, Method
+from chronosdb.node.peers.rpc import Method, RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment, LeaseView, Propose
 from chronosdb.node.replication.fences import Fences
-from chronosdb.node.replication.leader import TermHooks, TermOwner, no_hook
+from chronosdb.node.replication.leader import LeaderContext, LeaderHooks, no_hook
 from chronosdb.node.replication.messages import (
-    Append,
-    AppendAnswer,
-    Appended,
     AppendItem,
+    AppendRequest,
+    AppendResponse,
+    AppendResult,
     BadMessage,
-    Begin,
-    BeginAnswer,
     BeginItem,
-    Begun,
-    Fence,
-    Fenced,
-    Handover,
-    RecordAnswer,
-    RecordItem,
+    BeginRequest,
+    BeginResponse,
+    BeginResult,
+    FenceRequest,
+    FenceResponse,
+    RecordRequest,
+    RecordResponse,
     Status,
+    TransferRequest,
     Trust,
     decode,
     encode,
 )
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.readiness import could_lead
-from chronosdb.node.replication.repair import Mended, Mender, answer_record
-from chronosdb.node.replication.replica import Copy, CopyOwner
+from chronosdb.node.replication.repair import RepairCounters, Repairer, serve_record
+from chronosdb.node.replication.replica import Replica, ReplicaContext
 from chronosdb.node.replication.sender import Sender
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DiskFull
@@ -68,7 +68,7 @@ _WATERMARK_SYNC_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class CopyStatus:
+class ReplicaStatus:
     """One copy, now."""
 
     #: "leader", "follower", or "opening" while it becomes one or the other; "damaged" until it is mended.
@@ -82,7 +82,7 @@ class CopyStatus:
     log_bytes: int = 0
 
 
-class Copies:
+class ReplicaManager:
     """One node's."""
 
     def __init__(
@@ -90,7 +90,7 @@ class Copies:
         env: Environment,
         me: str,
         *,
-        calls: Calls,
+        calls: RpcEndpoint,
         peers: Peers,
         fences: Fences,
         watermarks: Watermarks,
@@ -108,7 +108,7 @@ class Copies:
         self._promising = trio.Lock()
         #: Held while a thread writes the watermarks of many replicas.
         self._recording = trio.Lock()
-        self._copies: dict[tuple[int, int], Copy] = {}
+        self._copies: dict[tuple[int, int], Replica] = {}
         self._senders: dict[str, Sender] = {}
         self._nursery: trio.Nursery | None = None
         self._stopping = trio.Event()
@@ -120,13 +120,13 @@ class Copies:
         #: Told of each of those once, when it takes in and delivers nothing more.
         self.on_deposed: Callable[[Partition], None] = lambda _partition: None
         # They are set after this.
-        hooks = TermHooks(
+        hooks = LeaderHooks(
             lambda partition: self.on_opened(partition),  # noqa: PLW0108
             lambda partition: self.on_led(partition),  # noqa: PLW0108
             lambda partition: self.on_deposed(partition),  # noqa: PLW0108
         )
-        term = TermOwner(me, lease, self._sender, self._options.piece_bytes, hooks)
-        self._owner = CopyOwner(
+        term = LeaderContext(me, lease, self._sender, self._options.piece_bytes, hooks)
+        self._owner = ReplicaContext(
             env.threads,
             term,
             propose,
@@ -134,17 +134,17 @@ class Copies:
             self._fences,
             self._promising,
             {},
-            Mender(me, calls, env.threads),
+            Repairer(me, calls, env.threads),
             watermarks,
         )
         lease.watch(self._lease_changed)
         peers.watch(self._peer_is_up, lambda _peer: None)
-        calls.serve("begin", _method(Begin, self._answer_begin))
-        calls.serve("append", _method(Append, self._answer_append))
-        calls.serve("fence", _method(Fence, self.fence))
-        calls.serve("handover", _method(Handover, self.handover))
-        calls.serve("ready", _method(Handover, self.ready))
-        calls.serve("record", _method(RecordItem, self._record))
+        calls.serve("begin", _method(BeginRequest, self._answer_begin))
+        calls.serve("append", _method(AppendRequest, self._answer_append))
+        calls.serve("fence", _method(FenceRequest, self.fence))
+        calls.serve("handover", _method(TransferRequest, self.prepare_transfer))
+        calls.serve("ready", _method(TransferRequest, self.ready))
+        calls.serve("record", _method(RecordRequest, self._record))
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep what is held, until `stop`.
@@ -176,7 +176,7 @@ class Copies:
         key = _key(identity)
         assert key not in self._copies, identity
         assert self._nursery is not None
-        copy = Copy(self._owner, opened, assignment)
+        copy = Replica(self._owner, opened, assignment)
         await copy.open()
         # A file that is being opened is opened to the end, also if the node gives up its start meanwhile.
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -203,7 +203,7 @@ class Copies:
         """All that is held, in order."""
         return [self._copies[key].identity for key in sorted(self._copies)]
 
-    def replicas(self) -> list[Copy]:
+    def replicas(self) -> list[Replica]:
         """List this node's replicas, by topic id and partition."""
         return [self._copies[key] for key in sorted(self._copies)]
 
@@ -212,20 +212,20 @@ class Copies:
         copy = self._copies.get(_key(identity))
         return copy.partition if copy is not None and self._lease.held else None
 
-    def status(self, identity: PartitionId) -> CopyStatus | None:
+    def status(self, identity: PartitionId) -> ReplicaStatus | None:
         """How a copy does; None: it is not held."""
         copy = self._copies.get(_key(identity))
         if copy is None:
             return None
         term, log = copy.leadership, copy.log
         role = "leader" if copy.partition else "opening" if term or log is None else "follower"
-        role = "damaged" if copy.is_damaged else role
+        role = "damaged" if copy.is_corrupt else role
         end_lsn = 0 if log is None else log.end_lsn
         lag = {} if term is None else term.lag()
         log_bytes = 0 if log is None else end_lsn - log.start_lsn
-        return CopyStatus(role, copy.floor, copy.high_watermark, end_lsn, lag, log_bytes)
+        return ReplicaStatus(role, copy.floor, copy.high_watermark, end_lsn, lag, log_bytes)
 
-    async def fence(self, fence: Fence) -> Fenced:
+    async def fence(self, fence: FenceRequest) -> FenceResponse:
         """Refuse everything below these epochs from now on, and say how far the copies are.
 
         Raises:
@@ -241,49 +241,49 @@ class Copies:
         async with self._promising:
             wants = {copy.identity.directory: epoch for copy, epoch in held}
             try:
-                await self._env.threads.run(self._fences.promise, wants)
+                await self._env.threads.run(self._fences.persist_epochs, wants)
             except DiskFull:
-                return Fenced([])
+                return FenceResponse([])
         rows = [row for row in await _promptly(_standing, held, None) if row is not None]
-        return Fenced(
+        return FenceResponse(
             [row[:4] for row in rows if row[4] is Trust.WITNESS],
             [row for row in rows if row[4] is not Trust.WITNESS],
         )
 
-    async def handover(self, handover: Handover) -> bool:
+    async def prepare_transfer(self, prepare_transfer: TransferRequest) -> bool:
         """Let another node become level with this leader, and write nothing more for a second.
 
         True: it is. False: this node leads on, or does not lead.
         """
-        copy = self._copies.get((handover.topic_id, handover.partition))
+        copy = self._copies.get((prepare_transfer.topic_id, prepare_transfer.partition))
         term = None if copy is None else copy.leadership
-        if term is None or term.epoch != handover.epoch:
+        if term is None or term.epoch != prepare_transfer.epoch:
             return False
-        is_ready = await could_lead(self._calls, handover)
-        return is_ready and await term.hand_over(handover.to)
+        is_ready = await could_lead(self._calls, prepare_transfer)
+        return is_ready and await term.transfer_leadership(prepare_transfer.to)
 
-    async def ready(self, handover: Handover) -> bool:
+    async def ready(self, prepare_transfer: TransferRequest) -> bool:
         """Whether this copy has applied about all of its log: nobody would lead before it has.
 
         Not only what it knows to be committed: after a start that is what it has applied, however little.
         """
-        copy = self._copies.get((handover.topic_id, handover.partition))
+        copy = self._copies.get((prepare_transfer.topic_id, prepare_transfer.partition))
         if copy is None or copy.opened is None:
             return False
         return copy.opened.log.end_lsn - copy.opened.state.applied_lsn <= _UNAPPLIED_BYTES
 
     @property
-    def mended(self) -> Mended:
+    def repairs(self) -> RepairCounters:
         """What became of damage on this node since it was started."""
-        return self._owner.mender.mended
+        return self._owner.repairer.repairs
 
-    async def _record(self, item: RecordItem) -> RecordAnswer:
+    async def _record(self, item: RecordRequest) -> RecordResponse:
         copy = self._copies.get((item.topic_id, item.partition))
         if copy is None or copy.opened is None:
-            return RecordAnswer(0, 0, [], 0, True, b"")
+            return RecordResponse(0, 0, [], 0, True, b"")
         committed_lsn, piece_bytes = copy.high_watermark, self._options.piece_bytes
         run = self._env.threads.run
-        return await run(answer_record, copy.opened, item, committed_lsn, piece_bytes)
+        return await run(serve_record, copy.opened, item, committed_lsn, piece_bytes)
 
     async def _mend_noticed(self) -> None:
         """See to what was met while reading, by whomever, until cancelled."""
@@ -292,9 +292,9 @@ class Copies:
             for copy in list(self._copies.values()):
                 opened = copy.opened
                 if opened is not None and opened.log.damage is not None:
-                    await copy.mend_record(opened, opened.log.damage.lsn)
+                    await copy.repair_record(opened, opened.log.damage.lsn)
                     # In vain or not: whoever meets it again will make it known.
-                    opened.log.forget_damage()
+                    opened.log.clear_corruption()
 
     async def _sync_watermarks(self) -> None:
         """Record the last commits of idle replicas and sync the watermarks, until cancelled."""
@@ -310,19 +310,21 @@ class Copies:
             watermarks.record_committed()
         self._watermarks.sync()
 
-    async def _begin(self, item: BeginItem) -> BeginAnswer:
+    async def _begin(self, item: BeginItem) -> BeginResult:
         copy = self._copies.get((item.topic_id, item.partition))
-        return BeginAnswer(Status.ABSENT, 0) if copy is None else await copy.begin(item)
+        return BeginResult(Status.ABSENT, 0) if copy is None else await copy.begin(item)
 
-    async def _append(self, item: AppendItem) -> AppendAnswer:
+    async def _append(self, item: AppendItem) -> AppendResult:
         copy = self._copies.get((item.topic_id, item.partition))
-        return AppendAnswer(Status.ABSENT, 0) if copy is None else await copy.append(item)
+        return AppendResult(Status.ABSENT, 0) if copy is None else await copy.append(item)
 
-    async def _answer_begin(self, begin: Begin) -> Begun:
-        return Begun(await _promptly(self._begin, begin.items, BeginAnswer(Status.AGAIN, 0)))
+    async def _answer_begin(self, begin: BeginRequest) -> BeginResponse:
+        return BeginResponse(
+            await _promptly(self._begin, begin.items, BeginResult(Status.AGAIN, 0))
+        )
 
-    async def _answer_append(self, append: Append) -> Appended:
-        return Appended(await _each(self._append, append.items))
+    async def _answer_append(self, append: AppendRequest) -> AppendResponse:
+        return AppendResponse(await _each(self._append, append.items))
 
     def _sender(self, node: str) -> Sender:
         """What sends to a node; made when it is first needed."""
@@ -357,9 +359,9 @@ def _method(kind: type[Q], work: Callable[[Q], Awaitable[A]]) -> Method:
     return method
 
 
-async def _standing(want: tuple[Copy, int]) -> tuple[int, int, int, int, Trust] | None:
+async def _standing(want: tuple[Replica, int]) -> tuple[int, int, int, int, Trust] | None:
     copy, epoch = want
-    found = await copy.standing(epoch)
+    found = await copy.position(epoch)
     return None if found is None else (copy.identity.topic_id, copy.identity.partition, *found)
 
 

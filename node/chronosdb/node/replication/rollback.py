@@ -18,7 +18,7 @@ from typing import Final
 from chronosdb.node.integrity.quarantine import Manifest, quarantine
 from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.removal import is_held
+from chronosdb.node.partition.removal import has_replica
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, FeatureLevel, Replica
@@ -99,7 +99,7 @@ class RollbackGuard:
             PartitionId(topic.name, topic.id, index)
             for topic in view.topics.values()
             for index in range(topic.partitions)
-            if is_held(topic, index, me)
+            if has_replica(topic, index, me)
         ]
         self._watermarks.retain([one.log_id for one in held])
         if self.is_suspect:

@@ -17,23 +17,23 @@ import trio
 from msgspec import Struct
 
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import CallFailed, Calls
-from chronosdb.node.replication.follower_progress import Feed
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
+from chronosdb.node.replication.follower_progress import FollowerProgress
 from chronosdb.node.replication.messages import (
     ITEMS_MAX,
-    Append,
-    Appended,
     AppendItem,
+    AppendRequest,
+    AppendResponse,
     BadMessage,
-    Begin,
-    Begun,
+    BeginRequest,
+    BeginResponse,
     decode,
     encode,
 )
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.wal import DamagedRecord
+from chronosdb.wal import CorruptRecord
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +53,12 @@ class Sender:
     """Feeds the followers on one node."""
 
     def __init__(
-        self, threads: Threads, node: str, calls: Calls, peers: Peers, options: ReplicationOptions
+        self,
+        threads: Threads,
+        node: str,
+        calls: RpcEndpoint,
+        peers: Peers,
+        options: ReplicationOptions,
     ) -> None:
         self._threads = threads
         self._node = node
@@ -61,34 +66,34 @@ class Sender:
         self._peers = peers
         self._options = options
         #: All feeds, in the order in which they came.
-        self._feeds: dict[Feed, None] = {}
+        self._feeds: dict[FollowerProgress, None] = {}
         #: Feeds with something to send, in the order in which they were woken.
-        self._ready: dict[Feed, None] = {}
+        self._ready: dict[FollowerProgress, None] = {}
         #: When to look at others: (time, a number that makes it unique, feed).
-        self._later: list[tuple[float, int, Feed]] = []
+        self._later: list[tuple[float, int, FollowerProgress]] = []
         self._numbers = count()
         self._wake = Signal()
         self._under_way = 0
         #: Nothing more is sent to copies out of sync before this.
         self._free_s = 0.0
 
-    def add(self, feed: Feed) -> None:
+    def add(self, feed: FollowerProgress) -> None:
         """Feed one more follower."""
         self._feeds[feed] = None
         self.wake(feed)
 
-    def remove(self, feed: Feed) -> None:
+    def remove(self, feed: FollowerProgress) -> None:
         """Feed it no more."""
         feed.over = True
         self._feeds.pop(feed, None)
 
-    def wake(self, feed: Feed) -> None:
+    def wake(self, feed: FollowerProgress) -> None:
         """There may be something to send."""
         if not feed.busy and not _rests(feed):
             self._ready[feed] = None
             self._wake.set()
 
-    def linger(self, feed: Feed) -> None:
+    def linger(self, feed: FollowerProgress) -> None:
         """There is something to send, which may wait for more to come."""
         if not feed.busy and not _rests(feed) and feed not in self._ready:
             self._look_later(feed, _LINGER_S)
@@ -128,18 +133,18 @@ class Sender:
                 feed.due_s = None
                 self._ready[feed] = None
 
-    def _look_later(self, feed: Feed, delay_s: float) -> None:
+    def _look_later(self, feed: FollowerProgress, delay_s: float) -> None:
         due_s = trio.current_time() + delay_s
         if feed.due_s is None or due_s < feed.due_s:
             feed.due_s = due_s
             heappush(self._later, (due_s, next(self._numbers), feed))
             self._wake.set()
 
-    def _gather(self) -> list[Feed]:
+    def _gather(self) -> list[FollowerProgress]:
         """The feeds of the next call: all of them begin, or none does."""
-        if not self._peers.is_up(self._node) or not self._peers.has_room(self._node):
+        if not self._peers.is_up(self._node) or not self._peers.has_capacity(self._node):
             return []
-        gathered: list[Feed] = []
+        gathered: list[FollowerProgress] = []
         nbytes = 0
         for feed in list(self._ready):
             if feed.over or feed.busy or not feed.has_news or self._must_wait(feed):
@@ -155,10 +160,10 @@ class Sender:
                 break
         return gathered
 
-    async def _begin(self, feeds: Sequence[Feed]) -> None:
+    async def _begin(self, feeds: Sequence[FollowerProgress]) -> None:
         with self._busy(feeds):
-            question = Begin([feed.begin_item() for feed in feeds])
-            begun = await self._ask("begin", question, Begun)
+            question = BeginRequest([feed.begin_item() for feed in feeds])
+            begun = await self._ask("begin", question, BeginResponse)
             if begun is None or len(begun.answers) != len(feeds):
                 for feed in feeds:
                     feed.failed()
@@ -167,7 +172,7 @@ class Sender:
                 if not feed.over:
                     feed.begun(answer)
 
-    async def _append(self, feeds: Sequence[Feed]) -> None:
+    async def _append(self, feeds: Sequence[FollowerProgress]) -> None:
         with self._busy(feeds):
             rows = []
             room = self._options.append_bytes
@@ -179,8 +184,8 @@ class Sender:
                     room -= len(item.raw)
                     rows.append((feed, item, sent))
             nbytes = self._options.append_bytes - room
-            question = Append([item for _, item, _ in rows])
-            appended = await self._ask("append", question, Appended) if rows else None
+            question = AppendRequest([item for _, item, _ in rows])
+            appended = await self._ask("append", question, AppendResponse) if rows else None
             if appended is None or len(appended.answers) != len(rows):
                 for feed, _, _ in rows:
                     feed.failed()
@@ -190,10 +195,10 @@ class Sender:
                     feed.appended(item, answer, *sent)
             self._throttle(feeds, nbytes)
 
-    async def _item(self, feed: Feed, max_bytes: int) -> AppendItem | None:
+    async def _item(self, feed: FollowerProgress, max_bytes: int) -> AppendItem | None:
         try:
             return await feed.append_item(max_bytes, self._threads)
-        except DamagedRecord as error:
+        except CorruptRecord as error:
             logger.warning(
                 "%s: peer %s cannot be sent what is damaged here: %s", feed.name, self._node, error
             )
@@ -205,15 +210,15 @@ class Sender:
         body = encode(question)
         with trio.move_on_after(_CALL_S + _CALLS_MAX * len(body) / _SLOW_BYTES_PER_S):
             try:
-                return decode(await self._calls.ask(self._node, method, body), kind)
-            except CallFailed:
+                return decode(await self._calls.request(self._node, method, body), kind)
+            except RpcFailed:
                 return None
             except BadMessage as error:
                 logger.warning("peer %s answers %s with %s", self._node, method, error)
         return None
 
     @contextmanager
-    def _busy(self, feeds: Sequence[Feed]) -> Iterator[None]:
+    def _busy(self, feeds: Sequence[FollowerProgress]) -> Iterator[None]:
         """A call about these is under way; afterwards they are looked at again."""
         try:
             yield
@@ -231,13 +236,13 @@ class Sender:
                 elif feed.has_news:
                     self.linger(feed)
 
-    def _throttle(self, feeds: Sequence[Feed], nbytes: int) -> None:
+    def _throttle(self, feeds: Sequence[FollowerProgress], nbytes: int) -> None:
         """Remember how much was sent to copies that nothing waits for."""
         rate = self._options.catch_up_bytes_per_s
         if rate and not any(feed.counts for feed in feeds):
             self._free_s = max(self._free_s, trio.current_time()) + nbytes / rate
 
-    def _must_wait(self, feed: Feed) -> bool:
+    def _must_wait(self, feed: FollowerProgress) -> bool:
         """Whether it is a copy out of sync, and enough was sent to such for now."""
         wait_s = self._free_s - trio.current_time()
         if wait_s <= 0 or feed.must_begin or feed.counts:
@@ -246,6 +251,6 @@ class Sender:
         return True
 
 
-def _rests(feed: Feed) -> bool:
+def _rests(feed: FollowerProgress) -> bool:
     """Whether it has failed, and is to be tried again at its time: not at each new record."""
     return feed.must_begin and feed.due_s is not None

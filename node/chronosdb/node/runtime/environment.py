@@ -53,7 +53,7 @@ class Network(Protocol):
 
 
 @contextmanager
-def names_address(address: str) -> Iterator[None]:
+def address_in_errors(address: str) -> Iterator[None]:
     """Lets an OSError say which address cannot be had; the system's own message does not."""
     try:
         yield

@@ -8,7 +8,7 @@ from chronosdb.wal import (
     LogClosed,
     OutOfFiles,
     UnreadableRecord,
-    ViewsDamaged,
+    ViewsCorrupt,
     ViewsUnavailable,
     WalError,
 )
@@ -31,7 +31,7 @@ _BY_STATUS: dict[Status, type[ChronosError]] = {
 }
 
 
-def of_log(error: WalError) -> ChronosError:
+def from_log_error(error: WalError) -> ChronosError:
     """What a client is told when a log or the disk refused."""
     match error:
         case LogClosed():
@@ -42,7 +42,7 @@ def of_log(error: WalError) -> ChronosError:
             return Overloaded(str(error))
         case UnreadableRecord():
             return ChronosError(f"reading the log failed: {error}")
-        case ViewsDamaged() | ViewsUnavailable():
+        case ViewsCorrupt() | ViewsUnavailable():
             return ChronosError(str(error))
         case _:
             return ChronosError(f"the log is damaged: {error}")

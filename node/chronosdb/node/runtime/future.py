@@ -12,7 +12,7 @@ from chronosdb.wire.errors import ChronosError
 T = TypeVar("T")
 
 
-class Reply(Generic[T]):
+class Future(Generic[T]):
     """Set once, awaited once. `set` may be called from any code on the loop, also before `get`."""
 
     def __init__(self) -> None:
@@ -36,9 +36,9 @@ class Reply(Generic[T]):
         return self._values[0]
 
 
-async def told(ask: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
+async def await_callback(ask: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
     """What `ask` will tell the function that it is given; raises the ChronosError that it is."""
-    reply = Reply[T | ChronosError]()
+    reply = Future[T | ChronosError]()
     ask(reply.set)
     outcome = await reply.get()
     if isinstance(outcome, ChronosError):

@@ -18,6 +18,6 @@ def collect_rarely() -> None:
     gc.set_threshold(*_THRESHOLDS)
 
 
-def keep_what_there_is() -> None:
+def freeze_heap() -> None:
     """Whatever exists now is never looked at again: once a node is up, it is there to stay."""
     gc.freeze()

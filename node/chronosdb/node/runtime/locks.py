@@ -11,14 +11,14 @@ import trio
 K = TypeVar("K", bound=Hashable)
 
 
-class Locks(Generic[K]):
+class KeyedLock(Generic[K]):
     """Invariant: each lock in here is held or waited for."""
 
     def __init__(self) -> None:
         self._locks: dict[K, trio.Lock] = {}
 
     @asynccontextmanager
-    async def alone(self, name: K) -> AsyncIterator[None]:
+    async def exclusive(self, name: K) -> AsyncIterator[None]:
         """While the block runs, nobody else is in one of this name."""
         lock = self._locks.setdefault(name, trio.Lock())
         try:

@@ -25,7 +25,7 @@ _THREADS: Final = 40
 _SWITCH_INTERVAL_S: Final = 0.0005
 
 
-def take_turns_quickly() -> None:
+def shorten_switch_interval() -> None:
     """From now on, in the whole process: no thread keeps the event loop, or it them, for milliseconds."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
 

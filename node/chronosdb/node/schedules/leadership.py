@@ -14,16 +14,16 @@ from typing import Final
 import trio
 
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.fanout import ANSWER_MS
+from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
 
 #: A node that has lost its turn knows it, or has no lease, when this has passed …
 _LEASE_S: Final = 2.0
 #: … and what it had asked for by then is done, or given up.
-GRACE_S: Final = _LEASE_S + ANSWER_MS / 1000
+GRACE_S: Final = _LEASE_S + RESPONSE_TIMEOUT_MS / 1000
 _LOOK_S: Final = 0.25
 
 
-class Turn:
+class SchedulerLeadership:
     """One node's turn. A node alone always has it."""
 
     def __init__(self, metadata: Metadata, acts: Callable[[], bool] | None = None) -> None:

@@ -17,16 +17,16 @@ from typing import Final
 import trio
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.router import no_answer
+from chronosdb.node.broker.router import timeout_error
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.peers.fanout import ANSWER_MS, Fanout
+from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, PublishOccurrence
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Reply
-from chronosdb.node.schedules.leadership import Turn
+from chronosdb.node.runtime.future import Future
+from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import LEAD_MS, Plan
 from chronosdb.raft import AdvanceSchedules, ScheduleInfo
 from chronosdb.raft.limits import SCHEDULE_MARKS_MAX
@@ -57,7 +57,7 @@ class Scheduler:
         env: Environment,
         metadata: Metadata,
         broker: Broker,
-        turn: Turn,
+        turn: SchedulerLeadership,
         fanout: Fanout | None = None,
     ) -> None:
         self._env = env
@@ -78,7 +78,7 @@ class Scheduler:
         #: after `refresh`, only such as are not noted yet.
         self._made: dict[bytes, tuple[str, int]] = {}
         #: Of partitions led here that have not answered yet, by event: they are not asked again.
-        self._unanswered: dict[bytes, Reply[_Outcome]] = {}
+        self._unanswered: dict[bytes, Future[_Outcome]] = {}
         #: Told of each schedule that was changed, by whichever node: as it was, and since when it is not.
         self.on_replaced: Callable[[ScheduleInfo, int], None] = lambda _info, _since_ms: None
         #: Done when it becomes this node's turn, before it makes anything.
@@ -89,7 +89,7 @@ class Scheduler:
         self._wake = Signal()
         self._stopping = False
         if fanout is not None:
-            fanout.answer(PublishOccurrence, self._serve)
+            fanout.serve(PublishOccurrence, self._serve)
 
     async def run(self) -> None:
         """Make events until stopped, whenever it is this node's turn."""
@@ -216,7 +216,7 @@ class Scheduler:
             for share in shares
             for occurrence, reply in share.replies.items()
         }
-        with trio.move_on_after(ANSWER_MS / 1000):
+        with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
             for reply in replies.values():
                 await reply.get()
         asked = self._unanswered | replies
@@ -238,7 +238,7 @@ class Scheduler:
             for plan in ready:
                 share = _Share(plan, now_ms)
                 with suppress(ChronosError):  # `_publish` will meet it, too.
-                    await self._broker.begin(plan.info.topic)
+                    await self._broker.ensure_open(plan.info.topic)
                 self._publish(share, nursery)
                 shares.append(share)
                 room -= share.nbytes
@@ -271,11 +271,11 @@ class Scheduler:
     def _publish_one(
         self, share: _Share, occurrence: int, place: int, batch: EventBatch, nursery: trio.Nursery
     ) -> None:
-        topic, reply = share.plan.info.topic, Reply[_Outcome]()
+        topic, reply = share.plan.info.topic, Future[_Outcome]()
         try:
-            partition = self._broker.routes.here(topic, place)
+            partition = self._broker.router.here(topic, place)
             if partition is not None:
-                self._broker.routes.publish_here(partition, batch, reply.set)
+                self._broker.router.publish_here(partition, batch, reply.set)
             else:
                 message = PublishOccurrence(topic, place, batch.blob)
                 nursery.start_soon(self._ask, share, message, reply)
@@ -285,13 +285,15 @@ class Scheduler:
             share.replies[occurrence] = reply
             share.nbytes += len(batch.blob)
 
-    async def _ask(self, share: _Share, message: PublishOccurrence, reply: Reply[_Outcome]) -> None:
+    async def _ask(
+        self, share: _Share, message: PublishOccurrence, reply: Future[_Outcome]
+    ) -> None:
         """Have another node publish, unless it did not just now, for the same schedule and partition."""
         if message.partition in share.refusing:
             reply.set(share.error)
             return
         try:
-            await self._broker.routes.ask(message.topic, message.partition, message, m.Done)
+            await self._broker.router.request(message.topic, message.partition, message, m.Done)
         except Conflict as error:
             reply.set(error)
         except ChronosError as error:
@@ -308,7 +310,7 @@ class Scheduler:
         batch.check_limits()
         if batch.message_id(0) not in self._made:
             partition = self._broker.partition(message.topic, message.partition)
-            await self._broker.routes.published(partition, batch)
+            await self._broker.router.published(partition, batch)
             self._remember(batch.message_id(0))
         return m.Done(NO_REQUEST)
 
@@ -406,7 +408,7 @@ class _Share:
         self.plan = plan
         self.occurrences, self.following = plan.wanted(now_ms)
         #: By occurrence.
-        self.replies: dict[int, Reply[_Outcome]] = {}
+        self.replies: dict[int, Future[_Outcome]] = {}
         self.nbytes = 0
         self.error: ChronosError | None = None
         #: Partitions that take nothing now: what goes there waits, in its order.
@@ -417,7 +419,7 @@ class _Share:
     async def stored(self) -> bool:
         """Whether all of it is in the log."""
         for occurrence, reply in self.replies.items():
-            outcome = await reply.get() if reply.is_set else no_answer()
+            outcome = await reply.get() if reply.is_set else timeout_error()
             if isinstance(outcome, Conflict):
                 # Somebody used this id for something else. It would never succeed: it is done.
                 logger.error("schedule %s: %s", self.plan.info.name, outcome)

@@ -17,7 +17,7 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.schedules.leadership import Turn
+from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import (
     LEAD_MS,
     Plan,
@@ -77,13 +77,15 @@ class Schedules:
         #: Replaced generations of which jitter may still delay events: a pause or deletion cancels them, too.
         self._delayed = deque[tuple[ScheduleInfo, int]](maxlen=_REPLACED_MAX)
         #: Carries them out; run by whoever runs the broker.
-        self.scheduler = Scheduler(env, metadata, broker, Turn(metadata, acts), fanout)
+        self.scheduler = Scheduler(
+            env, metadata, broker, SchedulerLeadership(metadata, acts), fanout
+        )
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
         self.scheduler.on_turn = self._finish_changes
         if fanout is not None:
-            fanout.answer(m.PutSchedule, self._serve_put)
-            fanout.answer(m.PauseSchedule, self._serve_pause)
-            fanout.answer(m.DeleteSchedule, self._serve_delete)
+            fanout.serve(m.PutSchedule, self._serve_put)
+            fanout.serve(m.PauseSchedule, self._serve_pause)
+            fanout.serve(m.DeleteSchedule, self._serve_delete)
 
     async def put(
         self, name: str, spec: m.ScheduleSpec, *, paused: bool
@@ -100,7 +102,7 @@ class Schedules:
         )
         if there is not None:
             return there.schedule, there.created
-        return await self._broker.to_the_end(partial(self._put, name, spec, paused=paused))
+        return await self._broker.run_shielded(partial(self._put, name, spec, paused=paused))
 
     async def pause(self, name: str, *, paused: bool) -> m.Schedule:
         """Pause a schedule, or let it go on from now.
@@ -111,16 +113,16 @@ class Schedules:
         there = await self._elsewhere(m.PauseSchedule(NO_REQUEST, name, paused), m.ScheduleReply)
         if there is not None:
             return there.schedule
-        return await self._broker.to_the_end(partial(self._pause, name, paused=paused))
+        return await self._broker.run_shielded(partial(self._pause, name, paused=paused))
 
     async def delete(self, name: str) -> None:
         """Remove a schedule; raises NotFound."""
         if await self._elsewhere(m.DeleteSchedule(NO_REQUEST, name), m.Done) is None:
-            await self._broker.to_the_end(partial(self._delete, name))
+            await self._broker.run_shielded(partial(self._delete, name))
 
     async def get(self, name: str) -> m.Schedule:
         """One schedule; raises NotFound."""
-        return self._shown(await self._broker.known(partial(self._info, name)))
+        return self._shown(await self._broker.lookup(partial(self._info, name)))
 
     def page(self, after: str) -> tuple[list[m.Schedule], bool]:
         """Some schedules by name, behind `after`; whether more follow."""
@@ -137,7 +139,7 @@ class Schedules:
         """
         now_ms = self._env.clock.now_ms()
         if isinstance(what, str):
-            rule = Plan.of(await self._broker.known(partial(self._info, what))).rule
+            rule = Plan.of(await self._broker.lookup(partial(self._info, what))).rule
         else:
             rule = rule_of(what, now_ms)
         found = rule.after(now_ms if after_ms is None else after_ms)
@@ -148,7 +150,7 @@ class Schedules:
         self, name: str, spec: m.ScheduleSpec, *, paused: bool
     ) -> tuple[m.Schedule, bool]:
         catch_up_of(spec)
-        await self._broker.known(partial(self._check_lead, spec))
+        await self._broker.lookup(partial(self._check_lead, spec))
         await self._check_occurs(name, spec)
         async with self.scheduler.change():
             now_ms = self._env.clock.now_ms()
@@ -284,7 +286,7 @@ class Schedules:
             message_id = plan.message_id(occurrence)
             place = plan.place(message_id, topic.partitions)
             try:
-                outcome = await self._broker.routes.change(topic.name, place, message_id, None)
+                outcome = await self._broker.router.change(topic.name, place, message_id, None)
             except ChronosError as error:
                 outcomes[occurrence] = error
             else:
@@ -315,21 +317,21 @@ class Schedules:
             raise Overloaded("the cluster has no metadata leader now; try again")
         if leader == self._fanout.me:
             return None
-        reply = await self._fanout.ask(leader, message, answer, within_ms=_ELSEWHERE_MS)
+        reply = await self._fanout.request(leader, message, answer, within_ms=_ELSEWHERE_MS)
         # Who asks this node next wants to see what was changed.
         await self._metadata.read()
         return reply
 
     async def _serve_put(self, _peer: str, message: m.PutSchedule) -> m.ScheduleReply:
         work = partial(self._put, message.name, message.spec, paused=message.paused)
-        return m.ScheduleReply(NO_REQUEST, *await self._broker.to_the_end(work))
+        return m.ScheduleReply(NO_REQUEST, *await self._broker.run_shielded(work))
 
     async def _serve_pause(self, _peer: str, message: m.PauseSchedule) -> m.ScheduleReply:
         work = partial(self._pause, message.name, paused=message.paused)
-        return m.ScheduleReply(NO_REQUEST, await self._broker.to_the_end(work))
+        return m.ScheduleReply(NO_REQUEST, await self._broker.run_shielded(work))
 
     async def _serve_delete(self, _peer: str, message: m.DeleteSchedule) -> m.Done:
-        await self._broker.to_the_end(partial(self._delete, message.name))
+        await self._broker.run_shielded(partial(self._delete, message.name))
         return m.Done(NO_REQUEST)
 
     async def _change(self, command: Command) -> Result:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from chronosdb.node.partition.opening import OpenCopy
+from chronosdb.node.partition.opening import OpenReplica
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.scrub.progress import CorruptRange, Progress
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
-from chronosdb.wal import DamagedRecord, LogClosed, OutOfRange
+from chronosdb.wal import CorruptRecord, LogClosed, OutOfRange
 
 logger = logging.getLogger(__name__)
 
@@ -68,16 +68,16 @@ class LogScrubber:
             return False
         return lsn >= stop_lsn
 
-    async def _step(self, target: ScrubTarget, opened: OpenCopy, lsn: int) -> int:
+    async def _step(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> int:
         """Verify, repair or skip the records at `lsn`; return the LSN after them."""
-        with suppress(DamagedRecord):  # one failed read proves nothing
+        with suppress(CorruptRecord):  # one failed read proves nothing
             return await self._verify(target, opened, lsn)
         try:
             return await self._verify(target, opened, lsn)
-        except DamagedRecord as error:
+        except CorruptRecord as error:
             damage = error
-        if await self._rewrite(target, opened, lsn) or await target.mend_record(opened, lsn):
-            with suppress(DamagedRecord):
+        if await self._rewrite(target, opened, lsn) or await target.repair_record(opened, lsn):
+            with suppress(CorruptRecord):
                 next_lsn = await self._verify(target, opened, lsn)
                 self.repairs += 1
                 logger.warning("%s: the scrub repaired lsn %d: %s", _name(target), lsn, damage.why)
@@ -89,20 +89,20 @@ class LogScrubber:
             logger.error("%s: %s; %s", _name(target), damage, _REMEDY)
         return next_lsn
 
-    async def _verify(self, target: ScrubTarget, opened: OpenCopy, lsn: int) -> int:
+    async def _verify(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> int:
         next_lsn = await self._threads.run(opened.log.scrub, lsn, opened.state.applied_lsn)
         self._progress.mark_intact(target.identity.directory, lsn, next_lsn)
         return next_lsn
 
-    async def _rewrite(self, target: ScrubTarget, opened: OpenCopy, lsn: int) -> bool:
+    async def _rewrite(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> bool:
         """Restore a record from the page cache; return False if the cache has no intact copy."""
         async with target.log_lock:
             _require_open(target, opened)
             try:
                 await self._threads.run(opened.log.rewrite, lsn)
-            except DamagedRecord:
+            except CorruptRecord:
                 # This failed read needs no second repair beside the one under way.
-                opened.log.forget_damage()
+                opened.log.clear_corruption()
                 opened.log.take_suspect_lsn()
                 return False
         return True
@@ -116,7 +116,7 @@ def describe(target: ScrubTarget, found: CorruptRange) -> str:
     )
 
 
-def _require_open(target: ScrubTarget, opened: OpenCopy) -> None:
+def _require_open(target: ScrubTarget, opened: OpenReplica) -> None:
     if target.opened is not opened or opened.log.has_deferred_repair:
         raise LogClosed(f"the log of {_name(target)} is being reopened")
 

@@ -14,14 +14,14 @@ from typing import Final
 import msgspec
 import trio
 
-from chronosdb.node.monitoring.metric import Figure, figure
+from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.scrub.logs import LogScrubber, describe
 from chronosdb.node.scrub.progress import Cursor, load_progress
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
 from chronosdb.node.scrub.timers import count_lost_timers
-from chronosdb.wal import ViewsDamaged, ViewsUnavailable, layout
+from chronosdb.wal import ViewsCorrupt, ViewsUnavailable, layout
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 
@@ -92,30 +92,30 @@ class Scrubber:
             if (ranges := corrupt.get(target.identity.directory))
         ]
 
-    def figures(self) -> list[Figure]:
+    def metrics(self) -> list[Metric]:
         """Return the scrub's metrics."""
         logs, progress = self._logs, self._progress
         cursors = {"logs": progress.logs, "timers": progress.timers}
         return [
-            figure("scrub_bytes", "Log bytes scrubbed.", logs.scrubbed_bytes, counts=True),
-            figure(
+            single_metric("scrub_bytes", "Log bytes scrubbed.", logs.scrubbed_bytes, counts=True),
+            single_metric(
                 "scrub_repairs",
                 "Corrupt places that the scrub repaired.",
                 logs.repairs,
                 counts=True,
             ),
-            figure(
+            single_metric(
                 "scrub_corrupt_ranges",
                 "Corrupt log ranges that could not be repaired.",
                 sum(map(len, progress.corrupt.values())),
             ),
-            figure(
+            single_metric(
                 "scrub_timer_mismatches",
                 "Rebuilds of the views because pending events had no timer; survives restarts.",
                 progress.timer_mismatches,
                 counts=True,
             ),
-            Figure(
+            Metric(
                 "scrub_completed_timestamp_seconds",
                 "When the last pass over the `logs` or the `timers` ended; 0 if none has.",
                 ["check"],
@@ -165,7 +165,7 @@ class Scrubber:
         if lost:
             self._progress.timer_mismatches += 1
             await self._save()
-            raise ViewsDamaged(
+            raise ViewsCorrupt(
                 f"{identity.topic}/{identity.partition}: {lost} pending events have no timer;"
                 " the next start rebuilds the views from the logs"
             )

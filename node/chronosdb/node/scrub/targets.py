@@ -6,7 +6,7 @@ from typing import Protocol
 
 import trio
 
-from chronosdb.node.partition.opening import OpenCopy
+from chronosdb.node.partition.opening import OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 
@@ -17,7 +17,7 @@ class ScrubTarget(Protocol):
     identity: PartitionId
 
     @property
-    def opened(self) -> OpenCopy | None:
+    def opened(self) -> OpenReplica | None:
         """The log and its views, or None while closed. Reopening yields a new object."""
         ...
 
@@ -26,7 +26,7 @@ class ScrubTarget(Protocol):
         """Held while the log is truncated or replaced."""
         ...
 
-    async def mend_record(self, opened: OpenCopy, lsn: int, /) -> bool:
+    async def repair_record(self, opened: OpenReplica, lsn: int, /) -> bool:
         """Repair a record from another replica; return whether it is intact now."""
         ...
 
@@ -39,13 +39,13 @@ class StandaloneTarget:
         #: Never contended: a standalone log is neither truncated nor replaced.
         self.log_lock = trio.Lock()
         self._partition = partition
-        self._opened = OpenCopy(partition.history().log, partition.state, partition.state.epochs)
+        self._opened = OpenReplica(partition.history().log, partition.state, partition.state.epochs)
 
     @property
-    def opened(self) -> OpenCopy | None:
+    def opened(self) -> OpenReplica | None:
         """See `ScrubTarget.opened`."""
         return None if self._partition.stopping else self._opened
 
-    async def mend_record(self, _opened: OpenCopy, _lsn: int, /) -> bool:
+    async def repair_record(self, _opened: OpenReplica, _lsn: int, /) -> bool:
         """Return False: there is no other replica."""
         return False

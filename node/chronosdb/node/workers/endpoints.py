@@ -7,28 +7,28 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.frontends.http.server import TEXT, Answer, Pages
-from chronosdb.node.monitoring.metric import Figure
-from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, figures_page
+from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
+from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, metrics_page
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.workers.exposition import merged
-from chronosdb.node.workers.process import Supervised
+from chronosdb.node.workers.process import WorkerProcess
 
 _WITHIN_S: Final = 5.0
 _PAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHUNK_BYTES: Final = 65_536
 
 
-class WorkerPages(Pages):
+class WorkerEndpoints(Endpoints):
     """`/health` is the supervisor's; `/ready` needs all workers; `/metrics` has all that answer."""
 
-    def __init__(self, workers: Sequence[Supervised], network: Network) -> None:
+    def __init__(self, workers: Sequence[WorkerProcess], network: Network) -> None:
         self._workers = workers
         self._network = network
 
-    async def answer(self, path: str) -> Answer:
-        """See `Pages.answer`."""
+    async def respond(self, path: str) -> Response:
+        """See `Endpoints.answer`."""
         match path:
             case "/health":
                 return 200, TEXT, b"OK"
@@ -39,7 +39,7 @@ class WorkerPages(Pages):
             case _:
                 return self.unknown
 
-    async def _ready(self) -> Answer:
+    async def _ready(self) -> Response:
         answers = await self._ask_all("/ready")
         lacking = [
             f"{name}: {body.decode(errors='replace')}\n"
@@ -54,8 +54,8 @@ class WorkerPages(Pages):
         up = [((w.name,), float(w.serving is not None)) for w in self._workers]
         restarts = [((w.name,), float(w.restarts)) for w in self._workers]
         own = [
-            Figure("worker_up", "1 while this worker serves.", ["worker"], up),
-            Figure(
+            Metric("worker_up", "1 while this worker serves.", ["worker"], up),
+            Metric(
                 "worker_restarts",
                 "Times that this worker ended and was started again.",
                 ["worker"],
@@ -63,13 +63,13 @@ class WorkerPages(Pages):
                 counts=True,
             ),
         ]
-        return figures_page(own) + merged(pages).encode()
+        return metrics_page(own) + merged(pages).encode()
 
     async def _ask_all(self, path: str) -> dict[str, tuple[int, bytes]]:
         """Status and body by worker, in their order."""
         answers: dict[str, tuple[int, bytes]] = {w.name: (503, b"DOWN") for w in self._workers}
 
-        async def ask(worker: Supervised) -> None:
+        async def ask(worker: WorkerProcess) -> None:
             if worker.serving is not None and worker.serving.http is not None:
                 answers[worker.name] = await self._ask(worker.serving.http, path)
 

@@ -14,7 +14,7 @@ import trio
 
 from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
-from chronosdb.node.workers.ready_message import SERVING, Serving
+from chronosdb.node.workers.ready_message import READY_DECODER, ReadyMessage
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class WorkerFailed(Exception):
     """A worker could not start, or did not stop in order; its own last line says why."""
 
 
-class Supervised:
+class WorkerProcess:
     """Keeps one worker running while `run` does."""
 
     def __init__(
@@ -47,7 +47,7 @@ class Supervised:
         self._command = command
         self._patience_s = patience_s + _GRACE_S
         #: None while it does not serve.
-        self.serving: Serving | None = None
+        self.serving: ReadyMessage | None = None
         #: How often it was started again.
         self.restarts = 0
         #: Where it listens. Once known it stays, so that clients find it again.
@@ -122,7 +122,7 @@ class Supervised:
             raise WorkerFailed(f"{self.name} failed while it stopped: its own lines say why")
 
 
-async def _announced(process: trio.Process) -> Serving | None:
+async def _announced(process: trio.Process) -> ReadyMessage | None:
     """What a worker says when it serves; None if it ends instead."""
     assert process.stdout is not None
     line = b""
@@ -132,7 +132,7 @@ async def _announced(process: trio.Process) -> Serving | None:
             return None
         line += bytes(chunk)
     try:
-        return SERVING.decode(line)
+        return READY_DECODER.decode(line)
     except msgspec.MsgspecError:
         return None
 

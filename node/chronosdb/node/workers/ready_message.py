@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 
-class Serving(msgspec.Struct, frozen=True):
+class ReadyMessage(msgspec.Struct, frozen=True):
     """Where a worker is, its ports being the real ones."""
 
     #: For clients.
@@ -16,4 +16,4 @@ class Serving(msgspec.Struct, frozen=True):
     http: str | None
 
 
-SERVING: Final = msgspec.json.Decoder(Serving)
+READY_DECODER: Final = msgspec.json.Decoder(ReadyMessage)

@@ -16,17 +16,17 @@ import trio
 from chronosdb.client import connect
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import Address
-from chronosdb.node.configuration.worker_addresses import FIRST, name_of
+from chronosdb.node.configuration.worker_addresses import FIRST_WORKER, worker_name
 from chronosdb.node.datadir import worker_identity as stamps
-from chronosdb.node.datadir.bootstrap import charter_path
+from chronosdb.node.datadir.bootstrap import bootstrap_record_path
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.worker_config import arguments, config_of
 from chronosdb.node.frontends.http import server
 from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.environment import Environment, names_address
-from chronosdb.node.workers.endpoints import WorkerPages
+from chronosdb.node.runtime.environment import Environment, address_in_errors
+from chronosdb.node.workers.endpoints import WorkerEndpoints
 from chronosdb.node.workers.membership import admit, retire
-from chronosdb.node.workers.process import Supervised
+from chronosdb.node.workers.process import WorkerProcess
 from chronosdb.wal import DataDir
 
 logger = logging.getLogger(__name__)
@@ -70,16 +70,16 @@ class Supervisor:
         lock = disk.lock(DataDir(config.data_dir).lock)
         try:
             check_complete(disk, config.data_dir)
-            stamp = stamps.read_or_make(self._env, config)
+            stamp = stamps.load_or_create_workers(self._env, config)
             workers = self._workers(stamp)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end, nursery.cancel_scope)
                 if config.http is not None:
-                    pages = WorkerPages(list(workers.values()), self._env.network)
-                    with names_address(str(config.http)):
+                    pages = WorkerEndpoints(list(workers.values()), self._env.network)
+                    with address_in_errors(str(config.http)):
                         await nursery.start(server.serve, pages, str(config.http))
                 await self._start(nursery, workers, stamp)
-                address = workers[FIRST].address
+                address = workers[FIRST_WORKER].address
                 assert address is not None
                 task_status.started(Ready(f"with {config.workers} workers", address))
         finally:
@@ -89,7 +89,7 @@ class Supervisor:
         await self._stop.wait()
         scope.cancel()
 
-    def _workers(self, stamp: stamps.Stamp) -> dict[int, Supervised]:
+    def _workers(self, stamp: stamps.WorkersIdentity) -> dict[int, WorkerProcess]:
         config = self._config
 
         def command(number: int, before: str | None) -> list[str]:
@@ -99,22 +99,25 @@ class Supervisor:
 
         patience_s = config.shutdown_timeout_ms / 1000
         return {
-            n: Supervised(name_of(n), partial(command, n), patience_s)
-            for n in range(FIRST, FIRST + config.workers)
+            n: WorkerProcess(worker_name(n), partial(command, n), patience_s)
+            for n in range(FIRST_WORKER, FIRST_WORKER + config.workers)
         }
 
     async def _start(
-        self, nursery: trio.Nursery, workers: dict[int, Supervised], stamp: stamps.Stamp
+        self,
+        nursery: trio.Nursery,
+        workers: dict[int, WorkerProcess],
+        stamp: stamps.WorkersIdentity,
     ) -> None:
         """Returns when all serve: first those that know each other, then those that are let in."""
         config, disk = self._config, self._env.disk
         gone = stamps.retired(disk, config)
-        new = [n for n in workers if n != FIRST and not self._knows_the_others(n)]
+        new = [n for n in workers if n != FIRST_WORKER and not self._knows_the_others(n)]
         grown = [n for n in workers if n > stamp.workers]
         coming = sorted({*new, *grown})
         await _start_together(nursery, [workers[n] for n in workers if n not in coming])
         if coming or gone:
-            async with connect(_dialled(workers[FIRST].address), timeout=_JOIN_S) as db:
+            async with connect(_dialled(workers[FIRST_WORKER].address), timeout=_JOIN_S) as db:
                 await admit(db, config, coming)
                 await _start_together(nursery, [workers[n] for n in coming])
                 await retire(db, gone)
@@ -122,15 +125,15 @@ class Supervisor:
                     moved = await db.cluster.rebalance()
                     logger.info("%d partitions are moved to workers that are new", moved)
         if stamp.workers != config.workers:
-            stamps.write_number(disk, config.data_dir, stamp, config.workers)
+            stamps.write_worker_count(disk, config.data_dir, stamp, config.workers)
 
     def _knows_the_others(self, number: int) -> bool:
         """Whether a worker was let in before: it has its charter."""
         directory = DataDir(stamps.directory_of(self._config.data_dir, number))
-        return self._env.disk.exists(charter_path(directory))
+        return self._env.disk.exists(bootstrap_record_path(directory))
 
 
-async def _start_together(nursery: trio.Nursery, workers: list[Supervised]) -> None:
+async def _start_together(nursery: trio.Nursery, workers: list[WorkerProcess]) -> None:
     """Returns when all of them serve."""
     async with trio.open_nursery() as starting:
         for worker in workers:

@@ -13,7 +13,7 @@ from chronosdb.raft.consensus import guards, pre_vote
 from chronosdb.raft.consensus.facades import JournalFacade, SnapshotFacade
 from chronosdb.raft.consensus.library import Library, Random
 from chronosdb.raft.consensus.membership import Membership
-from chronosdb.raft.consensus.pre_vote import Canvass
+from chronosdb.raft.consensus.pre_vote import PreVote
 from chronosdb.raft.consensus.restricted_vote import RestrictedVote
 from chronosdb.raft.consensus.transport import Message, Transport
 from chronosdb.raft.disk.snapshot import Snapshot
@@ -63,7 +63,7 @@ class Core:
         self._clock = clock
         self._rng = rng
         self._options = options
-        self._canvass = Canvass()
+        self._pre_vote = PreVote()
         #: Set while this node may have forgotten entries or votes.
         self.restriction: RestrictedVote | None = None
         #: When this node last led or followed; unlike `_heard_at`, a restart or a stall is no contact.
@@ -81,11 +81,11 @@ class Core:
         #: The voters that the library was told of last.
         self._told: Voters | None = None
         self._snapshots = SnapshotFacade(
-            store.snapshots, store.journal, state, self._membership, transport.has_room
+            store.snapshots, store.journal, state, self._membership, transport.has_capacity
         )
         self._library = Library(
             state,
-            JournalFacade(store.journal, store.ballot, self._membership),
+            JournalFacade(store.journal, store.hard_state, self._membership),
             self._snapshots,
             node_id=node_id,
             send=self._send,
@@ -121,7 +121,7 @@ class Core:
         return self._library.leader
 
     @property
-    def hears_leader(self) -> bool:
+    def has_leader_contact(self) -> bool:
         """Whether it leads, or was spoken to by a leader lately; `leader` may long be another.
 
         Who does not vote holds no elections: it would believe in an old leader for ever.
@@ -253,11 +253,11 @@ class Core:
             case "request_vote":
                 return self._may_vote_for(message)
             case "append_entries":
-                return self._hears_leader(peer, message["term"])
+                return self._has_leader_contact(peer, message["term"])
             case _:
                 return True
 
-    def _hears_leader(self, peer: str, term: int) -> bool:
+    def _has_leader_contact(self, peer: str, term: int) -> bool:
         if term < self.term:
             # It would never learn by itself that this node is ahead, nor this node what it commits.
             self._send(peer, {"type": "outdated", "term": self.term})
@@ -267,12 +267,12 @@ class Core:
             self._ask_for_terms()
             return False
         self._contact_at = self._heard_at = self._clock()
-        self._canvass.end()
+        self._pre_vote.end()
         return True
 
     def _ask_for_terms(self) -> None:
         """Send every peer a pre-vote whose outcome is ignored: the response carries its term."""
-        question = Canvass().begin(self._node_id, self.term + 1, self._last())
+        question = PreVote().begin(self._node_id, self.term + 1, self._last())
         for peer in sorted(self._connected):
             self._send(peer, question)
 
@@ -290,7 +290,7 @@ class Core:
         unnoticed would grant again. Different entries with equal index and term would never be
         told apart, so such a candidate picks its term at random from a wide range.
         """
-        self._canvass.end()
+        self._pre_vote.end()
         absent_s = self._clock() - self._contact_at
         if self.term and absent_s > _ABSENT_TIMEOUTS * self._options.election_max_s:
             self._enter_term(peer, self.term + int(_SKIPPED_TERMS_MAX * self._rng.random()))
@@ -306,7 +306,7 @@ class Core:
                 granted = said["granted"] and self._may_vote_for(message)
                 self._send(peer, {**said, "granted": granted})
             case "pre_vote_answer" if term <= self.term:
-                is_won = self._canvass.is_won(peer, message, self.voters.names)
+                is_won = self._pre_vote.is_won(peer, message, self.voters.names)
                 if is_won and self.votes and self._may_elect(self.term + 1, *self._last()):
                     self._stand(peer)
             case _:
@@ -340,7 +340,7 @@ class Core:
         if nobody_to_ask or self._library.is_to_take_over or deadline == -inf:
             return True
         self._library.election_deadline_s = now_s + self._election_timeout_s()
-        question = self._canvass.begin(self._node_id, self.term + 1, self._last())
+        question = self._pre_vote.begin(self._node_id, self.term + 1, self._last())
         for name in self.voters.names:
             if name != self._node_id:
                 self._send(name, question)

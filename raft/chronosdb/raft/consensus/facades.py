@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, overload
 
 from chronosdb.raft.consensus.membership import Membership
-from chronosdb.raft.disk.hard_state import Ballot
+from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry
 from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile, decode_snapshot
@@ -29,9 +29,9 @@ _CHUNK_BYTES = 256 * 1024
 class JournalFacade:
     """`pysyncobj.journal.Journal` over a Journal and a Ballot; Membership hears of each change."""
 
-    def __init__(self, journal: Journal, ballot: Ballot, membership: Membership) -> None:
+    def __init__(self, journal: Journal, hard_state: HardState, membership: Membership) -> None:
         self._journal = journal
-        self._ballot = ballot
+        self._hard_state = hard_state
         self._membership = membership
 
     @overload
@@ -78,13 +78,13 @@ class JournalFacade:
         return self._journal.committed_floor
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        self._ballot.record(term, votedForNodeId)
+        self._hard_state.record(term, votedForNodeId)
 
     def getCurrentTerm(self) -> int:
-        return self._ballot.term
+        return self._hard_state.term
 
     def getVotedForNodeId(self) -> str | None:
-        return self._ballot.voted_for
+        return self._hard_state.voted_for
 
     def onOneSecondTimer(self) -> None:
         """Nothing is written behind anyone's back."""
@@ -99,13 +99,13 @@ class SnapshotFacade:
         journal: Journal,
         state: ClusterState,
         membership: Membership,
-        has_room: Callable[[str], bool],
+        has_capacity: Callable[[str], bool],
     ) -> None:
         self._snapshots = snapshots
         self._journal = journal
         self._state = state
         self._membership = membership
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._saved_at: int | None = None
         #: By follower: the image it is being sent, and how far it has been.
         self._outgoing: dict[str, tuple[memoryview, int]] = {}
@@ -141,7 +141,7 @@ class SnapshotFacade:
 
         None if there is none, or no room on the way now: the library goes on at the next heartbeat.
         """
-        if not self._has_room(transmissionID.id):
+        if not self._has_capacity(transmissionID.id):
             return None
         image, position = self._outgoing.pop(transmissionID.id, (None, 0))
         if image is None:

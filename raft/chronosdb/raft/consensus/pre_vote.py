@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from chronosdb.raft.consensus.transport import Message
 
 
-class Canvass:
+class PreVote:
     """One node's question, and who has said yes."""
 
     def __init__(self) -> None:

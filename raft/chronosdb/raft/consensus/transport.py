@@ -18,7 +18,7 @@ class Transport(Protocol):
     def send(self, peer: str, message: Message, /) -> bool:
         """Queue a message without blocking; False if it is dropped, which Raft can bear."""
 
-    def has_room(self, peer: str, /) -> bool:
+    def has_capacity(self, peer: str, /) -> bool:
         """Whether a large message may be queued now, or rather after those that wait already."""
 
 
@@ -29,6 +29,6 @@ class NoPeers:
         """Never called: there is nobody to send to."""
         raise AssertionError(f"a message to {peer}, though there are no peers: {message}")
 
-    def has_room(self, peer: str, /) -> bool:
+    def has_capacity(self, peer: str, /) -> bool:
         """Never asked, for the same reason."""
         raise AssertionError(f"room for {peer}, though there are no peers")

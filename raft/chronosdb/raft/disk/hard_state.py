@@ -14,7 +14,7 @@ MAGIC = b"CHRONBAL"
 VERSION = 1
 
 
-class Ballot:
+class HardState:
     """The durable (term, voted_for). Reading is free; every change is on disk before it returns."""
 
     def __init__(self, storage: Storage, path: str, term: int, voted_for: str | None) -> None:
@@ -28,9 +28,9 @@ class Ballot:
     @classmethod
     def create(cls, storage: Storage, path: str) -> Self:
         """The first ballot of a new node."""
-        ballot = cls(storage, path, 0, None)
-        ballot.record(0, None)
-        return ballot
+        hard_state = cls(storage, path, 0, None)
+        hard_state.record(0, None)
+        return hard_state
 
     @classmethod
     def open(cls, storage: Storage, path: str) -> Self:

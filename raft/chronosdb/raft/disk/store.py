@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
-from chronosdb.raft.disk.hard_state import Ballot
+from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile
 from chronosdb.raft.disk.storage import Storage
@@ -25,7 +25,7 @@ from chronosdb.raft.errors import StorageDamagedError
 class Store:
     """The open files of one node's metadata."""
 
-    ballot: Ballot
+    hard_state: HardState
     journal: Journal
     snapshots: SnapshotFile
     #: What the snapshot held at opening. Invariant: the journal begins with its two entries.
@@ -34,18 +34,18 @@ class Store:
     @classmethod
     def open(cls, storage: Storage, directory: str) -> Self:
         """Open or create; `directory` must exist. Raises StorageDamagedError, or OSError."""
-        ballot_path, journal_path = f"{directory}/ballot", f"{directory}/journal"
+        hard_state_path, journal_path = f"{directory}/ballot", f"{directory}/journal"
         snapshots = SnapshotFile(storage, f"{directory}/snapshot")
-        found = (storage.exists(ballot_path), storage.exists(journal_path), snapshots.exists())
+        found = (storage.exists(hard_state_path), storage.exists(journal_path), snapshots.exists())
         match found:
             case (False, False, False):
-                ballot = Ballot.create(storage, ballot_path)
+                hard_state = HardState.create(storage, hard_state_path)
                 journal = Journal.create(storage, journal_path)
             case (True, False, False):
-                ballot = Ballot.open(storage, ballot_path)
+                hard_state = HardState.open(storage, hard_state_path)
                 journal = Journal.create(storage, journal_path)
             case (True, True, _):
-                ballot = Ballot.open(storage, ballot_path)
+                hard_state = HardState.open(storage, hard_state_path)
                 journal = Journal.open(storage, journal_path)
             case _:
                 raise StorageDamagedError(_what_is_missing(directory, found))
@@ -54,7 +54,7 @@ class Store:
         except BaseException:
             journal.close()
             raise
-        return cls(ballot, journal, snapshots, recovered)
+        return cls(hard_state, journal, snapshots, recovered)
 
 
 def _recover(journal: Journal, snapshots: SnapshotFile) -> Snapshot | None:

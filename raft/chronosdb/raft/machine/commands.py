@@ -93,7 +93,7 @@ class RegisterNode:
 
 
 @dataclass(frozen=True, slots=True)
-class BeginLife:
+class RegisterIncarnation:
     """A node of a cluster registers, in a new life: what it led before, nobody leads.
 
     It may have missed anything meanwhile, so who leads now is for an election to say.
@@ -262,9 +262,9 @@ ScheduleCommand: TypeAlias = (
     PutSchedule | PauseSchedule | ResumeSchedule | DeleteSchedule | AdvanceSchedules
 )
 NodeCommand: TypeAlias = (
-    RegisterNode | BeginLife | AdmitNode | EnrollNode | SetNodeState | RemoveNode
+    RegisterNode | RegisterIncarnation | AdmitNode | EnrollNode | SetNodeState | RemoveNode
 )
-NODE_COMMANDS = (RegisterNode, BeginLife, AdmitNode, EnrollNode, SetNodeState, RemoveNode)
+NODE_COMMANDS = (RegisterNode, RegisterIncarnation, AdmitNode, EnrollNode, SetNodeState, RemoveNode)
 GroupCommand: TypeAlias = PutGroup | DeleteGroup | PutAssignment
 GROUP_COMMANDS = (PutGroup, DeleteGroup, PutAssignment)
 Command: TypeAlias = (

@@ -10,9 +10,9 @@ from typing import Any, assert_never
 from chronosdb.raft import limits
 from chronosdb.raft.machine.commands import (
     AdmitNode,
-    BeginLife,
     EnrollNode,
     NodeCommand,
+    RegisterIncarnation,
     RegisterNode,
     RemoveNode,
     SetNodeState,
@@ -60,7 +60,7 @@ class Nodes:
         if known is not None and known.has_left:
             return self._removed(command)
         match command:
-            case RegisterNode() | BeginLife():
+            case RegisterNode() | RegisterIncarnation():
                 return self._register(command, known)
             case AdmitNode():
                 return self._admit(command, known)
@@ -78,7 +78,7 @@ class Nodes:
         detail = f"node {quoted(command.node)} was removed for good; come back under another name"
         return Result(Status.CONFLICT, detail)
 
-    def _register(self, c: RegisterNode | BeginLife, known: NodeInfo | None) -> Result:
+    def _register(self, c: RegisterNode | RegisterIncarnation, known: NodeInfo | None) -> Result:
         problem = address_problem(c.address)
         if problem is None and not 0 <= c.incarnation <= limits.INTEGER_MAX:
             problem = f"incarnation {c.incarnation} must be between 0 and {limits.INTEGER_MAX}"
@@ -90,7 +90,7 @@ class Nodes:
             )
             return Result(Status.CONFLICT, detail)
         # A node alone is alive; in a cluster the controller says so, once it has heard of it.
-        state = NodeState.FENCED if isinstance(c, BeginLife) else NodeState.ALIVE
+        state = NodeState.FENCED if isinstance(c, RegisterIncarnation) else NodeState.ALIVE
         before = known or NodeInfo(c.node, "", 0, state=state)
         return self._put(replace(before, address=c.address, incarnation=c.incarnation))
 
@@ -167,9 +167,11 @@ class Nodes:
 
 
 def _birth_problem(birth: str) -> str | None:
-    if 1 <= len(birth) <= limits.BIRTH_CHARS_MAX and birth.isascii() and birth.isalnum():
+    if 1 <= len(birth) <= limits.DIRECTORY_ID_CHARS_MAX and birth.isascii() and birth.isalnum():
         return None
-    return f"birth {quoted(birth)} must have 1 to {limits.BIRTH_CHARS_MAX} letters and digits"
+    return (
+        f"birth {quoted(birth)} must have 1 to {limits.DIRECTORY_ID_CHARS_MAX} letters and digits"
+    )
 
 
 def _missing(node: str) -> Result:

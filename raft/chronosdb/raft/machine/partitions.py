@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from chronosdb.raft.limits import COPIES_MAX, REPLICAS_MAX
+from chronosdb.raft.limits import REPLICAS_MAX, REPLICAS_TOTAL_MAX
 from chronosdb.raft.machine.commands import Move, PartitionChange
 from chronosdb.raft.machine.names import quoted
-from chronosdb.raft.machine.view import NOBODY, TopicInfo
+from chronosdb.raft.machine.view import NO_LEADER, TopicInfo
 
 T = TypeVar("T")
 
@@ -19,14 +19,14 @@ def change_problem(
 ) -> str | None:
     """Why a partition cannot become what `change` says, its version aside; None if it can."""
     replicas, isr, leader = change.replicas, change.isr, change.leader
-    if not 1 <= len(replicas) <= COPIES_MAX or len(set(replicas)) != len(replicas):
-        return f"a partition has 1 to {COPIES_MAX} replicas on different nodes"
+    if not 1 <= len(replicas) <= REPLICAS_TOTAL_MAX or len(set(replicas)) != len(replicas):
+        return f"a partition has 1 to {REPLICAS_TOTAL_MAX} replicas on different nodes"
     strangers = [node for node in replicas if not may_hold(node)]
     if strangers:
         return f"node {quoted(strangers[0])} is not known, or was removed"
     if not isr or len(set(isr)) != len(isr) or not set(isr) <= set(replicas):
         return "the in-sync nodes must be some of the replicas, at least one"
-    if leader != NOBODY and leader not in isr:
+    if leader != NO_LEADER and leader not in isr:
         return f"leader {quoted(leader)} is not in sync"
     before = topic.isrs[change.partition]
     return None if change.unclean or not before else _loss(before, change)
@@ -35,7 +35,7 @@ def change_problem(
 def _loss(in_sync_before: tuple[str, ...], change: PartitionChange) -> str | None:
     """What is committed is with those who were in sync: one of them must remain, and lead."""
     heirs = set(in_sync_before) & set(change.isr)
-    if heirs and change.leader in {NOBODY, *heirs}:
+    if heirs and change.leader in {NO_LEADER, *heirs}:
         return None
     return (
         f"in sync were {', '.join(in_sync_before)}: without one of them to lead, what was"
@@ -107,7 +107,7 @@ def led_anew(topic: TopicInfo, node: str, index: int) -> TopicInfo:
 
 
 def _is_for(topic: TopicInfo, partition: int, node: str) -> bool:
-    if topic.leaders[partition] != NOBODY:
+    if topic.leaders[partition] != NO_LEADER:
         return topic.leaders[partition] == node
     return node in topic.isrs[partition] or not topic.replicas[partition]
 
@@ -119,7 +119,7 @@ def vacated(topic: TopicInfo, node: str, index: int) -> TopicInfo:
         return topic
     return replace(
         topic,
-        leaders=_with(topic.leaders, dict.fromkeys(left, NOBODY)),
+        leaders=_with(topic.leaders, dict.fromkeys(left, NO_LEADER)),
         epochs=_with(topic.epochs, {p: topic.epochs[p] + 1 for p in left}),
         versions=_with(topic.versions, dict.fromkeys(left, index)),
     )

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from chronosdb.raft.limits import ANSWERS_PER_SESSION_MAX, SESSIONS_MAX
+from chronosdb.raft.limits import RESULTS_PER_SESSION_MAX, SESSIONS_MAX
 from chronosdb.raft.machine.result import Result, Status
 
 
@@ -45,7 +45,7 @@ class Sessions:
         session = self._sessions.pop(client_id, None) or _Session()
         assert seq > session.floor, (seq, session.floor)
         session.answers[seq] = result
-        if len(session.answers) > ANSWERS_PER_SESSION_MAX:
+        if len(session.answers) > RESULTS_PER_SESSION_MAX:
             session.floor = min(session.answers)
             del session.answers[session.floor]
         self._sessions[client_id] = session

@@ -16,7 +16,6 @@ from chronosdb.raft.machine.commands import (
     GROUP_COMMANDS,
     NODE_COMMANDS,
     AlterPartitions,
-    BeginLife,
     BumpEpochs,
     ChangeVoters,
     Command,
@@ -28,6 +27,7 @@ from chronosdb.raft.machine.commands import (
     PlanMoves,
     PutClusterSettings,
     PutSchedule,
+    RegisterIncarnation,
     RemoveNode,
     Request,
     ScheduleCommand,
@@ -121,7 +121,7 @@ class ClusterState:
         state._settings = frozen(view.settings)
         return state
 
-    def answer_to(self, request: Request) -> Result | None:
+    def result_of(self, request: Request) -> Result | None:
         """The answer this request got before, if it was applied and is remembered."""
         return self._sessions.recall(request.client_id, request.seq)
 
@@ -140,7 +140,7 @@ class ClusterState:
 
     def apply(self, request: Request, index: int) -> Result:
         """Apply one request, once: a repeated request id gets its first answer back."""
-        known = self.answer_to(request)
+        known = self.result_of(request)
         if known is not None:
             return known
         assert index > self._version, (index, self._version)
@@ -187,7 +187,7 @@ class ClusterState:
             self._topics.spare(c.node)
         last = before.incarnation if before is not None else 0
         # One that says it twice has not lived twice.
-        if result.ok and isinstance(c, BeginLife) and c.incarnation > last:
+        if result.ok and isinstance(c, RegisterIncarnation) and c.incarnation > last:
             self._topics.vacate(c.node, self._index)
         return result
 

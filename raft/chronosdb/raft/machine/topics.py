@@ -32,7 +32,7 @@ from chronosdb.raft.machine.partitions import (
 from chronosdb.raft.machine.placement import evenly, place
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.settings import TOPIC_SETTINGS, Settings, frozen, settings_problem
-from chronosdb.raft.machine.view import NOBODY, TopicInfo
+from chronosdb.raft.machine.view import NO_LEADER, TopicInfo
 
 #: Racks of the nodes that may be given partitions, by node.
 Racks: TypeAlias = Mapping[str, str]
@@ -99,7 +99,7 @@ class Topics:
                 id=topic_id,
                 settings=frozen(c.settings),
                 created_ms=now_ms,
-                leaders=tuple(nodes[0] if nodes else NOBODY for nodes in placed),
+                leaders=tuple(nodes[0] if nodes else NO_LEADER for nodes in placed),
                 epochs=(1,) * c.partitions,
                 replicas=placed,
                 isrs=placed,
@@ -338,7 +338,7 @@ def _plain(t: TopicInfo) -> list[Any]:
 def _from_plain(plain: list[Any]) -> TopicInfo:
     name, topic_id, settings, created_ms, leaders, epochs, *columns = plain
     # Up to image version 2 a partition was with its leader alone, and had no version.
-    alone = [[leader] if leader != NOBODY else [] for leader in leaders]
+    alone = [[leader] if leader != NO_LEADER else [] for leader in leaders]
     replicas, isrs, versions, *newer = columns or (alone, alone, [0] * len(leaders))
     return TopicInfo(
         name,

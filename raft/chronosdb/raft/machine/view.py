@@ -10,7 +10,7 @@ from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.settings import Settings
 
 #: The leader of a partition that has none.
-NOBODY = ""
+NO_LEADER = ""
 
 
 class NodeState(StrEnum):

@@ -10,7 +10,7 @@ from chronosdb.node.commands.log import find_live_logs
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import Cursor
-from chronosdb.wal import DamagedRecord, Disk, Log, LogOptions, Record, VerifyReport, verify
+from chronosdb.wal import CorruptRecord, Disk, Log, LogOptions, Record, VerifyReport, verify
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ def _read(disk: Disk, directory: str) -> History:
     try:
         for record in log.scan():
             history.add(record)
-    except DamagedRecord:
+    except CorruptRecord:
         # The report has it already; what lies behind cannot be trusted to be all there was.
         assert not history.report.ok
     finally:

@@ -1,4 +1,4 @@
-"""`chronos demo --cluster`: plays `ClusterStory` and exits with 1 if any promise was broken."""
+"""`chronos demo --cluster`: plays `ClusterScenario` and exits with 1 if any promise was broken."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import trio
 from chronosdb.client.cli.cluster_view import show_cluster
 from chronosdb.client.cli.context import App
 from chronosdb.client.cli.exits import Failure
-from chronosdb.node.commands.demo.cluster_scenario import ClusterStory, Findings
+from chronosdb.node.commands.demo.cluster_scenario import ClusterScenario, Findings
 from chronosdb.wire.messages import ClusterState
 
 
@@ -38,14 +38,14 @@ def play_cluster(app: App, directory: Path, act_s: float, *, stay: bool) -> None
         checked.append(findings)
         _tell(app, findings)
 
-    trio.run(_play, ClusterStory(directory, say, show, act_s), tell, stay)
+    trio.run(_play, ClusterScenario(directory, say, show, act_s), tell, stay)
     if not checked:
         raise click.Abort
     if not checked[0].kept:
         raise Failure("a promise was broken")
 
 
-async def _play(story: ClusterStory, tell: Callable[[Findings], None], stay: bool) -> None:
+async def _play(story: ClusterScenario, tell: Callable[[Findings], None], stay: bool) -> None:
     """Until it is over, or until Ctrl-C."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_end_on_signal, nursery.cancel_scope)

@@ -58,7 +58,7 @@ class Findings:
 
 
 @dataclass(slots=True)
-class ClusterStory:
+class ClusterScenario:
     """One performance."""
 
     directory: Path

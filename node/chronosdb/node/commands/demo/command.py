@@ -25,10 +25,16 @@ from chronosdb.node.commands.demo.audit import gather, read_histories
 from chronosdb.node.commands.demo.cluster import play_cluster
 from chronosdb.node.commands.demo.node_process import NodeProcess
 from chronosdb.node.commands.demo.report import Report, make_report
-from chronosdb.node.commands.demo.scenario import GROUP, Story
-from chronosdb.node.commands.demo.screen import Lines, Picture, Screen, Silence, print_report
+from chronosdb.node.commands.demo.scenario import GROUP, Scenario
+from chronosdb.node.commands.demo.screen import (
+    LiveScreen,
+    PlainScreen,
+    QuietScreen,
+    Screen,
+    print_report,
+)
 from chronosdb.node.commands.demo.sources import Entry, NoInput, Source, find_source, read_file
-from chronosdb.node.commands.demo.timetable import liveliest
+from chronosdb.node.commands.demo.timetable import busiest_window
 from chronosdb.wal import DataDir, OsDisk
 
 _LOG_DIR: Final = Path("/var/log")
@@ -82,7 +88,7 @@ def demo(
         source = read_file(path) if path else find_source(_LOG_DIR, _repositories())
     except NoInput as error:
         raise Failure(str(error)) from None
-    entries = liveliest(source.entries, limit)
+    entries = busiest_window(source.entries, limit)
     title = _title(source, entries, seconds)
     console = Console(highlight=False)
     if not console.is_terminal:
@@ -98,14 +104,14 @@ def demo(
 def _play(screen: Screen, directory: Path, entries: Sequence[Entry], span_ms: int) -> Report:
     """One performance, and what the logs say of it."""
     node = NodeProcess(directory / "data", directory / "node.log", ("--http", "off"))
-    story = Story(node, screen, Seams().now_ms)
+    story = Scenario(node, screen, Seams().now_ms)
     exit_code = trio.run(_until_told, story, entries, span_ms)
     screen.say("reading the logs")
     logs = DataDir(str(node.data_dir)).partitions
-    return make_report(story.tally, gather(read_histories(OsDisk(), logs), GROUP), exit_code)
+    return make_report(story.ledger, gather(read_histories(OsDisk(), logs), GROUP), exit_code)
 
 
-async def _until_told(story: Story, entries: Sequence[Entry], span_ms: int) -> int:
+async def _until_told(story: Scenario, entries: Sequence[Entry], span_ms: int) -> int:
     """Play; on SIGTERM the node goes down with us instead of staying behind."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_raise_on_sigterm)
@@ -132,11 +138,11 @@ def _tell(app: App, console: Console, report: Report) -> None:
 
 def _screen(app: App, console: Console, title: str, span_ms: int) -> AbstractContextManager[Screen]:
     if app.json:
-        return nullcontext(Silence())
+        return nullcontext(QuietScreen())
     if console.is_terminal:
-        return Picture(console, title, span_ms)
+        return LiveScreen(console, title, span_ms)
     console.print(title, markup=False, soft_wrap=True)
-    return nullcontext(Lines(console))
+    return nullcontext(PlainScreen(console))
 
 
 def _title(source: Source, entries: Sequence[Entry], seconds: float) -> str:

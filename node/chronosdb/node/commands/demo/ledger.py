@@ -33,7 +33,7 @@ class Receipt:
 
 
 @dataclass(slots=True)
-class Tally:
+class Ledger:
     """The book. Everything is filed under message ids."""
 
     #: What is being published.

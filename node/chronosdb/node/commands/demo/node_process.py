@@ -89,7 +89,7 @@ class NodeProcess:
             await self.serving()
             return
         await self.kill()
-        raise NodeStuck(f"the node did not serve within {timeout_s:g} s: {self.said().strip()}")
+        raise NodeStuck(f"the node did not serve within {timeout_s:g} s: {self.log_text().strip()}")
 
     async def launch(self) -> None:
         """Start the process without waiting for anything it does."""
@@ -107,7 +107,7 @@ class NodeProcess:
         while not line.endswith(b"\n"):
             chunk = await output.receive_some(_READ_BYTES)
             if not chunk:
-                raise NodeDied(await self._process.wait(), self.said())
+                raise NodeDied(await self._process.wait(), self.log_text())
             line += bytes(chunk)
         self.address = line.partition(_READY)[2].decode().strip()
 
@@ -141,9 +141,9 @@ class NodeProcess:
             await self._forget_output()
             return code
         await self.kill()
-        raise NodeStuck(f"the node did not end within {timeout_s:g} s: {self.said().strip()}")
+        raise NodeStuck(f"the node did not end within {timeout_s:g} s: {self.log_text().strip()}")
 
-    def said(self) -> str:
+    def log_text(self) -> str:
         """What the process that was started last wrote to standard error."""
         return self.log.read_bytes()[self._said_from :].decode(errors="replace")
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from chronosdb.node.commands.demo.audit import Evidence
-from chronosdb.node.commands.demo.ledger import Receipt, Tally, percentile, same
+from chronosdb.node.commands.demo.ledger import Ledger, Receipt, percentile, same
 
 
 @dataclass(frozen=True, slots=True)
-class Promise:
+class Guarantee:
     """One promise (design I1 …), whether it was kept, and the figure that shows it."""
 
     name: str
@@ -35,7 +35,7 @@ class Report:
 
     figures: dict[str, int]
     lateness: list[Lateness]
-    promises: list[Promise]
+    promises: list[Guarantee]
     #: What went wrong, one by one; empty when every promise was kept.
     details: list[str]
 
@@ -45,20 +45,20 @@ class Report:
         return all(promise.kept for promise in self.promises)
 
 
-def make_report(tally: Tally, evidence: Evidence, exit_code: int) -> Report:
+def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
     """Compare what happened with what was promised."""
     lost = [
-        message_id for message_id in tally.published if not _in_log(tally, evidence, message_id)
+        message_id for message_id in ledger.published if not _in_log(ledger, evidence, message_id)
     ]
-    undelivered = sorted(tally.expected.keys() - tally.first.keys())
+    undelivered = sorted(ledger.expected.keys() - ledger.first.keys())
     figures = {
-        "published": len(tally.published),
+        "published": len(ledger.published),
         "fired": evidence.fired,
-        "delivered": len(tally.first),
-        "acks_confirmed": len(tally.acked),
-        "delivered_twice": tally.again,
+        "delivered": len(ledger.first),
+        "acks_confirmed": len(ledger.acked),
+        "delivered_twice": ledger.again,
         "lost": len({*lost, *undelivered}),
-        "early": tally.early,
+        "early": ledger.early,
     }
     details = [
         *evidence.violations,
@@ -66,56 +66,56 @@ def make_report(tally: Tally, evidence: Evidence, exit_code: int) -> Report:
         *(f"{message_id!r} was never delivered" for message_id in undelivered),
     ]
     promises = [
-        *_promises_of_the_log(tally, evidence, len(lost)),
-        *_promises_of_delivery(tally),
-        Promise("clean stop on SIGTERM", exit_code == 0, f"exit code {exit_code}"),
+        *_promises_of_the_log(ledger, evidence, len(lost)),
+        *_promises_of_delivery(ledger),
+        Guarantee("clean stop on SIGTERM", exit_code == 0, f"exit code {exit_code}"),
     ]
-    return Report(figures, list(_lateness(tally)), promises, details)
+    return Report(figures, list(_lateness(ledger)), promises, details)
 
 
-def _in_log(tally: Tally, evidence: Evidence, message_id: str) -> bool:
-    stored, expected = evidence.stored.get(message_id), tally.expected[message_id]
+def _in_log(ledger: Ledger, evidence: Evidence, message_id: str) -> bool:
+    stored, expected = evidence.stored.get(message_id), ledger.expected[message_id]
     return stored is not None and same(expected, stored.payload, stored.due_ms)
 
 
-def _promises_of_the_log(tally: Tally, evidence: Evidence, lost: int) -> Iterator[Promise]:
-    total = len(tally.expected)
-    yield Promise("in the log, every byte", lost == 0, f"{total - lost:,} of {total:,}")
-    yield Promise(
+def _promises_of_the_log(ledger: Ledger, evidence: Evidence, lost: int) -> Iterator[Guarantee]:
+    total = len(ledger.expected)
+    yield Guarantee("in the log, every byte", lost == 0, f"{total - lost:,} of {total:,}")
+    yield Guarantee(
         "in the log once",
         evidence.events == len(evidence.stored) == total,
         f"{evidence.events:,} events with {len(evidence.stored):,} ids",
     )
-    yield Promise("fired in the log once", evidence.fired == total, f"{evidence.fired:,} firings")
-    yield Promise("acks in the log", evidence.unsettled == 0, f"{evidence.unsettled:,} missing")
-    yield Promise(
+    yield Guarantee("fired in the log once", evidence.fired == total, f"{evidence.fired:,} firings")
+    yield Guarantee("acks in the log", evidence.unsettled == 0, f"{evidence.unsettled:,} missing")
+    yield Guarantee(
         "logs whole and in order",
         not evidence.violations,
         f"{evidence.logs} logs read, {len(evidence.violations)} violations",
     )
 
 
-def _promises_of_delivery(tally: Tally) -> Iterator[Promise]:
-    total = len(tally.expected)
-    yield Promise("every event delivered", len(tally.first) == total, f"{len(tally.first):,}")
-    yield Promise("never early", tally.early == 0, f"{tally.early:,} early")
-    yield Promise("no other bytes", tally.altered == 0, f"{tally.altered:,} altered or unknown")
-    yield Promise(
+def _promises_of_delivery(ledger: Ledger) -> Iterator[Guarantee]:
+    total = len(ledger.expected)
+    yield Guarantee("every event delivered", len(ledger.first) == total, f"{len(ledger.first):,}")
+    yield Guarantee("never early", ledger.early == 0, f"{ledger.early:,} early")
+    yield Guarantee("no other bytes", ledger.altered == 0, f"{ledger.altered:,} altered or unknown")
+    yield Guarantee(
         "not again after its ack",
-        tally.after_ack == 0,
-        f"{tally.after_ack:,}; {tally.again:,} came twice before their ack",
+        ledger.after_ack == 0,
+        f"{ledger.after_ack:,}; {ledger.again:,} came twice before their ack",
     )
-    yield Promise(
+    yield Guarantee(
         "a second publish stores nothing",
-        tally.recognised == tally.republished,
-        f"{tally.recognised:,} of {tally.republished:,} answered with the first offset",
+        ledger.recognised == ledger.republished,
+        f"{ledger.recognised:,} of {ledger.republished:,} answered with the first offset",
     )
 
 
-def _lateness(tally: Tally) -> Iterator[Lateness]:
-    yield from _rows("all events", list(tally.first.values()))
-    if tally.killed_ms is not None:
-        yield from _rows("but those the restart held up", tally.outside_the_gap())
+def _lateness(ledger: Ledger) -> Iterator[Lateness]:
+    yield from _rows("all events", list(ledger.first.values()))
+    if ledger.killed_ms is not None:
+        yield from _rows("but those the restart held up", ledger.outside_the_gap())
 
 
 def _rows(what: str, receipts: Sequence[Receipt]) -> Iterator[Lateness]:

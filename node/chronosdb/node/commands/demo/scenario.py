@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from chronosdb.client import Client, DeliveryBatch, Event, connect
-from chronosdb.node.commands.demo.ledger import Tally
+from chronosdb.node.commands.demo.ledger import Ledger
 from chronosdb.node.commands.demo.node_process import NodeProcess
 from chronosdb.node.commands.demo.screen import Screen
 from chronosdb.node.commands.demo.sources import Entry
@@ -33,11 +33,11 @@ _FINISH_S: Final = 15.0
 _REFRESH_S: Final = 0.1
 
 
-class Story:
+class Scenario:
     """One performance; the tally is what came of it."""
 
     def __init__(self, node: NodeProcess, screen: Screen, now_ms: Callable[[], int]) -> None:
-        self.tally = Tally()
+        self.ledger = Ledger()
         self._node = node
         self._screen = screen
         self._now_ms = now_ms
@@ -75,12 +75,12 @@ class Story:
             nursery.cancel_scope.cancel()
 
     async def _publish(self, db: Client, events: Sequence[Event]) -> None:
-        self.tally.expected = {event.message_id or "": event for event in events}
+        self.ledger.expected = {event.message_id or "": event for event in events}
         with self._screen.publishing(len(events)) as advance:
             for start in range(0, len(events), _CHUNK_EVENTS):
                 chunk = events[start : start + _CHUNK_EVENTS]
                 for result in await db.publish_many(TOPIC, chunk):
-                    self.tally.publish(result)
+                    self.ledger.publish(result)
                 advance(len(chunk))
 
     async def _work(self, db: Client, task_status: trio.TaskStatus[None]) -> None:
@@ -90,40 +90,40 @@ class Story:
             async for batch in events.batches():
                 self._note_delivered(batch)
                 await batch.ack()
-                self.tally.ack((event.message_id for event in batch), self._now_ms())
-                if self.tally.complete:
+                self.ledger.ack((event.message_id for event in batch), self._now_ms())
+                if self.ledger.complete:
                     self._acked.set()
 
     def _note_delivered(self, batch: DeliveryBatch) -> None:
         received_ms = self._now_ms()
         for event in batch:
-            self.tally.deliver(event, received_ms)
+            self.ledger.deliver(event, received_ms)
             self._screen.delivered(event, received_ms)
 
     async def _break_down(self, db: Client, events: Sequence[Event]) -> None:
         """Kill the node without warning, start it on the same directory, publish everything again."""
-        screen, node, tally = self._screen, self._node, self.tally
+        screen, node, ledger = self._screen, self._node, self.ledger
         screen.say(f"kill -9 {node.pid}", alarm=True)
-        tally.killed_ms = self._now_ms()
+        ledger.killed_ms = self._now_ms()
         await node.kill()
         await trio.sleep(_DEAD_S)
         began_ms = self._now_ms()
         await node.start()
-        tally.serving_ms = self._now_ms()
+        ledger.serving_ms = self._now_ms()
         screen.say(
-            f"node {node.pid} serves again: started in {tally.serving_ms - began_ms} ms, was away"
-            f" for {tally.serving_ms - tally.killed_ms} ms"
+            f"node {node.pid} serves again: started in {ledger.serving_ms - began_ms} ms, was away"
+            f" for {ledger.serving_ms - ledger.killed_ms} ms"
         )
         for result in await db.publish_many(TOPIC, events):
-            tally.publish(result)
+            ledger.publish(result)
         screen.say(
-            f"published all of it again: {tally.recognised} of {tally.republished} events are"
+            f"published all of it again: {ledger.recognised} of {ledger.republished} events are"
             " duplicates with the offset they had"
         )
 
     async def _keep_showing(self) -> None:
         while True:
-            self._screen.refresh(self.tally, self._now_ms())
+            self._screen.refresh(self.ledger, self._now_ms())
             await trio.sleep(_REFRESH_S)
 
     async def _sleep_until(self, time_ms: int) -> None:

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from chronosdb.client import Delivery
 from chronosdb.client.cli.output import printable
-from chronosdb.node.commands.demo.ledger import Tally, percentile
+from chronosdb.node.commands.demo.ledger import Ledger, percentile
 from chronosdb.node.commands.demo.report import Report
 
 #: Called with how many more events are published.
@@ -44,11 +44,11 @@ class Screen(Protocol):
     def delivered(self, event: Delivery, received_ms: int) -> None:
         """An event came."""
 
-    def refresh(self, tally: Tally, now_ms: int) -> None:
+    def refresh(self, ledger: Ledger, now_ms: int) -> None:
         """Time has passed."""
 
 
-class Silence:
+class QuietScreen:
     """For programs: only the report at the end."""
 
     def say(self, text: str, *, alarm: bool = False) -> None:
@@ -66,11 +66,11 @@ class Silence:
     def delivered(self, event: Delivery, received_ms: int) -> None:
         """See `Screen`."""
 
-    def refresh(self, tally: Tally, now_ms: int) -> None:
+    def refresh(self, ledger: Ledger, now_ms: int) -> None:
         """See `Screen`."""
 
 
-class Lines(Silence):
+class PlainScreen(QuietScreen):
     """For a pipe or a CI log: a line a second, and one for everything that happens to the node."""
 
     def __init__(self, console: Console) -> None:
@@ -95,7 +95,7 @@ class Lines(Silence):
         self._late_ms.append(received_ms - event.schedule_ts)
         self._text = _shown(event)
 
-    def refresh(self, tally: Tally, now_ms: int) -> None:
+    def refresh(self, ledger: Ledger, now_ms: int) -> None:
         """See `Screen`."""
         assert self._start_ms is not None
         self._elapsed_ms = elapsed_ms = now_ms - self._start_ms
@@ -104,7 +104,7 @@ class Lines(Silence):
         self._next_line_ms = elapsed_ms - elapsed_ms % _LINE_EVERY_MS + _LINE_EVERY_MS
         late_ms, self._late_ms = self._late_ms, []
         self._print(
-            f"{len(tally.first):>6,} of {len(tally.expected):,} delivered, {len(late_ms):>4} now,"
+            f"{len(ledger.first):>6,} of {len(ledger.expected):,} delivered, {len(late_ms):>4} now,"
             f" late p50 {percentile(late_ms, 50)} max {max(late_ms)} ms  {self._text[:60]}"
         )
 
@@ -113,7 +113,7 @@ class Lines(Silence):
         self._console.print(Text(f"{time:>9}  {text}"), soft_wrap=True)
 
 
-class Picture:
+class LiveScreen:
     """For a terminal: figures, a bar, and the events as they come. A context manager."""
 
     def __init__(self, console: Console, title: str, span_ms: int) -> None:
@@ -121,7 +121,7 @@ class Picture:
         self._title = title
         self._span_ms = span_ms
         self._rows: deque[tuple[Text, ...]] = deque(maxlen=_ROWS)
-        self._tally = Tally()
+        self._ledger = Ledger()
         self._start_ms: int | None = None
         self._elapsed_ms = 0
         self._publishing: Progress | None = None
@@ -166,10 +166,10 @@ class Picture:
         assert self._start_ms is not None
         self._add(event.schedule_ts - self._start_ms, late, Text(_shown(event)))
 
-    def refresh(self, tally: Tally, now_ms: int) -> None:
+    def refresh(self, ledger: Ledger, now_ms: int) -> None:
         """See `Screen`."""
         assert self._start_ms is not None
-        self._tally, self._elapsed_ms = tally, now_ms - self._start_ms
+        self._ledger, self._elapsed_ms = ledger, now_ms - self._start_ms
 
     def _draw(self) -> Group:
         if self._publishing is not None:
@@ -180,21 +180,21 @@ class Picture:
         return Group(Text(self._title, "bold"), line, self._figures(), Text(), self._events())
 
     def _figures(self) -> Text:
-        tally = self._tally
-        waiting = len(tally.expected) - len(tally.first)
+        ledger = self._ledger
+        waiting = len(ledger.expected) - len(ledger.first)
         text = Text.assemble(
-            (f"{len(tally.published):,}", "bold"),
+            (f"{len(ledger.published):,}", "bold"),
             " published   ",
             (f"{waiting:,}", "bold"),
             " not due yet   ",
-            (f"{len(tally.first):,}", "bold"),
+            (f"{len(ledger.first):,}", "bold"),
             " delivered   ",
-            (f"{len(tally.acked):,}", "bold"),
+            (f"{len(ledger.acked):,}", "bold"),
             " acked   ",
-            (f"{tally.early}", "bold red" if tally.early else "bold"),
+            (f"{ledger.early}", "bold red" if ledger.early else "bold"),
             " early",
         )
-        if undisturbed := [receipt.late_ms for receipt in tally.outside_the_gap()]:
+        if undisturbed := [receipt.late_ms for receipt in ledger.outside_the_gap()]:
             p50, p99 = percentile(undisturbed, 50), percentile(undisturbed, 99)
             text.append(f"   late p50 {p50} p99 {p99} ms")
         return text

@@ -37,7 +37,7 @@ class Timetable:
         ]
 
 
-def liveliest(entries: Sequence[Entry], limit: int) -> Sequence[Entry]:
+def busiest_window(entries: Sequence[Entry], limit: int) -> Sequence[Entry]:
     """The stretch of at most `limit` records that spreads best over its time.
 
     Logs are long silences with bursts between them. Divided at pauses of every length, the stretch

@@ -13,7 +13,7 @@ from hypercorn.config import Config as HypercornConfig
 from hypercorn.events import Closed, Event, RawData
 from hypercorn.trio.tcp_server import TCPServer
 
-from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, Metrics
+from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, PrometheusExporter
 from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.streams import open_listeners
@@ -28,16 +28,16 @@ Scope = dict[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 #: Status, content type, body.
-Answer: TypeAlias = tuple[int, str, bytes]
+Response: TypeAlias = tuple[int, str, bytes]
 
 
-class Pages(ABC):
+class Endpoints(ABC):
     """An ASGI application: a few pages, by path."""
 
-    unknown: Final[Answer] = (404, TEXT, b"try /health, /ready or /metrics")
+    unknown: Final[Response] = (404, TEXT, b"try /health, /ready or /metrics")
 
     @abstractmethod
-    async def answer(self, path: str) -> Answer:
+    async def respond(self, path: str) -> Response:
         """The page at a path, `unknown` if there is none."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -48,14 +48,14 @@ class Pages(ABC):
             await self._respond(scope, send)
 
     async def _respond(self, scope: Scope, send: Send) -> None:
-        status, content_type, text = await self.answer(scope["path"])
+        status, content_type, text = await self.respond(scope["path"])
         body = b"" if scope["method"] == "HEAD" else text
         headers = [(b"content-type", content_type.encode())]
         await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
 
-class Health(Pages):
+class NodeEndpoints(Endpoints):
     """One node's. The node sets what it answers from."""
 
     def __init__(self) -> None:
@@ -63,10 +63,10 @@ class Health(Pages):
         #: Whether a node that is ready may do its work just now.
         self.able: Callable[[], bool] = lambda: True
         #: None until there is something to measure.
-        self.metrics: Metrics | None = None
+        self.metrics: PrometheusExporter | None = None
 
-    async def answer(self, path: str) -> Answer:
-        """See `Pages.answer`."""
+    async def respond(self, path: str) -> Response:
+        """See `Endpoints.answer`."""
         match path:
             case "/health":
                 return 200, TEXT, b"OK"
@@ -126,7 +126,7 @@ async def _live(receive: Receive, send: Send) -> None:
 
 
 async def serve(
-    app: Pages, address: str, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
+    app: Endpoints, address: str, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve until cancelled; started with the addresses bound, as URLs.
 

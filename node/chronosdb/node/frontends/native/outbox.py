@@ -1,4 +1,4 @@
-"""Frames on their way to a client. Whoever fills it never waits; who produces much asks `has_room`."""
+"""Frames on their way to a client. Whoever fills it never waits; who produces much asks `has_capacity`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Outbox:
         self.held = False
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether deliveries may be added."""
         return self._nbytes < _DELIVERY_BYTES and not (self.closing or self.held)
 
@@ -64,9 +64,9 @@ class Outbox:
                 await self._filled.wait()
             data = b"".join(self._take())
             await self._stream.send_all(data)
-            was_full = not self.has_room
+            was_full = not self.has_capacity
             self._nbytes -= len(data)
-            on_sent(was_full and self.has_room)
+            on_sent(was_full and self.has_capacity)
 
     def _take(self) -> list[bytes]:
         """The frames of the next write."""

@@ -31,7 +31,7 @@ from chronosdb.node.partition.index.rows import (
 )
 from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s
 from chronosdb.sched import CorruptStateError, PendingSet
-from chronosdb.wal import DamagedRecord, File, Log, crc32c
+from chronosdb.wal import CorruptRecord, File, Log, crc32c
 from chronosdb.wal.crc import crc32c_each
 from chronosdb.wal.record import HEADER_BYTES as RECORD_HEADER_BYTES
 
@@ -185,7 +185,7 @@ class IndexFile:
                 yield file
             finally:
                 file.close()
-        except (OSError, DamagedRecord, CorruptStateError) as error:
+        except (OSError, CorruptRecord, CorruptStateError) as error:
             raise UnusableIndex(str(error)) from error
 
     def _entries_of(self, file: File, offsets: Int64s) -> Entries:

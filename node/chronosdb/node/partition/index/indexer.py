@@ -105,7 +105,7 @@ class Indexer:
             if index.files and index.files[-1].header.stop_lsn >= goal_lsn:
                 tail = False
         index.missed = False
-        index.log.rest()
+        index.log.release_files()
 
     async def _try_to_build(self, plan: Plan) -> bool:
         index = self._index

@@ -17,7 +17,7 @@ from chronosdb.node.partition.index.rows import Rows
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import EventReader, Slice, page_of
-from chronosdb.wal import DamagedRecord, OutOfRange
+from chronosdb.wal import CorruptRecord, OutOfRange
 
 #: Events in one read, at most.
 EVENTS_MAX: Final = 65_536
@@ -70,7 +70,7 @@ class Lookup:
                 if self._is_in_log_order(offsets[:count]):
                     return list(_log_pages(reader, offsets[:count], budget))
                 return self._gather(reader, offsets[:count], budget)
-            except (_OverBudget, OutOfRange, DamagedRecord):
+            except (_OverBudget, OutOfRange, CorruptRecord):
                 if count == 1:
                     raise
                 count //= 2

@@ -42,19 +42,19 @@ class Spans(NamedTuple):
         return cls(carry.start, carry.starts.tolist(), carry.lasts.tolist())
 
 
-class Gone(NamedTuple):
+class DeletedCarry(NamedTuple):
     """What must be known of a CARRY record to forget it: eight bytes for each run."""
 
     lsn: int
     lasts: Int64s
 
     @classmethod
-    def of(cls, carry: Carry) -> Gone:
+    def of(cls, carry: Carry) -> DeletedCarry:
         """Of a record that is to be deleted."""
         return cls(carry.start, carry.lasts)
 
 
-class CarriedIndex:
+class CarryIndex:
     """One partition's."""
 
     def __init__(self, store: KeyValue, log: Log) -> None:
@@ -103,7 +103,7 @@ class CarriedIndex:
         """The rows of `begin_checkpoint` are in the store."""
         self._writing = ()
 
-    def forget(self, gone: Iterable[Gone]) -> None:
+    def forget(self, gone: Iterable[DeletedCarry]) -> None:
         """Remove the rows of records that have been deleted. Blocks: call it in a thread."""
         for lsn, lasts in gone:
             self._store.write((), [_KEY.pack(last, lsn) for last in lasts.tolist()])

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from chronosdb.node.partition.stored.due import Due, Int64s
-from chronosdb.node.partition.stored.expiry import Sieve
+from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.sched import Grant
 from chronosdb.wire import BatchBuilder
@@ -53,7 +53,7 @@ def deliveries(
     sent_ms: int,
     lease_ms: int,
     since_ms: int = 0,
-    sieve: Sieve,
+    sieve: ExpiryFilter,
 ) -> Iterator[Delivery]:
     """Yield the frames of the loaded events that pass `sieve`; each is built when it is asked for."""
     positions = positions_of(grants)

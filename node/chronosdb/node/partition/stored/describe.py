@@ -58,7 +58,7 @@ def _of_others(record: Record) -> dict[str, Any] | None:
             return {"kind": "group", "group": created.group, "start": created.start}
         case Kind.GROUPS:
             stands = records.read_groups(record)
-            return {"kind": "groups", "groups": [_standing(one) for one in stands]}
+            return {"kind": "groups", "groups": [_event_state(one) for one in stands]}
         case Kind.EPOCH:
             return {"kind": "epoch", "node_id": records.read_epoch(record).node_id}
     return None
@@ -82,7 +82,7 @@ def _carried(carry: Carry) -> list[dict[str, Any]]:
     ]
 
 
-def _standing(one: records.GroupStands) -> dict[str, Any]:
+def _event_state(one: records.GroupSnapshot) -> dict[str, Any]:
     cursor = Cursor.from_bytes(one.cursor)
     return {
         "group": one.retries.group,

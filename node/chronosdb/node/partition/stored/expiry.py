@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from chronosdb.node.partition.stored.reader import Slice
 
 
-class Sieve:
+class ExpiryFilter:
     """Lets through what has not expired at `now_ms`, and notes the rest.
 
     An event is delivered at its expiry no more, as it is from its due time on: [due, expires).

@@ -17,11 +17,11 @@ import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
-from chronosdb.node.partition.stored.carry_index import CarriedIndex
+from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.stored.page import Page, streaks
 from chronosdb.node.partition.stored.records import Kind, Run
-from chronosdb.wal import DamagedRecord, Log, OutOfRange, Record
+from chronosdb.wal import CorruptRecord, Log, OutOfRange, Record
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 
 
@@ -208,7 +208,7 @@ class EventReader:
     def __init__(
         self,
         log: Log,
-        carried: CarriedIndex,
+        carried: CarryIndex,
         cached: CachedRecords | None = None,
         *,
         skip_lost: bool = False,
@@ -254,7 +254,7 @@ class EventReader:
                 enough -= part.size
                 if enough <= 0:
                     break
-        except (OutOfRange, DamagedRecord):
+        except (OutOfRange, CorruptRecord):
             if not parts:
                 raise
         return joined(parts)
@@ -314,7 +314,7 @@ class EventReader:
             return None
         if at != (last.end.position if kind == Kind.FIRE else last.end.offset):
             return None
-        with suppress(OutOfRange, DamagedRecord):  # the lookup may not have to pass there
+        with suppress(OutOfRange, CorruptRecord):  # the lookup may not have to pass there
             self._scan = self._scan or self._log.scan(last.next_lsn, read_bytes=_SMALL_BYTES)
             for record in self._scan:
                 if record.kind == kind:

@@ -123,7 +123,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     start: int
 
 
-class GroupStands(msgspec.Struct, frozen=True, array_like=True):
+class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """One group as it stands; GROUPS has all of them."""
 
     #: Also its name.
@@ -144,7 +144,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_settle = msgspec.msgpack.Decoder(Settle).decode
 _decode_retries = msgspec.msgpack.Decoder(Retries).decode
 _decode_group = msgspec.msgpack.Decoder(Group).decode
-_decode_groups = msgspec.msgpack.Decoder(list[GroupStands]).decode
+_decode_groups = msgspec.msgpack.Decoder(list[GroupSnapshot]).decode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 
 
@@ -186,7 +186,7 @@ def retries(group: str, rows: Sequence[RetryRow] | RetryRows) -> Retries:
     return Retries(group, *[packed[name].tobytes() for name in RetryRow._fields])
 
 
-def groups(stand: Sequence[GroupStands], ts_ms: int, epoch: int) -> Draft:
+def groups(stand: Sequence[GroupSnapshot], ts_ms: int, epoch: int) -> Draft:
     """A GROUPS record: every group there is, after exactly the records before this one."""
     return _draft(Kind.GROUPS, stand, ts_ms, epoch)
 
@@ -196,7 +196,7 @@ def group(name: str, start: int, ts_ms: int, epoch: int) -> Draft:
     return _draft(Kind.GROUP, Group(name, start), ts_ms, epoch)
 
 
-def epoch_begins(node_id: str, ts_ms: int, epoch: int) -> Draft:
+def epoch_start(node_id: str, ts_ms: int, epoch: int) -> Draft:
     """An EPOCH record."""
     return _draft(Kind.EPOCH, Epoch(node_id), ts_ms, epoch)
 
@@ -233,7 +233,7 @@ def read_group(record: Record) -> Group:
     return _decode_group(record.body)
 
 
-def read_groups(record: Record) -> list[GroupStands]:
+def read_groups(record: Record) -> list[GroupSnapshot]:
     """The body of a GROUPS record."""
     return _decode_groups(record.body)
 

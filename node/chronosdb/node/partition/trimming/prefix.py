@@ -15,11 +15,11 @@ import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import BYTES_MAX, EVENTS_MAX, Bools, Carry, Load, Run
-from chronosdb.node.partition.stored.carry_index import Gone
+from chronosdb.node.partition.stored.carry_index import DeletedCarry
 from chronosdb.node.partition.stored.due import Due, Int64s, joined
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import PendingSet
-from chronosdb.wal import DamagedRecord, Log, Record
+from chronosdb.wal import CorruptRecord, Log, Record
 from chronosdb.wire.errors import Conflict, Overloaded
 
 #: Short enough that a thread which reads does not keep the event loop waiting.
@@ -28,7 +28,7 @@ STEP_BYTES: Final = 256 * 1024
 _MOVES: Final = 1024
 
 
-class Room(NamedTuple):
+class CarryBudget(NamedTuple):
     """How much may be stored again, in bytes."""
 
     #: In one load, about.
@@ -39,13 +39,15 @@ class Room(NamedTuple):
     total: int = 2**63
 
 
-_ANY: Final = Room()
+_ANY: Final = CarryBudget()
 
 
 class Prefix:
     """The records below `stop_lsn`."""
 
-    def __init__(self, log: Log, stop_lsn: int, cancelled: PendingSet, room: Room = _ANY) -> None:
+    def __init__(
+        self, log: Log, stop_lsn: int, cancelled: PendingSet, room: CarryBudget = _ANY
+    ) -> None:
         """`cancelled` holds every event that is cancelled now."""
         self._log = log
         self._room = room
@@ -62,7 +64,7 @@ class Prefix:
         #: Size of the largest record with events.
         self._largest = 0
         #: CARRY records in here.
-        self.carries: list[Gone] = []
+        self.carries: list[DeletedCarry] = []
         #: Offsets of which the CANCEL is in here.
         self.cancels = PendingSet()
 
@@ -131,7 +133,7 @@ class Prefix:
                     self._follow_moves()
             case Kind.CARRY:
                 carry = Carry(record)
-                self.carries.append(Gone.of(carry))
+                self.carries.append(DeletedCarry.of(carry))
                 # What was over by then ended before this record, perhaps in what is deleted already.
                 self._done.add_many(carry.offsets[~carry.pending])
 
@@ -221,21 +223,21 @@ def _outside(some: PendingSet, offsets: Int64s) -> Bools:
     return np.zeros(len(offsets), np.bool_) if inside is None else ~inside
 
 
-class Forgettable(NamedTuple):
+class ObsoleteEntries(NamedTuple):
     """What views need not remember any more when the oldest part of a log is deleted."""
 
     cancels: PendingSet
-    carries: Sequence[Gone]
+    carries: Sequence[DeletedCarry]
 
 
-def what_goes(log: Log, stop_lsn: int) -> Forgettable:
+def find_obsolete_entries(log: Log, stop_lsn: int) -> ObsoleteEntries:
     """Read that part, for a copy whose leader has carried what is alive in it. Blocks."""
     cancels, carries = PendingSet(), []
     # What is damaged here is no concern of anybody any more: some rows then stay that mean nothing.
-    with suppress(DamagedRecord):
+    with suppress(CorruptRecord):
         for record in log.scan(log.start_lsn, stop_lsn):
             if record.kind == Kind.CANCEL:
                 cancels.add_many(records.read_cancel(record))
             elif record.kind == Kind.CARRY:
-                carries.append(Gone.of(Carry(record)))
-    return Forgettable(cancels, carries)
+                carries.append(DeletedCarry.of(Carry(record)))
+    return ObsoleteEntries(cancels, carries)

@@ -24,7 +24,7 @@ class CarryProposal:
 
     #: What cannot be written now can be in a minute: nothing is deleted until then.
     sheddable = True
-    alone = True
+    exclusive = True
     acks = Acks.QUORUM
 
     def __init__(self, load: Load, outcome: Outcome) -> None:
@@ -57,7 +57,7 @@ class GroupsProposal:
     """Write down all groups, and let none begin before `cut` from now on."""
 
     sheddable = True
-    alone = True
+    exclusive = True
     acks = Acks.QUORUM
     nbytes = _OVERHEAD
 
@@ -78,7 +78,7 @@ class GroupsProposal:
         window = state.window_at(max(staging.now_ms, state.applied_ms), self._window_ms)
         if window.lsn < self._cut.lsn or settled(state) < self._cut.position:
             raise Conflict("a group began, or the dedup window was not as far as it seemed")
-        stand = [group.stands(name) for name, group in state.groups.items()]
+        stand = [group.snapshot(name) for name, group in state.groups.items()]
         draft = records.groups(stand, staging.now_ms, staging.epoch)
         if draft.nbytes > self._nbytes_max:
             raise Conflict(

@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.partition.stored.carry import BYTES_MAX, Load
-from chronosdb.node.partition.trimming.prefix import Prefix, Room
+from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix
 from chronosdb.node.partition.trimming.rewrite import CarryProposal, GroupsProposal, settled
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
@@ -26,9 +26,9 @@ from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.node.runtime.future import Reply
+from chronosdb.node.runtime.future import Future
 from chronosdb.sched import PendingSet
-from chronosdb.wal import DamagedRecord, Log, OutOfFiles, Point, SegmentInfo
+from chronosdb.wal import CorruptRecord, Log, OutOfFiles, Point, SegmentInfo
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -58,10 +58,10 @@ class RetentionLimits:
 
 
 #: Nothing is ever deleted.
-FOR_EVER: Final = RetentionLimits()
+KEEP_FOREVER: Final = RetentionLimits()
 
 
-def may_go(
+def may_delete(
     segments: Sequence[SegmentInfo],
     limits: RetentionLimits,
     now_ms: int,
@@ -89,7 +89,7 @@ def may_go(
     return segments[:-1]
 
 
-class Retirement:
+class LogTrimmer:
     """One partition's."""
 
     def __init__(
@@ -123,7 +123,7 @@ class Retirement:
         self.passing = trio.Lock()
 
     @property
-    def patience_ms(self) -> int:
+    def min_age_ms(self) -> int:
         """Nothing is deleted before this time has passed since it was written."""
         return max(self.limits.ms, self._window_ms)
 
@@ -147,7 +147,7 @@ class Retirement:
                     some = _share(gone, min(_PASS_BYTES, self._spare_bytes()))
                     await self._retire(some)
                     gone = gone[len(some) :]
-            except (ChronosError, DamagedRecord, OutOfFiles) as error:
+            except (ChronosError, CorruptRecord, OutOfFiles) as error:
                 if not self._stopping:
                     logger.info("%s: old segments stay for now: %s", self._name, error)
 
@@ -163,7 +163,7 @@ class Retirement:
             return {}
         try:
             expired = self._expired(now_ms, newest)
-        except (DamagedRecord, OutOfFiles):
+        except (CorruptRecord, OutOfFiles):
             return {}  # A status request must not fail because a log is unreadable.
         return {
             name: nbytes
@@ -185,7 +185,7 @@ class Retirement:
             return ()
         log_ms = max(now_ms, self._log.last_ts_ms)
         window = self._state.window_at(log_ms, self._window_ms + _WINDOW_SLACK_MS)
-        return may_go(
+        return may_delete(
             segments,
             self.limits,
             now_ms,
@@ -210,16 +210,16 @@ class Retirement:
         cancelled = self._state.timers.cancelled.between(0, cut.offset)
         # What was as large as a batch may be is a little larger now.
         largest = self._record_bytes + self._record_bytes // 4
-        room = Room(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
+        room = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
         prefix = Prefix(self._log, cut.lsn, cancelled, room)
         carried = await self._carry(prefix)
         self._check_settings()
         await self._write(partial(GroupsProposal, cut, self._window_ms, self._record_bytes))
         while self._may_save(cut) and not self._stopping:
-            reached = self._state.forgotten_lsn
+            reached = self._state.dedup_expired_lsn
             await self._committer.save_views()
             # Nothing else tells the ids of what is deleted: to forget many takes more than one checkpoint.
-            if not reached < self._state.forgotten_lsn < cut.lsn:
+            if not reached < self._state.dedup_expired_lsn < cut.lsn:
                 break
         self._check_settings()
         await self._committer.drop_before(cut.lsn)
@@ -267,7 +267,7 @@ class Retirement:
 
     async def _write(self, proposal: Callable[[Outcome], Proposal]) -> None:
         """Have something written; returns when it is on disk."""
-        reply = Reply[ChronosError | None]()
+        reply = Future[ChronosError | None]()
         self._committer.submit(proposal(reply.set))
         error = await reply.get()
         if error is not None:

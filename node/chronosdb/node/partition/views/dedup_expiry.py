@@ -16,7 +16,7 @@ import numpy as np
 from chronosdb.node.partition.index.event_index import EventIndex
 from chronosdb.node.partition.index.lookup import Lookup
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.carry_index import CarriedIndex
+from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.records import Kind
@@ -41,7 +41,7 @@ class Place(NamedTuple):
     offset: int
 
 
-class Forgotten(NamedTuple):
+class ExpiredIds(NamedTuple):
     """The ids that a checkpoint deletes. Both are read from the log when iterated."""
 
     #: Of events that had left the window before they ended: nothing will tell of them again.
@@ -50,11 +50,11 @@ class Forgotten(NamedTuple):
     passed: Iterator[bytes]
 
 
-class Forgetting:
+class DedupExpiry:
     """One partition's."""
 
     def __init__(
-        self, index: EventIndex, dedup: DedupIndex, timers: Timers, carried: CarriedIndex
+        self, index: EventIndex, dedup: DedupIndex, timers: Timers, carried: CarryIndex
     ) -> None:
         self._log = index.log
         self._carried = carried
@@ -85,13 +85,13 @@ class Forgetting:
         if len(late):
             self._ended.append(late)
 
-    def begin_checkpoint(self, window: Place) -> Forgotten:
+    def begin_checkpoint(self, window: Place) -> ExpiredIds:
         """The ids to delete, now that the dedup window begins at `window`."""
         ended, self._ended = self._ended, []
         # A window that was made longer begins before what was forgotten already.
         start, self.reached = self.reached, max(self.reached, self._within_reach(window))
         kept = self._timers.pending.between(start.offset, self.reached.offset)
-        return Forgotten(
+        return ExpiredIds(
             self._ended_ids(ended), self._passed_ids(start.lsn, self.reached.lsn, kept)
         )
 

@@ -16,7 +16,7 @@ from chronosdb.wal import Record
 from chronosdb.wal.crc import crc32c
 
 
-class Reign(NamedTuple):
+class EpochStart(NamedTuple):
     """A leader's part of a log."""
 
     epoch: int
@@ -27,22 +27,22 @@ class Reign(NamedTuple):
 class EpochHistory:
     """The reigns of one log, oldest first."""
 
-    def __init__(self, reigns: Iterable[tuple[int, int]] = ()) -> None:
+    def __init__(self, epoch_starts: Iterable[tuple[int, int]] = ()) -> None:
         #: Invariant: epochs and lsns ascend strictly.
-        self.reigns = [Reign(*reign) for reign in reigns]
+        self.epoch_starts = [EpochStart(*reign) for reign in epoch_starts]
         #: By epoch; known for the newest ones.
         self.fingerprints: dict[int, int] = {}
 
     @property
     def last(self) -> int:
         """The epoch of the newest record; 0 in a log without any."""
-        return self.reigns[-1].epoch if self.reigns else 0
+        return self.epoch_starts[-1].epoch if self.epoch_starts else 0
 
     def note(self, epoch: int, lsn: int) -> None:
         """A record of `epoch` was written at `lsn`, the end of the log."""
         if epoch != self.last:
             assert epoch > self.last, (epoch, self.last)
-            self.reigns.append(Reign(epoch, lsn))
+            self.epoch_starts.append(EpochStart(epoch, lsn))
 
     def note_record(self, record: Record) -> None:
         """Note a record at the end of the log, with its fingerprint if it begins an epoch."""
@@ -52,20 +52,20 @@ class EpochHistory:
 
     def truncate(self, lsn: int) -> None:
         """The log ends at `lsn` from now on."""
-        while self.reigns and self.reigns[-1].lsn >= lsn:
-            self.fingerprints.pop(self.reigns.pop().epoch, None)
+        while self.epoch_starts and self.epoch_starts[-1].lsn >= lsn:
+            self.fingerprints.pop(self.epoch_starts.pop().epoch, None)
 
     def begin_at(self, lsn: int) -> None:
         """The log begins at `lsn` from now on."""
-        gone = bisect_right(self.reigns, lsn, key=lambda reign: reign.lsn) - 1
+        gone = bisect_right(self.epoch_starts, lsn, key=lambda reign: reign.lsn) - 1
         if gone > 0:
-            for reign in self.reigns[:gone]:
+            for reign in self.epoch_starts[:gone]:
                 self.fingerprints.pop(reign.epoch, None)
-            del self.reigns[:gone]
+            del self.epoch_starts[:gone]
 
     def clear(self) -> None:
         """There are no records."""
-        self.reigns.clear()
+        self.epoch_starts.clear()
         self.fingerprints.clear()
 
 
@@ -74,7 +74,7 @@ class Extent(NamedTuple):
 
     start_lsn: int
     end_lsn: int
-    reigns: Sequence[tuple[int, int]]
+    epoch_starts: Sequence[tuple[int, int]]
     fingerprints: Mapping[int, int] = {}
 
 
@@ -85,12 +85,12 @@ def fingerprint(record: Record) -> int:
 
 def before_fork(leader: Extent, follower: Extent) -> Extent:
     """Return the follower's log up to the first epoch that the two logs know as different ones."""
-    starts = dict(leader.reigns)
-    for number, (epoch, lsn) in enumerate(follower.reigns):
+    starts = dict(leader.epoch_starts)
+    for number, (epoch, lsn) in enumerate(follower.epoch_starts):
         if epoch in starts and _is_whole(leader, starts[epoch]) and _is_whole(follower, lsn):
             known = {log.fingerprints.get(epoch) for log in (leader, follower)} - {None}
             if lsn != starts[epoch] or len(known) > 1:
-                return Extent(follower.start_lsn, lsn, follower.reigns[:number])
+                return Extent(follower.start_lsn, lsn, follower.epoch_starts[:number])
     return follower
 
 
@@ -99,7 +99,7 @@ def _is_whole(log: Extent, lsn: int) -> bool:
     return lsn > log.start_lsn or lsn == 0
 
 
-def agreement(leader: Extent, follower: Extent) -> int | None:
+def common_prefix_end(leader: Extent, follower: Extent) -> int | None:
     """Up to which lsn the follower's log is the leader's too.
 
     None: nowhere; the follower has to begin anew.
@@ -115,5 +115,5 @@ def agreement(leader: Extent, follower: Extent) -> int | None:
 
 def _ends(log: Extent) -> dict[int, int]:
     """Where each reign ends, oldest first."""
-    stops = [*(lsn for _, lsn in log.reigns), log.end_lsn][1:]
-    return {epoch: stop for (epoch, _), stop in zip(log.reigns, stops, strict=True)}
+    stops = [*(lsn for _, lsn in log.epoch_starts), log.end_lsn][1:]
+    return {epoch: stop for (epoch, _), stop in zip(log.epoch_starts, stops, strict=True)}

@@ -7,7 +7,7 @@ from enum import StrEnum
 from chronosdb.node.partition.views.timers import Timers
 
 
-class Standing(StrEnum):
+class EventState(StrEnum):
     """One of these at any time; the last two are for ever."""
 
     PENDING = "pending"
@@ -15,8 +15,8 @@ class Standing(StrEnum):
     CANCELLED = "cancelled"
 
 
-def standing(timers: Timers, offset: int) -> Standing:
+def event_state(timers: Timers, offset: int) -> EventState:
     """Where the event at `offset`, which is in the log, stands."""
     if offset in timers.pending:
-        return Standing.PENDING
-    return Standing.CANCELLED if offset in timers.cancelled else Standing.FIRED
+        return EventState.PENDING
+    return EventState.CANCELLED if offset in timers.cancelled else EventState.FIRED

@@ -17,7 +17,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.views import timer_row
-from chronosdb.wal import KeyValue, ViewsDamaged
+from chronosdb.wal import KeyValue, ViewsCorrupt
 
 #: Before all times, and after all of them.
 BEGINNING_MS: Final = -(1 << 63)
@@ -164,12 +164,12 @@ class Slices:
                 numbers.append(_row_place(row_key)[0])
                 rows.append(timer_row.unpacked(row))
             except (struct.error, TypeError, ValueError) as error:
-                raise ViewsDamaged(f"a row of timers cannot be decoded: {error}") from error
+                raise ViewsCorrupt(f"a row of timers cannot be decoded: {error}") from error
             count += rows[-1].size
         due = joined(rows)
         expected = np.repeat(numbers, [one.size for one in rows])
         if not np.array_equal(np.maximum(due.due_ms, 0) >> _SLICE_BITS, expected):
-            raise ViewsDamaged("a row of timers has a due time outside its slice")
+            raise ViewsCorrupt("a row of timers has a due time outside its slice")
         return [due], next_key
 
     def begin_checkpoint(self, lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:

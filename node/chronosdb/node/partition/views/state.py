@@ -20,14 +20,14 @@ import numpy as np
 from chronosdb.node.partition.index.event_index import EventIndex
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
-from chronosdb.node.partition.stored.carry_index import CarriedIndex
+from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
-from chronosdb.node.partition.stored.records import GroupStands, Kind
+from chronosdb.node.partition.stored.records import GroupSnapshot, Kind
 from chronosdb.node.partition.views import checkpoint_chain
 from chronosdb.node.partition.views.dedup import DedupIndex
-from chronosdb.node.partition.views.dedup_expiry import Forgetting, Place
-from chronosdb.node.partition.views.epochs import EpochHistory, Reign
+from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
+from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -56,15 +56,15 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     applied_lsn: int
     applied_ms: int
     epoch: int
-    restated_lsn: int
-    reigns: list[Reign]
+    rewritten_lsn: int
+    epoch_starts: list[EpochStart]
     #: With `fsync` "periodic" the log need not be durable up to `applied_lsn`.
     durable_lsn: int = 0
 
 
 _decode_meta: Final = msgspec.msgpack.Decoder(_Meta).decode
 _decode_place: Final = msgspec.msgpack.Decoder(Place).decode
-_decode_group: Final = msgspec.msgpack.Decoder(GroupStands).decode
+_decode_group: Final = msgspec.msgpack.Decoder(GroupSnapshot).decode
 
 
 @dataclass(slots=True)
@@ -92,14 +92,14 @@ class GroupState:
         """As it is now."""
         return GroupState(self.cursor.copy(), RetryTable(self.retries), self.since_ms)
 
-    def stands(self, name: str) -> GroupStands:
+    def snapshot(self, name: str) -> GroupSnapshot:
         """All of it, to be written."""
         rows = self.retries.rows()
-        return GroupStands(records.retries(name, rows), self.cursor.to_bytes(), self.since_ms)
+        return GroupSnapshot(records.retries(name, rows), self.cursor.to_bytes(), self.since_ms)
 
     @classmethod
-    def of(cls, written: GroupStands) -> GroupState:
-        """What `stands` wrote. Raises CorruptStateError."""
+    def of(cls, written: GroupSnapshot) -> GroupState:
+        """What `snapshot` wrote. Raises CorruptStateError."""
         retries = RetryTable()
         retries.update(written.retries.packed)
         return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms)
@@ -121,9 +121,9 @@ class PartitionState:
         self._store = store
         self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory or TimerMemory())
         self.dedup = DedupIndex(store.namespaced(_IDS), lambda o: o in self.timers.pending)
-        self.carried = CarriedIndex(store.namespaced(_CARRIED), log)
+        self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.index = EventIndex(log)
-        self._forgetting = Forgetting(self.index, self.dedup, self.timers, self.carried)
+        self._forgetting = DedupExpiry(self.index, self.dedup, self.timers, self.carried)
         self.groups: dict[str, GroupState] = {}
         #: Groups that ended since the last checkpoint began; rows of them may be in the store.
         self._ended: set[str] = set()
@@ -139,7 +139,7 @@ class PartitionState:
         self.age = LogAge()
         #: The end of the last GROUPS record. What was deleted of the log, or is about to be, had been
         #: said again by then, as far as it was alive.
-        self.restated_lsn = 0
+        self.rewritten_lsn = 0
         #: The lsn that the last checkpoint in the store has applied.
         self.saved_lsn = 0
         #: Whether `recover` had to begin with the first record.
@@ -192,9 +192,9 @@ class PartitionState:
                 self._apply_group(records.read_group(record), record.ts_ms)
             case Kind.GROUPS:
                 self._learn_groups(records.read_groups(record))
-                self.restated_lsn = record.next_lsn
+                self.rewritten_lsn = record.next_lsn
 
-    def _learn_groups(self, written: Iterable[GroupStands]) -> None:
+    def _learn_groups(self, written: Iterable[GroupSnapshot]) -> None:
         """Those that are known are as it is written: everything before was applied."""
         for one in written:
             if one.retries.group not in self.groups:
@@ -261,7 +261,7 @@ class PartitionState:
         self.timers.place()
         self.timers.fill()
         self.index.load(self.applied_lsn)
-        self._log.rest()
+        self._log.release_files()
         return count
 
     def _save(self) -> None:
@@ -272,7 +272,7 @@ class PartitionState:
         self.end_checkpoint(checkpoint)
 
     @property
-    def forgotten_lsn(self) -> int:
+    def dedup_expired_lsn(self) -> int:
         """Ids of events below this are forgotten, but for pending ones; if not yet, by the running checkpoint."""
         return self._forgetting.reached.lsn
 
@@ -298,7 +298,7 @@ class PartitionState:
         """
         self._window_ms = window_ms
         self.dedup.floor = self.window_at(log_ms, window_ms).offset
-        self._log.rest()
+        self._log.release_files()
 
     def begin_checkpoint(self) -> Checkpoint:
         """A consistent picture of the views, ready to be written by another thread."""
@@ -315,8 +315,8 @@ class PartitionState:
             self.applied_lsn,
             self.applied_ms,
             self.epoch,
-            self.restated_lsn,
-            list(self.epochs.reigns),
+            self.rewritten_lsn,
+            list(self.epochs.epoch_starts),
             min(self.applied_lsn, self._log.synced_lsn),
         )
         puts = chain(
@@ -349,7 +349,7 @@ class PartitionState:
         self.timers.end_checkpoint()
         self.carried.end_checkpoint()
         self.saved_lsn = checkpoint.applied_lsn
-        self._log.rest()
+        self._log.release_files()
 
     def _apply_events(self, value: Stored | Fired, ids: Mapping[bytes, int] | None) -> None:
         if isinstance(value, Fired):
@@ -370,8 +370,8 @@ class PartitionState:
         checkpoint_chain.verify(self._store)
         self.applied_lsn = self.saved_lsn = meta.applied_lsn
         self.epoch = meta.epoch
-        self.restated_lsn = meta.restated_lsn
-        self.epochs = EpochHistory(meta.reigns)
+        self.rewritten_lsn = meta.rewritten_lsn
+        self.epochs = EpochHistory(meta.epoch_starts)
         self.applied_ms = meta.applied_ms
         forgotten = self._store.get(_FORGOTTEN_KEY)
         self._forgetting.begin_at(Place(0, 0) if forgotten is None else _decode_place(forgotten))
@@ -396,7 +396,7 @@ class PartitionState:
         self.age = LogAge()
         # Events that the log has lost are known from CARRY records only, while they are pending.
         start = self._log.segments()[0].start
-        self.epoch = self.restated_lsn = self.saved_lsn = 0
+        self.epoch = self.rewritten_lsn = self.saved_lsn = 0
         self.applied_lsn, self.applied_ms = start.lsn, start.ts_ms
         self._forgetting.begin_at(Place(0, 0))
 
@@ -404,7 +404,7 @@ class PartitionState:
         """Groups as they are now. The thread that writes them also encodes them."""
         groups = [(name, group.copy()) for name, group in self.groups.items()]
         return (
-            (_GROUPS + name.encode(), msgspec.msgpack.encode(group.stands(name)))
+            (_GROUPS + name.encode(), msgspec.msgpack.encode(group.snapshot(name)))
             for name, group in groups
         )
 

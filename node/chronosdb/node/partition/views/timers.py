@@ -224,7 +224,7 @@ class Timers:
             self._unconfirmed.discard_many((self._valid(due) if self.moved else due).offsets)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the wheel should have more of what is due later."""
         return self._horizon_ms is not None and len(self.wheel) < self._low_mark
 
@@ -268,7 +268,7 @@ class Timers:
         if self._horizon_ms == BEGINNING_MS:
             self._load_at_once()
             # Millions may have been cancelled of what came due meanwhile: `expire` would have to pass over them.
-            while self.has_room and self._is_overtaken(self._started_ms):
+            while self.has_capacity and self._is_overtaken(self._started_ms):
                 self._load_at_once()
 
     def begin_checkpoint(self, lsn: int) -> Iterator[tuple[bytes, bytes]]:

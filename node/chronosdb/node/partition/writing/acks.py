@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from typing import Protocol
 
-from chronosdb.wal import DamagedRecord
+from chronosdb.wal import CorruptRecord
 from chronosdb.wire.errors import ChronosError
 
 
@@ -52,16 +52,16 @@ class Replication(Protocol):
         """
         ...
 
-    async def everywhere(self, lsn: int) -> None:
+    async def fully_replicated(self, lsn: int) -> None:
         """Return when all in-sync replicas have everything below `lsn`. Raises Deposed."""
         ...
 
-    def damaged(self, error: DamagedRecord) -> None:
+    def report_corruption(self, error: CorruptRecord) -> None:
         """What is to be read next is damaged here: this node leads no more, before that is mended."""
         ...
 
 
-async def unless_damaged(
+async def unless_corrupt(
     replication: Replication | None, work: Callable[[], Awaitable[None]]
 ) -> None:
     """Do it. Damage that it meets ends this leadership, or, of a node alone, the node.
@@ -71,7 +71,7 @@ async def unless_damaged(
     """
     try:
         await work()
-    except DamagedRecord as error:
+    except CorruptRecord as error:
         if replication is None:
             raise
-        replication.damaged(error)
+        replication.report_corruption(error)

@@ -13,7 +13,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.views.event_state import Standing
+from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
 from chronosdb.wal import Draft
@@ -31,7 +31,7 @@ class ChangeProposal:
     """Cancel the event with an id (`due_ms` None), or let it be due at another time."""
 
     sheddable = False
-    alone = False
+    exclusive = False
     acks = Acks.QUORUM
     nbytes = _OVERHEAD
 
@@ -49,9 +49,9 @@ class ChangeProposal:
         if offset is None:
             self._change = "not_found"
             return None
-        standing = staging.standing(offset)
-        if standing is not Standing.PENDING:
-            self._change = "cancelled" if standing is Standing.CANCELLED else "already_fired"
+        event_state = staging.event_state(offset)
+        if event_state is not EventState.PENDING:
+            self._change = "cancelled" if event_state is EventState.CANCELLED else "already_fired"
             return None
         if self._due_ms is None:
             return self._cancel(staging, offset)
@@ -116,7 +116,7 @@ class CancelManyProposal:
     """
 
     sheddable = False
-    alone = False
+    exclusive = False
     acks = Acks.QUORUM
 
     def __init__(
@@ -146,7 +146,7 @@ class CancelManyProposal:
         self._outcome(error)
 
     def _is_wanted(self, staging: Staging, offset: int) -> bool:
-        if staging.standing(offset) is not Standing.PENDING:
+        if staging.event_state(offset) is not EventState.PENDING:
             return False
         moved_ms = staging.moved_to(offset)
         return moved_ms is None or moved_ms in self._due_ms

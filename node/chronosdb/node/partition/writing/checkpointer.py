@@ -19,7 +19,7 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.wal import DamagedRecord
+from chronosdb.wal import CorruptRecord
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class Checkpointer:
         self._changed_ms: int | None = None
         self._changed = Signal()
         #: What kept one from being finished: this state can have no other, whoever asked for that one.
-        self._damage: DamagedRecord | None = None
+        self._damage: CorruptRecord | None = None
         #: Held while a checkpoint is written: it reads the log.
         self.saving = trio.Lock()
         #: Called just before the picture is taken.
@@ -131,7 +131,7 @@ class Checkpointer:
                     checkpoint = self._state.begin_checkpoint()
                     await self._env.threads.run(checkpoint.write)
                     self._state.end_checkpoint(checkpoint)
-            except DamagedRecord as error:
+            except CorruptRecord as error:
                 self._damage = error
                 self._changed.set()
                 raise

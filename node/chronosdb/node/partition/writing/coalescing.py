@@ -17,13 +17,13 @@ from chronosdb.wal import Draft
 from chronosdb.wire import BatchBuilder, EventBatch
 
 #: Batches are joined up to this size. It is copied, so it must be cheap; larger ones stay as they came.
-JOINED_BYTES: Final = 64 * 1024
+COALESCED_BYTES: Final = 64 * 1024
 
 #: A batch with its place, and its offsets by id.
 Published: TypeAlias = tuple[Stored, Mapping[bytes, int]]
 
 
-def join_small(
+def coalesce(
     drafts: Sequence[Draft], published: Sequence[Published]
 ) -> tuple[Sequence[Draft], Sequence[Published]]:
     """The drafts of a write group and what they publish, neighbours that are small as one.
@@ -55,7 +55,7 @@ def _runs(written: Sequence[_Written]) -> Iterator[list[_Written]]:
     size = 0
     for one in written:
         nbytes = len(one[1][0].batch.blob)
-        if run and size + nbytes > JOINED_BYTES:
+        if run and size + nbytes > COALESCED_BYTES:
             yield run
             run, size = [], 0
         run.append(one)

@@ -21,12 +21,12 @@ from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.stored.reader import Fired, Stored
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.partition.writing.acks import Acks, Deposed, Replication, unless_damaged
+from chronosdb.node.partition.writing.acks import Acks, Deposed, Replication, unless_corrupt
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
-from chronosdb.node.partition.writing.coalescing import Published, join_small
+from chronosdb.node.partition.writing.coalescing import Published, coalesce
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.node.partition.writing.deferred_responses import LateAnswers
-from chronosdb.node.partition.writing.disk_monitor import DiskWatch
+from chronosdb.node.partition.writing.deferred_responses import DeferredResponses
+from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
@@ -35,8 +35,8 @@ from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Stagi
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Reply
-from chronosdb.wal import DamagedRecord, DiskFull, Draft, Log, OutOfFiles, OutOfRange, Record
+from chronosdb.node.runtime.future import Future
+from chronosdb.wal import CorruptRecord, DiskFull, Draft, Log, OutOfFiles, OutOfRange, Record
 from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
 
 #: Expired timers may take a sixteenth of a group, 16 bytes each: publishes go between two parts of many.
@@ -121,7 +121,7 @@ class Committer:
         self._options = options
         self._counters = counters
         self._limits = limits
-        self._disk = DiskWatch(name, log, counters.disk)
+        self._disk = DiskMonitor(name, log, counters.disk)
         #: Told when `end_position` has grown.
         self.on_fired: Callable[[], None] = lambda: None
         self._checkpointer = Checkpointer(
@@ -141,7 +141,7 @@ class Committer:
         self._stopping = False
         #: What everybody is told once another node may lead.
         self._refusal: ChronosError | None = None
-        self._late = None if replication is None else LateAnswers(replication)
+        self._late = None if replication is None else DeferredResponses(replication)
         self._paused = False
         #: A write group is under way.
         self._writing = False
@@ -149,7 +149,7 @@ class Committer:
         self._unsynced_since_ms: int | None = None
         self._window_checked_ms = 0
         #: What the log is to lose next, and who waits for it.
-        self._drop: tuple[int, Reply[ChronosError | None]] | None = None
+        self._drop: tuple[int, Future[ChronosError | None]] | None = None
         #: Positions below this are committed and may be delivered (I6, I11).
         self.end_position = log.next_position
         #: Offsets below this are committed.
@@ -189,7 +189,7 @@ class Committer:
             if self._stopping:
                 raise Overloaded("the node is shutting down")
             assert self._drop is None
-            reply = Reply[ChronosError | None]()
+            reply = Future[ChronosError | None]()
             self._drop = (lsn, reply)
             self._wake.set()
             error = await reply.get()
@@ -244,12 +244,12 @@ class Committer:
             LogFailed: the disk failed; nothing after that was answered with success.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(unless_damaged, self._replication, self._checkpointer.run)
+            nursery.start_soon(unless_corrupt, self._replication, self._checkpointer.run)
             nursery.start_soon(self._loader.run)
             if self._late is not None:
                 nursery.start_soon(self._late.run)
             with suppress(Deposed):
-                await unless_damaged(self._replication, self._commit_until_stopped)
+                await unless_corrupt(self._replication, self._commit_until_stopped)
             # After a stop only those wait whose events are committed, and not known to be everywhere.
             self._refuse_all(self._refusal or Timeout("the node is shutting down; ask again"))
             nursery.cancel_scope.cancel()
@@ -322,8 +322,8 @@ class Committer:
         group = self._group_of(decisions)
         self._loader.changed()
         # One that is alone has no other beside it: see `ProposalQueue.take`.
-        alone = bool(proposals) and proposals[0].alone
-        sync = alone or self._must_sync(now_ms, writes=bool(group.drafts))
+        exclusive = bool(proposals) and proposals[0].exclusive
+        sync = exclusive or self._must_sync(now_ms, writes=bool(group.drafts))
         waiting = group.proposals
         if group.drafts or sync:
             try:
@@ -396,8 +396,8 @@ class Committer:
                     break
             except ChronosError as error:
                 decisions.refused.append((proposal, error))
-            except (DamagedRecord, OutOfFiles, OutOfRange) as error:
-                decisions.refused.append((proposal, errors.of_log(error)))
+            except (CorruptRecord, OutOfFiles, OutOfRange) as error:
+                decisions.refused.append((proposal, errors.from_log_error(error)))
             else:
                 decisions.accepted.append(proposal)
                 if draft is not None:
@@ -416,8 +416,8 @@ class Committer:
         for proposal, needed in reads:
             try:
                 await needed.read()
-            except (DamagedRecord, OutOfFiles, OutOfRange) as error:
-                proposal.refused(errors.of_log(error))
+            except (CorruptRecord, OutOfFiles, OutOfRange) as error:
+                proposal.refused(errors.from_log_error(error))
                 waiting.remove(proposal)
         if self._refusal is not None:
             self._queue.put_back(waiting)
@@ -434,7 +434,7 @@ class Committer:
         fired = joined([staging.remaining(expired), *staging.due]).ordered()
         if fired.size:
             drafts.append(records.fire(fired, now_ms, staging.epoch))
-        return _Group(decisions.accepted, *join_small(drafts, staging.published), expired, fired)
+        return _Group(decisions.accepted, *coalesce(drafts, staging.published), expired, fired)
 
     def _must_sync(self, now_ms: int, *, writes: bool) -> bool:
         if self._options.fsync != "periodic":
@@ -510,7 +510,7 @@ class Committer:
         try:
             await self._env.threads.run(self._log.drop_before, lsn)
         except DiskFull as full:
-            error = errors.of_log(full)
+            error = errors.from_log_error(full)
         if self._replication is not None:
             self._replication.trimmed()
         self._state.index.on_change()

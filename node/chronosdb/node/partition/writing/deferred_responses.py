@@ -10,7 +10,7 @@ from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.clock import Signal
 
 
-class LateAnswers:
+class DeferredResponses:
     """Those of one partition. The groups that are written next do not wait for them."""
 
     def __init__(self, replication: Replication) -> None:
@@ -36,6 +36,6 @@ class LateAnswers:
             while True:
                 await self._added.wait()
                 while self._waiting:
-                    await self._replication.everywhere(self._waiting[0][0])
+                    await self._replication.fully_replicated(self._waiting[0][0])
                     if self._waiting:  # else all were taken just when the first was everywhere
                         self._waiting.popleft()[1].committed()

@@ -16,7 +16,7 @@ _SLOW_S: Final = 1.0
 _SILENCE_S: Final = 60.0
 
 
-class DiskWatch:
+class DiskMonitor:
     """Times fsyncs, and says once what has changed. Used by one task, or its thread, at a time."""
 
     def __init__(self, name: str, log: Log, counters: DiskCounters) -> None:

@@ -25,7 +25,7 @@ class Loader:
 
     def changed(self) -> None:
         """Timers were taken."""
-        if self._timers.has_room:
+        if self._timers.has_capacity:
             self._wake.set()
 
     async def run(self) -> None:
@@ -35,14 +35,14 @@ class Loader:
             ViewsDamaged: the store cannot be read.
         """
         while True:
-            while self._timers.has_room:
+            while self._timers.has_capacity:
                 await self._load()
             await self._wake.wait()
 
     async def _load(self) -> None:
         # A checkpoint would let timers that are in memory disappear into rows meanwhile.
         async with self._checkpointer.saving:
-            if self._timers.has_room:
+            if self._timers.has_capacity:
                 view = self._timers.missing()
                 for portion in await self._env.threads.run(self._timers.read, view):
                     self._timers.take_in(portion)

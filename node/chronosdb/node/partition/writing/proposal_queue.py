@@ -40,11 +40,11 @@ class ProposalQueue:
         self._queue.append(proposal)
 
     def take(self) -> list[Proposal]:
-        """The proposals of the next write group; one that is `alone` has it for itself."""
+        """The proposals of the next write group; one that is `exclusive` has it for itself."""
         group: list[Proposal] = []
         nbytes = 0
         while self._queue and len(group) < self._group_proposals and nbytes < self._group_bytes:
-            if group and (group[-1].alone or self._queue[0].alone):
+            if group and (group[-1].exclusive or self._queue[0].exclusive):
                 break
             proposal = self._queue.popleft()
             group.append(proposal)

@@ -50,7 +50,7 @@ class PublishProposal:
     """Store a batch, each event once (I5)."""
 
     sheddable = True
-    alone = False
+    exclusive = False
 
     def __init__(
         self, batch: EventBatch, outcome: PublishOutcome, acks: Acks = Acks.QUORUM
@@ -167,7 +167,7 @@ class SettleProposal:
     """
 
     sheddable = False
-    alone = False
+    exclusive = False
     acks = Acks.QUORUM
 
     def __init__(self, group: str, of: GroupState, reason: SettleReason) -> None:
@@ -223,7 +223,7 @@ class WriteProposal:
     outcome: Outcome
     nbytes: int
     sheddable: bool = False
-    alone: bool = False
+    exclusive: bool = False
     acks: Acks = Acks.QUORUM
 
     def decide(self, staging: Staging) -> Draft | None:
@@ -284,7 +284,7 @@ def begin_epoch(node_id: str, epoch: int, outcome: Outcome) -> WriteProposal:
 
     def draft(staging: Staging) -> Draft:
         staging.epoch = epoch
-        return records.epoch_begins(node_id, staging.now_ms, epoch)
+        return records.epoch_start(node_id, staging.now_ms, epoch)
 
     return WriteProposal(draft, outcome, _OVERHEAD + len(node_id))
 

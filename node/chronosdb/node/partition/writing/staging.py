@@ -16,7 +16,7 @@ import numpy as np
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Stored
-from chronosdb.node.partition.views.event_state import Standing, standing
+from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits
@@ -54,7 +54,7 @@ class Staging:
     #: Published in this group and due already, in offset order: they fire with it.
     due: list[Due] = field(default_factory=list)
     #: Cancelled or rescheduled in this group, though the wheel may say that they are due.
-    withdrawn: dict[int, Standing] = field(default_factory=dict)
+    withdrawn: dict[int, EventState] = field(default_factory=dict)
     #: When those are due that are rescheduled in this group.
     moved: dict[int, int] = field(default_factory=dict)
     #: By how many this group changes the number of pending events; what only fires is not counted.
@@ -85,15 +85,15 @@ class Staging:
         """Return the batch that holds `offset`, if it is in this group or in the cache."""
         return self._published_with(offset) or self.events.cached.stored(offset)
 
-    def standing(self, offset: int) -> Standing:
+    def event_state(self, offset: int) -> EventState:
         """Where the event at `offset` will stand when this group is applied, so far."""
         if offset in self.withdrawn:
             return self.withdrawn[offset]
         stored = self._published_with(offset)
         if stored is not None:
             fires_now = stored.batch.due[offset - stored.start] <= self.now_ms
-            return Standing.FIRED if fires_now else Standing.PENDING
-        return standing(self.state.timers, offset)
+            return EventState.FIRED if fires_now else EventState.PENDING
+        return event_state(self.state.timers, offset)
 
     def _published_with(self, offset: int) -> Stored | None:
         """The batch of this group that holds `offset`. Asked for thousands, beside thousands of batches."""
@@ -109,7 +109,7 @@ class Staging:
 
     def move(self, offset: int, due_ms: int) -> None:
         """This event, which is pending, is due at another time."""
-        self.withdrawn[offset] = Standing.PENDING
+        self.withdrawn[offset] = EventState.PENDING
         self.moved[offset] = due_ms
 
     def moved_to(self, offset: int) -> int | None:
@@ -118,7 +118,7 @@ class Staging:
 
     def cancel(self, offsets: Sequence[int]) -> None:
         """These events, which are pending, will not fire."""
-        self.withdrawn.update(dict.fromkeys(offsets, Standing.CANCELLED))
+        self.withdrawn.update(dict.fromkeys(offsets, EventState.CANCELLED))
         self.waiting -= len(offsets)
 
     def add(self, stored: Stored, ids: Mapping[bytes, int]) -> None:
@@ -156,7 +156,7 @@ class Proposal(Protocol):
         ...
 
     @property
-    def alone(self) -> bool:
+    def exclusive(self) -> bool:
         """Whether it is decided, and synced, without others: on exactly what was written before."""
         ...
 
