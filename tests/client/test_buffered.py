@@ -28,7 +28,6 @@ class Broker:
         self.down = False
 
     async def publish(self, events: Sequence[Event]) -> list[PublishResult]:
-        """See `Client.publish_many`."""
         ids = [event.message_id or "" for event in events]
         self.batches.append(ids)
         await anyio.sleep(0.01)

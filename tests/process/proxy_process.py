@@ -35,11 +35,9 @@ class CableProcess:
         self._process = await nursery.start(run, _COMMAND)
 
     def cut(self, sender: str, receiver: str) -> None:
-        """See `Cables.cut`."""
         self._order("cut", sender, receiver)
 
     def mend(self) -> None:
-        """See `Cables.mend`."""
         self._order("mend")
 
     async def forward(self, node: str, listen: int, port: int) -> None:

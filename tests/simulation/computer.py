@@ -71,7 +71,6 @@ class Computer(Machine):
         return self.clock() // 1_000_000
 
     def environment(self) -> Environment:
-        """See `Machine.environment`."""
         self._workers.close()
         self._workers = self._new_workers()
         return replace(
@@ -83,7 +82,6 @@ class Computer(Machine):
         )
 
     def launch(self) -> None:
-        """See `Machine.launch`."""
         self._around.network.power_back(self.name)
         self.lives += 1
         self._process = Process()
@@ -95,7 +93,6 @@ class Computer(Machine):
         self._process.stop()
 
     def go_on(self) -> None:
-        """See `stand_still`."""
         self._process.go_on()
 
     async def lose_power(self, random: Random | None) -> None:
@@ -110,7 +107,6 @@ class Computer(Machine):
         self.disk.abandon()
 
     async def end_process(self) -> None:
-        """See `Machine.end_process`."""
         self.disk.cut_power_at(1)
         self._workers.kill()
         self.go_on()

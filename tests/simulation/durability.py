@@ -33,7 +33,6 @@ class AttentiveRecorder(Recorder):
         self._publishing: dict[int, list[str]] = {}
 
     def call(self, proc: str, f: str, args: dict[str, Any]) -> int:
-        """See `Recorder.call`."""
         n = super().call(proc, f, args)
         if f == "publish" and args["topic"] == self.topic:
             self._publishing[n] = args["id"]
@@ -42,7 +41,6 @@ class AttentiveRecorder(Recorder):
     def returned(
         self, n: int, outcome: Outcome, ret: dict[str, Any] | None = None, error: str = ""
     ) -> None:
-        """See `Recorder.returned`."""
         super().returned(n, outcome, ret, error)
         ids = self._publishing.pop(n, None)
         if ids is not None and ret is not None:
@@ -50,7 +48,6 @@ class AttentiveRecorder(Recorder):
             self.acked.update(zip(places, ids, strict=True))
 
     def saw(self, f: str, seen: dict[str, Any] | None = None, proc: str = "") -> None:
-        """See `Recorder.saw`."""
         super().saw(f, seen, proc)
         if f == "deliver" and seen is not None and seen["topic"] == self.topic:
             places = zip(seen["partition"], seen["position"], strict=True)

@@ -28,10 +28,9 @@ class LeapingClock(trio.abc.Clock):
         self._calls: list[tuple[float, int, Callable[[], object]]] = []
 
     def start_clock(self) -> None:
-        """See `trio.abc.Clock`."""
+        pass
 
     def current_time(self) -> float:
-        """See `trio.abc.Clock`."""
         return self._now_s
 
     def deadline_to_sleep_time(self, deadline: float) -> float:

@@ -340,11 +340,9 @@ class Interface:
         self._machine = machine
 
     async def listen(self, host: str, port: int) -> Listeners:
-        """See `chronosdb.node.runtime.environment.Network.listen`."""
         assert (host, port) != ("", 0)
         await trio.lowlevel.checkpoint()
         return [self._network.listen(self._machine, port)]
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        """See `chronosdb.node.runtime.environment.Network.open_stream`."""
         return await self._network.dial(self._machine, host, port)

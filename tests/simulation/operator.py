@@ -40,7 +40,6 @@ class Operator(Person):
         self._replaced = False
 
     async def work(self) -> None:
-        """See `Person.work`."""
         async with self.world.connected(self.name, 5.0) as db:
             while await self.pause(self.world.swarm.operated_s):
                 with suppress(ChronosError):

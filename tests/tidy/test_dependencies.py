@@ -43,6 +43,7 @@ MODULES = {
     "plyvel-ci": "plyvel",
     "plyvel-next": "plyvel_next",
     "prometheus-client": "prometheus_client",
+    "typing-extensions": "typing_extensions",
 }
 
 

@@ -152,7 +152,6 @@ class _Announcement:
     """One line for people and scripts: where the node is, once it serves."""
 
     def started(self, value: StartedNode | Ready | None = None) -> None:
-        """See `trio.TaskStatus.started`."""
         assert value is not None
         gc_tuning.freeze_heap()
         click.echo(f"chronos-node {value.name} ready on {value.address}")

@@ -23,7 +23,6 @@ from chronosdb.node.workers.ready_message import ReadyMessage
 
 class _Announcement:
     def started(self, value: StartedNode | None = None) -> None:
-        """See `trio.TaskStatus.started`."""
         assert value is not None
         gc_tuning.freeze_heap()
         line = msgspec.json.encode(ReadyMessage(value.address, value.http))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import final
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.runtime.clock import Clock, Signal
 
@@ -33,8 +34,8 @@ class LeapingClock(Clock):
         #: Until when each waiter waits. Invariant: has every wait of the node for a wall-clock time.
         self._until_ms: dict[Signal, int] = {}
 
+    @override
     async def wait(self, signal: Signal, until_ms: int | None) -> None:
-        """See `Clock.wait`."""
         if until_ms is None:
             await signal.wait()
             return

@@ -7,13 +7,16 @@ from contextlib import contextmanager
 from typing import TypeVar, TypeVarTuple, final
 
 import trio
+from typing_extensions import override
+
+from chronosdb.node.runtime.environment import Threads
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
 @final
-class InlineThreads:
+class InlineThreads(Threads):
     """Runs "threads" on the event loop; they take virtual time if a test says so.
 
     As with real ones, cancelling who waits does not stop the work. The end of the machine does.
@@ -25,8 +28,8 @@ class InlineThreads:
         self._held: dict[str, trio.Event] = {}
         self._running: set[trio.CancelScope] = set()
 
+    @override
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """See `Threads.run`."""
         await trio.lowlevel.checkpoint()
         with trio.CancelScope(shield=True) as scope:
             self._running.add(scope)

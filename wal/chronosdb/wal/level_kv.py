@@ -168,7 +168,6 @@ class LevelKV:
         return part
 
     def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
-        """See `KeyValue.on_corruption`."""
         self._damage_listeners.append(listener)
 
     def close(self) -> None:

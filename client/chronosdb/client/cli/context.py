@@ -27,9 +27,9 @@ _SERVER_HELP: Final = f"Node, or some nodes of a cluster, with commas  [{DEFAULT
 class Connect(Protocol):
     """How a client is had: `chronosdb.client.connect`, or a test's."""
 
-    def __call__(self, addresses: str, *, timeout: float) -> AbstractAsyncContextManager[Client]:
-        """See `chronosdb.client.connect`."""
-        ...
+    def __call__(
+        self, addresses: str, *, timeout: float
+    ) -> AbstractAsyncContextManager[Client]: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -177,7 +177,6 @@ class ClusterMode:
         return cls(env, config, cluster, opener, directory)
 
     def create_services(self, broker: Broker) -> NodeServices:
-        """See `NodeMode.node_services`."""
         env, metadata = self._env, self.metadata
         assigned = ClusterOwners(self._me, lambda: metadata.view)
         consumers = Consumers(broker, assigned)
@@ -197,7 +196,6 @@ class ClusterMode:
         return self._node_services
 
     def administration(self) -> Administration:
-        """See `NodeMode.administration`."""
         of_workers = self._cluster.of_workers
         overview = Overview(
             self.cluster_id,
@@ -217,7 +215,6 @@ class ClusterMode:
         )
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """See `NodeMode.run`."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             with trio.CancelScope() as waiting:
@@ -231,12 +228,12 @@ class ClusterMode:
             task_status.started()
 
     async def register_incarnation(self, address: str) -> None:
-        """See `NodeMode.register_incarnation`: what this node led before, others may lead from now on."""
+        """What this node led before, others may lead from now on."""
         self._incarnation = await self._registered(address)
         self._guard.finish(self.metadata.view, self._me, DataDir(self._config.data_dir))
 
     async def start_heartbeats(self) -> None:
-        """See `NodeMode.start_heartbeats`; returns when this node may lead, or after a while.
+        """Returns when this node may lead, or after a while.
 
         Not before its copies are open: whoever is heard is asked how far they are, and elected.
         """
@@ -248,11 +245,9 @@ class ClusterMode:
             await leased.wait()
 
     def may_lead(self) -> bool:
-        """See `NodeMode.may_lead`."""
         return self.heartbeats.held
 
     async def metrics(self) -> Sequence[Metric]:
-        """See `NodeMode.figures`."""
         metadata, peers = self.metadata, self._cluster.peers
         view = metadata.view
         others = [
@@ -274,11 +269,9 @@ class ClusterMode:
         return [*replica_metrics(counts), *node_metrics(facts)]
 
     def scrub_targets(self) -> Sequence[ScrubTarget]:
-        """See `NodeMode.scrub_targets`."""
         return self.replica_manager.replicas()
 
     async def run_services(self) -> None:
-        """See `NodeMode.run_services`."""
         assert self._node_services is not None
         assert self._reporter is not None
         async with trio.open_nursery() as nursery:
@@ -289,7 +282,7 @@ class ClusterMode:
             nursery.start_soon(self._quarantine.run)
 
     async def transfer_leadership(self) -> None:
-        """See `NodeMode.transfer_leadership`; not for long: whoever takes over can do so without us, too."""
+        """Not for long: whoever takes over can do so without us, too."""
         with trio.move_on_after(_HAND_OVER_S) as patience:
             await self.heartbeats.resign()
         if patience.cancelled_caught:
@@ -376,7 +369,6 @@ class ClusterMode:
     async def _propose(
         self, identity: PartitionId, base: Assignment, isr: tuple[str, ...]
     ) -> Assignment | None:
-        """See `replication.assignment.Propose`."""
         index = identity.partition
         topic = await self._proposer.propose(
             identity.topic, identity.topic_id, index, base.version, isr

@@ -50,13 +50,11 @@ class StandaloneMode:
         self._finalizer = Finalizer(env, config, self.metadata)
 
     def create_services(self, broker: Broker) -> NodeServices:
-        """See `NodeMode.node_services`."""
         consumers = Consumers(broker)
         groups = Groups(broker, consumers, LocalGroups(broker, consumers, self._env.clock))
         return NodeServices(consumers, groups, Schedules(self._env, self.metadata, broker))
 
     def administration(self) -> Administration:
-        """See `NodeMode.administration`."""
         overview = Overview(
             self.cluster_id,
             self._node_id,
@@ -69,11 +67,9 @@ class StandaloneMode:
         return Administration(overview, operations=None, finalizer=self._finalizer)
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """See `NodeMode.run`."""
         await self.metadata.run(task_status)
 
     async def register_incarnation(self, address: str) -> None:
-        """See `NodeMode.register_incarnation`."""
         await self._finalizer.finalize_at_start(single_program=True)
         known = self.metadata.view.nodes.get(self._node_id)
         # Counted, not timed: after a clock step back this life would seem older than the last.
@@ -82,28 +78,24 @@ class StandaloneMode:
         await self.metadata.submit(BumpEpochs(self._node_id))
 
     async def start_heartbeats(self) -> None:
-        """See `NodeMode.start_heartbeats`: nobody does."""
+        """Nobody does."""
 
     def may_lead(self) -> bool:
-        """See `NodeMode.may_lead`."""
         return True
 
     async def metrics(self) -> Sequence[Metric]:
-        """See `NodeMode.figures`."""
         return ()
 
     def scrub_targets(self) -> Sequence[ScrubTarget]:
-        """See `NodeMode.scrub_targets`."""
         return [
             StandaloneTarget(partition) for partition in self.partition_manager.open_partitions()
         ]
 
     async def run_services(self) -> None:
-        """See `NodeMode.run_services`."""
         await self._finalizer.run()
 
     async def transfer_leadership(self) -> None:
-        """See `NodeMode.transfer_leadership`: there is nobody."""
+        """There is nobody."""
 
     def _log_sizes(self) -> Iterator[tuple[str, int]]:
         return ((one.id.topic, one.log_bytes) for one in self.partition_manager.open_partitions())

@@ -155,11 +155,9 @@ class Broker:
         return self._partition_manager.open_partitions()
 
     def leaders(self, info: TopicInfo) -> list[str]:
-        """See `PartitionManager.leaders`."""
         return self._partition_manager.leaders(info)
 
     def addresses(self) -> list[str]:
-        """See `PartitionManager.addresses`."""
         return self._partition_manager.addresses()
 
     @property

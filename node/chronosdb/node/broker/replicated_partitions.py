@@ -11,9 +11,10 @@ from collections.abc import Sequence
 from typing import Final
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.broker.opener import PartitionOpener
-from chronosdb.node.broker.partition_manager import PartitionHooks
+from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
 from chronosdb.node.broker.readiness import LeaderReadiness
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.opening import OpenPartition
@@ -53,7 +54,7 @@ class _Seat:
         return not self.busy and self.held == (self.wanted is not None)
 
 
-class ReplicatedPartitions:
+class ReplicatedPartitions(PartitionManager):
     """Implements `PartitionManager`."""
 
     def __init__(
@@ -86,8 +87,9 @@ class ReplicatedPartitions:
         self._settled = trio.Event()
         self._stopping = trio.Event()
 
+    @override
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """See `PartitionManager.run`: started when all copies are open, whoever leads them."""
+        """Started when all copies are open, whoever leads them."""
         replica_manager = self._replica_manager
         replica_manager.on_opened, replica_manager.on_deposed = (
             self.hooks.on_opened,
@@ -106,12 +108,12 @@ class ReplicatedPartitions:
             await self._replica_manager.stop()
             nursery.cancel_scope.cancel()
 
+    @override
     def stop(self) -> None:
-        """See `PartitionManager.stop`."""
         self._stopping.set()
 
+    @override
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
-        """See `PartitionManager.leading`."""
         seat = self._seats.get((info.id, index))
         return None if seat is None else self._replica_manager.leading(seat.identity)
 
@@ -119,8 +121,8 @@ class ReplicatedPartitions:
         seat = self._seats.get((topic_id, index))
         return seat is not None and self._replica_manager.leading(seat.identity) is not None
 
+    @override
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
-        """See `PartitionManager.elsewhere`."""
         where = f"partition {index} of topic {info.name!r}"
         leader = info.leaders[index]
         if leader == self._node_id:
@@ -130,35 +132,38 @@ class ReplicatedPartitions:
             return Overloaded(f"{where} has no leader now; try again", details={"leader": ""})
         return NotLeader(f"{where} is led by node {leader}", details={"leader": address})
 
+    @override
     def open_partitions(self) -> list[Partition]:
-        """See `PartitionManager.open_partitions`."""
         led = (
             self._replica_manager.leading(self._seats[key].identity) for key in sorted(self._seats)
         )
         return [partition for partition in led if partition is not None]
 
+    @override
     def leaders(self, info: TopicInfo) -> list[str]:
-        """See `PartitionManager.leaders`."""
         return [self._address(leader) for leader in info.leaders]
 
+    @override
     def addresses(self) -> list[str]:
-        """See `PartitionManager.addresses`."""
         nodes = self._metadata.view.nodes.values()
         return [n.address for n in nodes if n.address and not n.has_left]
 
+    @override
     def unopened(self, _info: TopicInfo, _index: int | None = None, /) -> Sequence[int]:
-        """See `PartitionManager.unused`: all of them are opened at once, for other nodes have copies of them."""
+        """All of them are opened at once, for other nodes have copies of them."""
         return ()
 
+    @override
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
-        """See `PartitionManager.begin`."""
+        pass
 
+    @override
     async def created(self, info: TopicInfo) -> None:
-        """See `PartitionManager.created`."""
         await self._serving.everywhere(info.name)
 
+    @override
     async def deleted(self, info: TopicInfo) -> None:
-        """See `PartitionManager.deleted`; what other nodes have goes as they hear of it."""
+        """What other nodes have goes as they hear of it."""
         await self._all_settled(info.id)
 
     def _address(self, node: str) -> str:

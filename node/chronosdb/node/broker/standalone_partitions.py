@@ -11,9 +11,10 @@ from collections.abc import Sequence
 from typing import Final
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.broker.opener import PartitionOpener
-from chronosdb.node.broker.partition_manager import PartitionHooks
+from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
@@ -26,7 +27,7 @@ logger = logging.getLogger(__name__)
 _OPENED_AT_ONCE: Final = 4
 
 
-class StandalonePartitions:
+class StandalonePartitions(PartitionManager):
     """Implements `PartitionManager`."""
 
     def __init__(
@@ -42,8 +43,9 @@ class StandalonePartitions:
         self._nursery: trio.Nursery | None = None
         self._stopping = trio.Event()
 
+    @override
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """See `PartitionManager.run`: started when all partitions are open that were ever used."""
+        """Started when all partitions are open that were ever used."""
         view = self._metadata.view
         await self._env.threads.run(self._opener.remove_orphans, view)
         used = await self._env.threads.run(self._opener.used, view)
@@ -61,52 +63,55 @@ class StandalonePartitions:
             task_status.started()
             await self._stopping.wait()
 
+    @override
     def stop(self) -> None:
-        """See `PartitionManager.stop`."""
         self._stopping.set()
         for partition in self._partitions.values():
             partition.stop()
 
+    @override
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
-        """See `PartitionManager.leading`."""
         return self._partitions.get((info.id, index))
 
+    @override
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
-        """See `PartitionManager.elsewhere`: there is nowhere else."""
+        """There is nowhere else."""
         return Overloaded(f"partition {index} of topic {info.name!r} is not open yet; try again")
 
+    @override
     def open_partitions(self) -> list[Partition]:
-        """See `PartitionManager.open_partitions`."""
         return [self._partitions[key] for key in sorted(self._partitions)]
 
+    @override
     def leaders(self, info: TopicInfo) -> list[str]:
-        """See `PartitionManager.leaders`: whoever asks is at the right place."""
+        """Whoever asks is at the right place."""
         return [""] * info.partitions
 
+    @override
     def addresses(self) -> list[str]:
-        """See `PartitionManager.addresses`."""
         return []
 
+    @override
     def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
-        """See `PartitionManager.unused`."""
         indices = (
             range(info.partitions) if index is None else range(info.partitions)[index : index + 1]
         )
         return [each for each in indices if (info.id, each) not in self._partitions]
 
+    @override
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
-        """See `PartitionManager.begin`."""
         for index in indices:
             if self._nursery is None or self._stopping.is_set():
                 raise Overloaded("the node is starting or stopping; try again soon")
             await self._env.threads.run(self._opener.check_capacity)
             await self._nursery.start(self._serve, info, index)
 
+    @override
     async def created(self, info: TopicInfo) -> None:
-        """See `PartitionManager.created`: they begin with their first use."""
+        """They begin with their first use."""
 
+    @override
     async def deleted(self, info: TopicInfo) -> None:
-        """See `PartitionManager.deleted`."""
         for index in range(info.partitions):
             partition = self._partitions.pop((info.id, index), None)
             if partition is not None:  # else nobody used it

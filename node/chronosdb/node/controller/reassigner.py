@@ -38,22 +38,14 @@ class ActiveController(Protocol):
     elections: Elections
 
     @property
-    def is_active(self) -> bool:
-        """See `Controller.acts`."""
-        ...
+    def is_active(self) -> bool: ...
 
     @property
-    def eligibility(self) -> LeaderEligibility:
-        """See `Controller.eligibility`."""
-        ...
+    def eligibility(self) -> LeaderEligibility: ...
 
-    def settled_s(self, node: str) -> float:
-        """See `Controller.settled_s`."""
-        ...
+    def settled_s(self, node: str) -> float: ...
 
-    def heartbeat_age_s(self, node: str) -> float:
-        """See `Controller.heartbeat_age_s`."""
-        ...
+    def heartbeat_age_s(self, node: str) -> float: ...
 
 
 class Reassigner:

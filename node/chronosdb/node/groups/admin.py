@@ -13,6 +13,7 @@ from functools import partial
 from typing import Protocol
 
 from msgspec.structs import replace
+from typing_extensions import override
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
@@ -73,7 +74,7 @@ class AnyGroups(Protocol):
         ...
 
 
-class Groups:
+class Groups(AnyGroups):
     """Implements `AnyGroups` for a node that is alone."""
 
     def __init__(self, broker: Broker, consumers: Consumers, here: LocalGroups) -> None:
@@ -81,8 +82,8 @@ class Groups:
         self._consumers = consumers
         self._here = here
 
+    @override
     async def summaries(self, topic: str) -> list[GroupSummary]:
-        """See `AnyGroups.summaries`."""
         parts = {part.name: part for part in self._here.parts(topic).groups}
         return [
             GroupSummary(
@@ -95,26 +96,26 @@ class Groups:
             for info in self._broker.groups(topic)
         ]
 
+    @override
     async def describe(self, topic: str, name: str) -> GroupInfo:
-        """See `AnyGroups.describe`."""
         info = self._broker.group(topic, name)
         return replace(self._here.describe(topic, name), mode=info.mode, created_ms=info.created_ms)
 
+    @override
     async def reset(
         self, topic: str, name: str, to: str | int, *, dry_run: bool, force: bool
     ) -> Sequence[GroupMove]:
-        """See `AnyGroups.reset`."""
         self._broker.group(topic, name)
         if dry_run:
             return [move for _, move in self._here.moves(topic, name, to)]
         return await self._broker.run_shielded(partial(self._reset, topic, name, to, force=force))
 
+    @override
     async def delete(self, topic: str, name: str) -> None:
-        """See `AnyGroups.delete`."""
         await self._broker.run_shielded(partial(self._delete, topic, name))
 
+    @override
     async def delete_topic(self, topic: str) -> None:
-        """See `AnyGroups.delete_topic`."""
         await self._broker.run_shielded(partial(self._delete_topic, topic))
 
     async def _reset(self, topic: str, name: str, to: str | int, *, force: bool) -> list[GroupMove]:

@@ -15,10 +15,11 @@ from functools import partial
 from typing import Final, TypeVar
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups import merge
-from chronosdb.node.groups.admin import OR_FORCE, refuse_consumers
+from chronosdb.node.groups.admin import OR_FORCE, AnyGroups, refuse_consumers
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.local import LocalGroups, refuse_members
 from chronosdb.node.peers import fanout_messages as f
@@ -44,7 +45,7 @@ _RELEASE_MS: Final = 1_000
 A = TypeVar("A", bound=m.Message)
 
 
-class GroupsEverywhere:
+class GroupsEverywhere(AnyGroups):
     """Implements `AnyGroups`. Every node of a cluster has one, and any of them may be asked."""
 
     def __init__(
@@ -63,16 +64,18 @@ class GroupsEverywhere:
         fanout.serve(f.ResetCursors, self._serve_move)
         fanout.serve(f.EndGroup, self._serve_end)
 
+    @override
     async def summaries(self, topic: str) -> list[GroupSummary]:
-        """See `AnyGroups.summaries`; what nobody answers for is counted as unknown."""
+        """What nobody answers for is counted as unknown."""
         await self._broker.lookup(lambda: self._broker.topic(topic))
         parts = _answered(await self._fanout.request_all(f.ListGroupParts(topic), f.GroupParts))
         info = self._broker.topic(topic)
         groups = self._broker.groups(topic)
         return merge.summaries(groups, info.partitions, parts.values())
 
+    @override
     async def describe(self, topic: str, name: str) -> GroupInfo:
-        """See `AnyGroups.describe`; what nobody answers for is listed as unknown."""
+        """What nobody answers for is listed as unknown."""
         info = await self._known(topic, name)
         question = m.DescribeGroup(f.NO_REQUEST, topic, name)
         parts = _answered(await self._fanout.request_all(question, m.GroupReply))
@@ -80,22 +83,23 @@ class GroupsEverywhere:
         groups = {node: reply.group for node, reply in parts.items()}
         return merge.group(info, partitions, groups)
 
+    @override
     async def reset(
         self, topic: str, name: str, to: str | int, *, dry_run: bool, force: bool
     ) -> Sequence[GroupMove]:
-        """See `AnyGroups.reset`."""
         await self._known(topic, name)
         if dry_run:
             return await self._move(topic, name, to, None)
         return await self._broker.run_shielded(partial(self._reset, topic, name, to, force=force))
 
+    @override
     async def delete(self, topic: str, name: str) -> None:
-        """See `AnyGroups.delete`."""
         await self._known(topic, name)
         await self._broker.run_shielded(partial(self._delete, topic, name))
 
+    @override
     async def delete_topic(self, topic: str) -> None:
-        """See `AnyGroups.delete_topic`. A node that does not answer has no consumers to be asked."""
+        """A node that does not answer has no consumers to be asked."""
         # While others are asked it may be deleted by way of another node, and made anew.
         info = await self._broker.lookup(lambda: self._broker.topic(topic))
         parts = _answered(await self._fanout.request_all(f.ListGroupParts(topic), f.GroupParts))

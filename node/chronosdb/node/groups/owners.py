@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
+from typing_extensions import override
+
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.raft import ClusterView
 from chronosdb.sched import assign
@@ -37,30 +39,32 @@ class Owners(Protocol):
         ...
 
 
-class StandaloneOwners:
+class StandaloneOwners(Owners):
     """A node alone gives the partitions to the members that it has."""
 
+    @override
     def name(self, member: Subscription) -> str:
-        """See `Owners.name`. Who has one comes back under it before the loss of its connection is noticed."""
+        """Who has one comes back under it before the loss of its connection is noticed."""
         return member.member or f"{member.id:020d}"
 
+    @override
     def of(
         self,
-        topic: str,  # noqa: ARG002 - it decides by what there is
-        group: str,  # noqa: ARG002
+        topic: str,
+        group: str,
         *,
         partitions: Sequence[int],
         members: Collection[str],
         current: Mapping[int, str],
     ) -> Mapping[int, str]:
-        """See `Owners.of`."""
         return assign(partitions, sorted(members), current)
 
+    @override
     def members_changed(self) -> None:
-        """See `Owners.members_changed`: nobody else need know."""
+        """Nobody else need know."""
 
 
-class ClusterOwners:
+class ClusterOwners(Owners):
     """Implements `Owners`. A partition whose owner is not here now is sent to nobody."""
 
     def __init__(self, me: str, view: Callable[[], ClusterView]) -> None:
@@ -69,10 +73,11 @@ class ClusterOwners:
         #: Told when the members here are others than they were.
         self.on_members: Callable[[], None] = lambda: None
 
+    @override
     def name(self, member: Subscription) -> str:
-        """See `Owners.name`."""
         return member.member or f"{self._me}/{member.id}"
 
+    @override
     def of(
         self,
         topic: str,
@@ -80,14 +85,13 @@ class ClusterOwners:
         *,
         partitions: Sequence[int],
         members: Collection[str],
-        current: Mapping[int, str],  # noqa: ARG002 - the metadata know it
+        current: Mapping[int, str],
     ) -> Mapping[int, str]:
-        """See `Owners.of`."""
         info = self._view().groups.get((topic, group))
         owners = () if info is None else info.owners
         named = ((p, owners[p]) for p in partitions if p < len(owners))
         return {partition: owner for partition, owner in named if owner in members}
 
+    @override
     def members_changed(self) -> None:
-        """See `Owners.members_changed`."""
         self.on_members()

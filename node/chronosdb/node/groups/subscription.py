@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from typing_extensions import override
+
+from chronosdb.node.partition.dispatcher import Member
 from chronosdb.node.partition.partition import Partition
 from chronosdb.wire.limits import MAX_CREDITS
 from chronosdb.wire.messages import Closing, Deliver, Subscribe
 
 
-class Subscription:
+class Subscription(Member):
     """A member, as far as it is attached here."""
 
     def __init__(
@@ -42,12 +45,13 @@ class Subscription:
         #: The partitions this member is sent now.
         self.partitions: list[Partition] = []
 
+    @override
     def capacity(self) -> int:
-        """See `Member.room`: none while the connection is slow to take what was sent."""
+        """None while the connection is slow to take what was sent."""
         return self.credits if self._has_capacity() else 0
 
+    @override
     def deliver(self, message: Deliver, count: int) -> None:
-        """See `Member.deliver`."""
         self.credits -= count
         self._send(message)
 

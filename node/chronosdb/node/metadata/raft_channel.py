@@ -6,16 +6,17 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from typing_extensions import override
 
 from chronosdb.node.peers.frames import BadFrame, Channel
 from chronosdb.node.peers.peers import Peers
-from chronosdb.raft import BadMessageError, Message
+from chronosdb.raft import BadMessageError, Message, Transport
 from chronosdb.wire.unreadable import UNREADABLE
 
 _DECODER: msgspec.msgpack.Decoder[dict[str, Any]] = msgspec.msgpack.Decoder(dict[str, Any])
 
 
-class RaftChannel:
+class RaftChannel(Transport):
     """Implements `chronosdb.raft.Transport`; `deliver` gets what comes in."""
 
     def __init__(self, peers: Peers, deliver: Callable[[str, Message], None]) -> None:
@@ -23,12 +24,12 @@ class RaftChannel:
         self._deliver = deliver
         peers.handle(Channel.RAFT, self._receive)
 
+    @override
     def send(self, peer: str, message: Message) -> bool:
-        """See `chronosdb.raft.Transport.send`."""
         return self._peers.send(peer, Channel.RAFT, msgspec.msgpack.encode(message))
 
+    @override
     def has_capacity(self, peer: str) -> bool:
-        """See `chronosdb.raft.Transport.has_capacity`."""
         return self._peers.has_capacity(peer)
 
     def _receive(self, peer: str, body: bytes) -> None:

@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from typing import Final
 
 import msgspec
+from typing_extensions import override
 
 from chronosdb.node.datadir.json_file import read_json_file
-from chronosdb.node.peers.handshake import Refusal
+from chronosdb.node.peers.handshake import PeerValidator, Refusal
 from chronosdb.raft import NodeInfo
 from chronosdb.wal import Disk
 
@@ -25,7 +26,7 @@ class PeerInfo(msgspec.Struct, frozen=True):
     removed: bool = False
 
 
-class PeerList:
+class PeerList(PeerValidator):
     """All other nodes by name."""
 
     def __init__(self, members: Mapping[str, PeerInfo]) -> None:
@@ -39,8 +40,8 @@ class PeerList:
         """Return whether a member last ran a version that is too old for the cluster."""
         return self.levels.get(node, self.required_level) < self.required_level
 
+    @override
     def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
-        """See `handshake.PeerValidator`."""
         member = self.members.get(node)
         if member is None:
             return Refusal.UNKNOWN, f"node {node} is not admitted to this cluster"

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import numpy as np
+from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored import records
@@ -60,7 +61,7 @@ class Scan(Protocol):
         ...
 
 
-class PublishScan:
+class PublishScan(Scan):
     """Events by offset, from `at` to before `stop`, of those that were published in `span`."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
@@ -70,8 +71,8 @@ class PublishScan:
         self._span = span
         self._follows = follows
 
+    @override
     async def next(self) -> Rows | None:
-        """See `Scan.next`."""
         committed = min(self._stop, self._history.end_offset)
         if self._at < committed and self._span == (MIN_TIME_MS, UNBOUNDED):
             start, self._at = self._at, min(self._at + _ROWS, committed)
@@ -104,7 +105,7 @@ class PublishScan:
         return self._span.start_ms <= first.published_ms <= last.published_ms < self._span.end_ms
 
 
-class FireScan:
+class FireScan(Scan):
     """Events by position, from `at` to before `stop`, of those that fired in `span`."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
@@ -114,8 +115,8 @@ class FireScan:
         self._span = span
         self._follows = follows
 
+    @override
     async def next(self) -> Rows | None:
-        """See `Scan.next`."""
         committed = min(self._stop, self._history.end_position)
         if self._at >= committed:
             return self._next(committed)

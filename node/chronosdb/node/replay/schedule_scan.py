@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 import numpy as np
+from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.index.index_file import IndexFile, UnusableIndex
@@ -24,7 +25,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, joined
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.replay.scans import UNBOUNDED, Rows, Span
+from chronosdb.node.replay.scans import UNBOUNDED, Rows, Scan, Span
 from chronosdb.wal import Record
 from chronosdb.wire.batch import NOW
 
@@ -68,7 +69,7 @@ class _Stretch:
         self.moved = _Extent()
 
 
-class ScheduleScan:
+class ScheduleScan(Scan):
     """Events due in `span`, behind `after`, of the log below `cut_lsn`."""
 
     def __init__(
@@ -90,8 +91,9 @@ class ScheduleScan:
         #: The last window was not full: there is nothing behind it.
         self._exhausted = False
 
+    @override
     async def next(self) -> Rows | None:
-        """See `Scan.next`; this one follows nothing, and its rows are never none."""
+        """This one follows nothing, and its rows are never none."""
         if self._stretches is None:
             self._stretches = await self._survey()
         while not self._exhausted:

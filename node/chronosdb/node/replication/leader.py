@@ -14,15 +14,16 @@ from dataclasses import dataclass
 from typing import Final
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.writing.acks import Deposed, unless_corrupt
+from chronosdb.node.partition.writing.acks import Deposed, Replication, unless_corrupt
 from chronosdb.node.replication import quorum
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.assignment import Assignment, LeaseView
-from chronosdb.node.replication.follower_progress import FollowerProgress
+from chronosdb.node.replication.follower_progress import FollowerProgress, LeaderEpoch
 from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.sender import Sender
 from chronosdb.node.runtime.clock import Signal
@@ -60,7 +61,7 @@ class LeaderContext:
     hooks: LeaderHooks
 
 
-class Leadership:
+class Leadership(Replication, LeaderEpoch):
     """One term of one partition; implements `Replication` for its committer and `LeaderEpoch` for its feeds."""
 
     def __init__(
@@ -105,6 +106,7 @@ class Leadership:
         self._applying = trio.CancelScope()
 
     @property
+    @override
     def high_watermark(self) -> int:
         """Below this everything is committed. Invariant: never falls."""
         return self._high_watermark
@@ -275,66 +277,66 @@ class Leadership:
 
     # What its committer wants.
 
+    @override
     def appended(self) -> None:
-        """See `Replication.appended`."""
         now_s = trio.current_time()
         for node, feed in self._feeds.items():
             self._in_sync.grew(node, now_s)
             self._owner.sender(node).wake(feed)
 
+    @override
     def synced(self) -> None:
-        """See `Replication.synced`."""
         periodic = self._plan.options.fsync == "periodic"
         lsn = self.log.end_lsn if periodic else self.log.synced_lsn
         self._in_sync.reached(self._owner.me, lsn)
         self.count()
 
+    @override
     def trimmed(self) -> None:
-        """See `Replication.trimmed`."""
         for node, feed in self._feeds.items():
             self._owner.sender(node).linger(feed)
 
+    @override
     async def committed(self, lsn: int) -> None:
-        """See `Replication.committed`."""
         while self._high_watermark < lsn:
             self._check()
             await self._moved.wait()
 
+    @override
     async def fully_replicated(self, lsn: int) -> None:
-        """See `Replication.everywhere`."""
         while quorum.everywhere(self._in_sync.isrs, self._in_sync.synced) < lsn:
             self._check()
             await self._moved.wait()
 
+    @override
     def report_corruption(self, error: CorruptRecord) -> None:
-        """See `Replication.damaged`."""
         self.trouble = error
         self.depose(f"its log is damaged here: {error}")
 
     # What its followers say.
 
+    @override
     def counts(self, node: str) -> bool:
-        """See `LeaderEpoch.counts`."""
         return node in self._in_sync.assignment.isr
 
     @property
+    @override
     def version(self) -> int:
-        """See `LeaderEpoch.version`."""
         return self._in_sync.assignment.version
 
+    @override
     def begun(self, node: str, lsn: int) -> None:
-        """See `LeaderEpoch.begun`."""
         self._in_sync.has_only(node, lsn, trio.current_time())
 
+    @override
     def reached(self, node: str, lsn: int, sent_lsn: int, sent_s: float) -> None:
-        """See `LeaderEpoch.reached`."""
         is_level = lsn >= self.log.end_lsn
         self._in_sync.reached(node, lsn)
         self._in_sync.was_level(node, None if is_level else sent_s if lsn >= sent_lsn else 0.0)
         self.count()
 
+    @override
     def refused(self, epoch: int) -> None:
-        """See `LeaderEpoch.refused`."""
         identity = self.identity
         self._owner.lease.refused(identity.topic_id, identity.partition, self.epoch)
         self.depose(f"a replica was promised to epoch {epoch}")

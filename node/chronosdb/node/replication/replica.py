@@ -287,7 +287,6 @@ class Replica:
         self._change()
 
     async def begin(self, item: BeginItem) -> BeginResult:
-        """See `Follower.begin`."""
         if item.epoch < self.floor:
             return BeginResult(Status.STALE, self.floor)
         self.see(item.epoch)
@@ -301,7 +300,6 @@ class Replica:
             return BeginResult(Status.AGAIN, self.floor)
 
     async def append(self, item: AppendItem) -> AppendResult:
-        """See `Follower.append`."""
         async with self._lock:
             if item.epoch < self.floor:
                 return AppendResult(Status.STALE, self.floor)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar, TypeVarTuple
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.runtime.alarm import Alarm
 from chronosdb.node.runtime.clock import Clock
@@ -80,15 +81,15 @@ def advertised_address(listener: object, configured: str) -> str:
     return f"{host}:{port}"
 
 
-class TcpNetwork:
+class TcpNetwork(Network):
     """Real sockets."""
 
+    @override
     async def listen(self, host: str, port: int) -> Listeners:
-        """See `Network.listen`."""
         return [TcpListener(one) for one in await open_listeners(host, port)]
 
+    @override
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        """See `Network.open_stream`."""
         try:
             return await trio.open_tcp_stream(host, port)
         except (UnicodeError, OverflowError) as error:

@@ -12,6 +12,7 @@ import socket
 from typing import final
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.runtime import open_files
 
@@ -44,19 +45,19 @@ class TcpStream(Stream):
         self._socket = socket.socket(taken.family, taken.type, taken.proto, taken.detach())
         self._socket.setblocking(False)
 
+    @override
     def send_now(self, data: bytes) -> int:
-        """See `Stream.send_now`."""
         try:
             return self._socket.send(data)
         except OSError:
             return 0
 
+    @override
     def uses_reserved_descriptor(self) -> bool:
-        """See `Stream.uses_reserved_descriptor`."""
         return open_files.is_reserved(self._socket.fileno())
 
+    @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """See `trio.abc.SendStream`."""
         rest = memoryview(data)
         try:
             while rest:
@@ -68,15 +69,15 @@ class TcpStream(Stream):
             raise self._broken(error) from error
         await trio.lowlevel.checkpoint()
 
+    @override
     async def wait_send_all_might_not_block(self) -> None:
-        """See `trio.abc.SendStream`."""
         try:
             await trio.lowlevel.wait_writable(self._socket)
         except (OSError, ValueError) as error:
             raise self._broken(error) from error
 
+    @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """See `trio.abc.ReceiveStream`."""
         try:
             while True:
                 await trio.lowlevel.wait_readable(self._socket)
@@ -87,16 +88,16 @@ class TcpStream(Stream):
         except (OSError, ValueError) as error:
             raise self._broken(error) from error
 
+    @override
     async def send_eof(self) -> None:
-        """See `trio.abc.HalfCloseableStream`."""
         await trio.lowlevel.checkpoint()
         try:
             self._socket.shutdown(socket.SHUT_WR)
         except (OSError, ValueError) as error:
             raise self._broken(error) from error
 
+    @override
     async def aclose(self) -> None:
-        """See `trio.abc.AsyncResource`."""
         if self._socket.fileno() != -1:
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
@@ -121,12 +122,12 @@ class TcpListener(trio.abc.Listener[Stream]):
         host, port = self._listener.socket.getsockname()[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
+    @override
     async def accept(self) -> Stream:
-        """See `trio.abc.Listener`."""
         return TcpStream(await self._listener.accept())
 
+    @override
     async def aclose(self) -> None:
-        """See `trio.abc.AsyncResource`."""
         await self._listener.aclose()
 
 

@@ -43,7 +43,6 @@ class StandaloneTarget:
 
     @property
     def opened(self) -> OpenReplica | None:
-        """See `ScrubTarget.opened`."""
         return None if self._partition.stopping else self._opened
 
     async def repair_record(self, _opened: OpenReplica, _lsn: int, /) -> bool:

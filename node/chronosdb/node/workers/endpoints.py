@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
 from chronosdb.node.monitoring.metric import Metric
@@ -27,8 +28,8 @@ class WorkerEndpoints(Endpoints):
         self._workers = workers
         self._network = network
 
+    @override
     async def respond(self, path: str) -> Response:
-        """See `Endpoints.answer`."""
         match path:
             case "/health":
                 return 200, TEXT, b"OK"

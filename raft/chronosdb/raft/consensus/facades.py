@@ -1,4 +1,4 @@
-# ruff: noqa: ARG002, D102, N802, N803 - names, arguments and meanings are PySyncObj's
+# ruff: noqa: ARG002, N802, N803 - names, arguments and meanings are PySyncObj's
 """Our journal and snapshots under the names by which PySyncObj calls them."""
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
+from typing_extensions import override
 
 from chronosdb.client import Delivery
 from chronosdb.client.cli.output import printable
@@ -48,26 +49,30 @@ class Screen(Protocol):
         """Time has passed."""
 
 
-class QuietScreen:
+class QuietScreen(Screen):
     """For programs: only the report at the end."""
 
+    @override
     def say(self, text: str, *, alarm: bool = False) -> None:
-        """See `Screen`."""
+        pass
 
+    @override
     def begin(self, start_ms: int) -> None:
-        """See `Screen`."""
+        pass
 
     @contextmanager
+    @override
     def publishing(self, total: int) -> Iterator[Advance]:
-        """See `Screen`."""
         assert total >= 0
         yield lambda _count: None
 
+    @override
     def delivered(self, event: Delivery, received_ms: int) -> None:
-        """See `Screen`."""
+        pass
 
+    @override
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
-        """See `Screen`."""
+        pass
 
 
 class PlainScreen(QuietScreen):
@@ -81,22 +86,22 @@ class PlainScreen(QuietScreen):
         self._late_ms: list[int] = []
         self._text = ""
 
+    @override
     def say(self, text: str, *, alarm: bool = False) -> None:
-        """See `Screen`."""
         mark = "!!!" if alarm else "---"
         self._print(f"{mark} {text}")
 
+    @override
     def begin(self, start_ms: int) -> None:
-        """See `Screen`."""
         self._start_ms = start_ms
 
+    @override
     def delivered(self, event: Delivery, received_ms: int) -> None:
-        """See `Screen`."""
         self._late_ms.append(received_ms - event.schedule_ts)
         self._text = _shown(event)
 
+    @override
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
-        """See `Screen`."""
         assert self._start_ms is not None
         self._elapsed_ms = elapsed_ms = now_ms - self._start_ms
         if elapsed_ms < self._next_line_ms or not self._late_ms:
@@ -113,7 +118,7 @@ class PlainScreen(QuietScreen):
         self._console.print(Text(f"{time:>9}  {text}"), soft_wrap=True)
 
 
-class LiveScreen:
+class LiveScreen(Screen):
     """For a terminal: figures, a bar, and the events as they come. A context manager."""
 
     def __init__(self, console: Console, title: str, span_ms: int) -> None:
@@ -134,18 +139,18 @@ class LiveScreen:
     def __exit__(self, *_: object) -> None:
         self._live.stop()
 
+    @override
     def say(self, text: str, *, alarm: bool = False) -> None:
-        """See `Screen`."""
         style = "bold white on red" if alarm else "bold cyan"
         self._add(self._elapsed_ms, Text(""), Text(f" {text} ", style))
 
+    @override
     def begin(self, start_ms: int) -> None:
-        """See `Screen`."""
         self._start_ms = start_ms
 
     @contextmanager
+    @override
     def publishing(self, total: int) -> Iterator[Advance]:
-        """See `Screen`."""
         bar = Progress(
             TextColumn("publishing"), BarColumn(), MofNCompleteColumn(), console=self._console
         )
@@ -159,15 +164,15 @@ class LiveScreen:
         yield advance
         self._publishing = None
 
+    @override
     def delivered(self, event: Delivery, received_ms: int) -> None:
-        """See `Screen`."""
         late_ms = received_ms - event.schedule_ts
         late = Text(f"{late_ms:,} ms", "green" if late_ms <= _LATE_MS else "yellow")
         assert self._start_ms is not None
         self._add(event.schedule_ts - self._start_ms, late, Text(_shown(event)))
 
+    @override
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
-        """See `Screen`."""
         assert self._start_ms is not None
         self._ledger, self._elapsed_ms = ledger, now_ms - self._start_ms
 

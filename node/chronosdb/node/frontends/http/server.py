@@ -12,6 +12,7 @@ import trio
 from hypercorn.config import Config as HypercornConfig
 from hypercorn.events import Closed, Event, RawData
 from hypercorn.trio.tcp_server import TCPServer
+from typing_extensions import override
 
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, PrometheusExporter
 from chronosdb.node.runtime import open_files
@@ -65,8 +66,8 @@ class NodeEndpoints(Endpoints):
         #: None until there is something to measure.
         self.metrics: PrometheusExporter | None = None
 
+    @override
     async def respond(self, path: str) -> Response:
-        """See `Endpoints.answer`."""
         match path:
             case "/health":
                 return 200, TEXT, b"OK"

@@ -33,7 +33,6 @@ class CarryProposal:
         self.nbytes = load.nbytes + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
-        """See `Proposal.decide`."""
         load, timers = self._load, staging.state.timers
         mask = timers.pending.filter(load.offsets)
         pending = np.ones(len(load.offsets), np.bool_) if mask is None else mask
@@ -45,11 +44,9 @@ class CarryProposal:
         return load.draft(due_ms, pending, staging.now_ms, staging.epoch)
 
     def committed(self) -> None:
-        """See `Proposal.committed`."""
         self._outcome(None)
 
     def refused(self, error: ChronosError) -> None:
-        """See `Proposal.refused`."""
         self._outcome(error)
 
 
@@ -68,7 +65,7 @@ class GroupsProposal:
         self._outcome = outcome
 
     def decide(self, staging: Staging) -> Draft | None:
-        """See `Proposal.decide`.
+        """Decide which records to write.
 
         Raises:
             Conflict: something before `cut` is needed after all, or the groups do not fit into a record.
@@ -89,11 +86,9 @@ class GroupsProposal:
         return draft
 
     def committed(self) -> None:
-        """See `Proposal.committed`."""
         self._outcome(None)
 
     def refused(self, error: ChronosError) -> None:
-        """See `Proposal.refused`."""
         self._outcome(error)
 
 

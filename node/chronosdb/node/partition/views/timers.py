@@ -213,7 +213,6 @@ class Timers:
     def read_rows(
         self, key: bytes, max_rows: int, max_timers: int
     ) -> tuple[list[Due], bytes | None]:
-        """See `Slices.read_rows`."""
         return self._slices.read_rows(key, max_rows, max_timers)
 
     def confirm(self, due: Due) -> None:

@@ -44,7 +44,7 @@ class ChangeProposal:
         self._expiries: dict[int, int | None] = {}
 
     def decide(self, staging: Staging) -> Draft | None:
-        """See `Proposal.decide`. Raises InvalidArgument when the event must not be due then."""
+        """Raises InvalidArgument when the event must not be due then."""
         offset = self._offset(staging)
         if offset is None:
             self._change = "not_found"
@@ -58,11 +58,9 @@ class ChangeProposal:
         return self._move(staging, offset, self._due_ms)
 
     def committed(self) -> None:
-        """See `Proposal.committed`."""
         self._outcome(self._change)
 
     def refused(self, error: ChronosError) -> None:
-        """See `Proposal.refused`."""
         self._outcome(error)
 
     def _offset(self, staging: Staging) -> int | None:
@@ -129,7 +127,6 @@ class CancelManyProposal:
         self.nbytes = _OVERHEAD + 8 * len(offsets)
 
     def decide(self, staging: Staging) -> Draft | None:
-        """See `Proposal.decide`."""
         pending = [o for o in self._offsets if self._is_wanted(staging, o)]
         self._count = len(pending)
         staging.cancel(pending)
@@ -138,11 +135,9 @@ class CancelManyProposal:
         return records.cancel(np.array(pending, np.int64), staging.now_ms, staging.epoch)
 
     def committed(self) -> None:
-        """See `Proposal.committed`."""
         self._outcome(self._count)
 
     def refused(self, error: ChronosError) -> None:
-        """See `Proposal.refused`."""
         self._outcome(error)
 
     def _is_wanted(self, staging: Staging, offset: int) -> bool:

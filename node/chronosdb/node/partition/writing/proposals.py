@@ -66,7 +66,7 @@ class PublishProposal:
         self.nbytes = len(batch.blob) + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
-        """See `Proposal.decide`.
+        """Decide which records to write.
 
         Raises:
             Conflict: an id is taken by another content.
@@ -90,12 +90,10 @@ class PublishProposal:
         return records.publish(batch, staging.now_ms, staging.epoch)
 
     def committed(self) -> None:
-        """See `Proposal.committed`."""
         assert self._placement is not None
         self._outcome(self._placement)
 
     def refused(self, error: ChronosError) -> None:
-        """See `Proposal.refused`."""
         self._outcome(error)
 
     def _without_duplicates(
@@ -181,7 +179,6 @@ class SettleProposal:
 
     @property
     def nbytes(self) -> int:
-        """See `Proposal.nbytes`."""
         return _OVERHEAD + 16 * self._joined
 
     @property
@@ -198,19 +195,16 @@ class SettleProposal:
         self._outcomes.append(outcome)
 
     def decide(self, staging: Staging) -> Draft | None:
-        """See `Proposal.decide`."""
         self._decided = True
         if not self._runs or not staging.goes_on(self._group, self._of):
             return None
         return records.settle(self._group, self._reason, self._runs, staging.now_ms, staging.epoch)
 
     def committed(self) -> None:
-        """See `Proposal.committed`."""
         for outcome in self._outcomes:
             outcome(None)
 
     def refused(self, error: ChronosError) -> None:
-        """See `Proposal.refused`."""
         for outcome in self._outcomes:
             outcome(error)
 
@@ -227,15 +221,12 @@ class WriteProposal:
     acks: Acks = Acks.QUORUM
 
     def decide(self, staging: Staging) -> Draft | None:
-        """See `Proposal.decide`."""
         return self.draft(staging)
 
     def committed(self) -> None:
-        """See `Proposal.committed`."""
         self.outcome(None)
 
     def refused(self, error: ChronosError) -> None:
-        """See `Proposal.refused`."""
         self.outcome(error)
 
 
