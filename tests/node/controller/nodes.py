@@ -48,7 +48,7 @@ class FakeReplicas:
         for topic_id, partition, epoch in fence.wants if self.answers else []:
             key = topic_id, partition
             self.promises[key] = max(epoch, self.promises.get(key, 0))
-            rows.append((*key, *self.positions.get(key, (0, 0))))
+            rows.append((*key, *self.positions.get(key, (0, 0))[:2]))
         return FenceResponse(rows)
 
     async def prepare_transfer(self, prepare_transfer: TransferRequest) -> bool:
