@@ -53,7 +53,7 @@ async def test_views_that_are_gone_are_told(
         node.views.discard()
         caplog.clear()
         await node.start()
-        assert any("its views are computed anew, from all" in line for line in said(caplog))
+        assert any("rebuilt the views from all" in line for line in said(caplog))
 
 
 async def test_a_full_disk_is_told_when_it_begins_and_when_it_ends(
@@ -74,7 +74,7 @@ async def test_a_full_disk_is_told_when_it_begins_and_when_it_ends(
         await client.publish(event("room again", payload=b"x" * 20_000))
         about_space = [line for line in said(caplog) if "disk" in line and line.startswith("t/0")]
         assert about_space == [
-            "t/0: the disk is full; publishes are refused, the rest goes on in the reserve",
+            "t/0: the disk is full; publishes are refused, other writes use the reserve",
             "t/0: there is disk space again",
         ]
 
@@ -91,7 +91,7 @@ async def test_checkpoints_that_find_no_disk_space_are_told_once(
             node.disk.capacity = node.disk.used_bytes
             await node.wait(600_000)
             assert said(caplog) == [
-                "t/0: no disk space to save its views; a start would take longer"
+                "t/0: no disk space to save its views; the next startup will be slower"
             ]
             node.disk.capacity += 10_000_000
             await node.wait(60_000)

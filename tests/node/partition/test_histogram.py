@@ -87,6 +87,6 @@ def test_a_full_disk_is_reported_when_it_begins_and_when_it_ends(
         watch.stored()
         watch.stored()
     assert caplog.messages == [
-        "orders/3: the disk is full; publishes are refused, the rest goes on in the reserve",
+        "orders/3: the disk is full; publishes are refused, other writes use the reserve",
         "orders/3: there is disk space again",
     ]

@@ -60,7 +60,7 @@ async def test_without_an_ack_the_event_goes_to_another_after_the_timeout(clock:
         assert await other.drain(4999) == []
         again = await other.next_event()
         assert (again.attempt, again.arrived_ms) == (2, lost.arrived_ms + 5000)
-        with pytest.raises(LeaseLost, match="attempt 1 of position 0"):
+        with pytest.raises(LeaseLost, match="position 0, attempt 1"):
             await silent.nack(lost)
         with pytest.raises(LeaseLost):
             await silent.extend(lost, 1000)

@@ -156,14 +156,14 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     def end_loading(self) -> None:
         assert self.loading is not None
         for portion in self.loading:
-            self.timers.take_in(portion)
+            self.timers.load_portion(portion)
         self.loading = None
 
     @precondition(lambda self: self.loading)
     @rule()
     def go_on_loading(self) -> None:
         assert self.loading is not None
-        self.timers.take_in(self.loading.pop(0))
+        self.timers.load_portion(self.loading.pop(0))
 
     @precondition(lambda self: self.saving is None and self.loading is None)
     @rule(wait=waits)

@@ -52,7 +52,7 @@ async def test_a_partition_takes_so_many_pending_events(clock: MockClock) -> Non
     async with topic_broker(clock, topic={"max_pending": 3}) as (node, client):
         await publish(client, 1000, "a", "b")
         with pytest.raises(
-            Overloaded, match=r"2 events are pending .* 't', which takes 3"
+            Overloaded, match=r"2 events are pending .* 't', which allows 3"
         ) as failed:
             await publish(client, HOUR_MS, "c", "d")
         assert failed.value.retryable

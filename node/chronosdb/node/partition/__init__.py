@@ -1,1 +1,1 @@
-"""One partition: its log, the state computed from it, and the tasks that write, fire and deliver."""
+"""A partition's log, its derived state, and the tasks that write, fire and deliver events."""

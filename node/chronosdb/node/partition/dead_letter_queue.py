@@ -19,7 +19,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[DeadLetter]).decode
 
 
 class DeadLetterQueue:
-    """First in, first out. Only the letters at both ends are objects; the others take a few bytes."""
+    """A FIFO queue that compresses all letters except those at its two ends."""
 
     def __init__(self) -> None:
         self._head: list[DeadLetter] = []
@@ -32,7 +32,6 @@ class DeadLetterQueue:
         return bool(self._head or self._blocks or self._tail)
 
     def extend(self, letters: Sequence[DeadLetter]) -> None:
-        """Append letters."""
         self.nbytes += _size(letters)
         for letter in letters:
             self._tail.append(letter)
@@ -42,7 +41,7 @@ class DeadLetterQueue:
                 self._tail = []
 
     def take(self, limit: int) -> list[DeadLetter]:
-        """Remove and return the first letters: at most `limit`, and none only if the queue is empty."""
+        """Remove and return up to `limit` of the oldest letters; at least one if there is any."""
         if not self._head and self._blocks:
             block = self._blocks.popleft()
             self._head = _decode(zlib.decompress(block))

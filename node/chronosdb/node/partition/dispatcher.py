@@ -1,8 +1,8 @@
-"""The dispatcher: the one task that hands a partition's fired events to its groups.
+"""The dispatcher: the task that delivers a partition's fired events to its consumer groups.
 
-It owns the groups' queues (leases, retries, what is fresh); the committer owns their durable part.
-Whenever something may have changed (events fired, credit came, a lease ran out) it is woken, decides,
-and sends. Nothing is dropped because nobody was there: what is not sent stays fired and unsettled.
+It owns each group's in-memory queue of leases and retries; the committer owns the durable state. It
+wakes when events fire, credit arrives or a lease expires. An event that no member can take stays
+fired and unsettled.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from chronosdb.sched import Failure, GroupQueue, RetryPolicy, RetryRows, RunSet
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver
 
-#: Events leased at a time, between two looks at the member's room.
+#: Events leased between two checks of a member's capacity.
 _STEP: Final = 256
-#: Events of a group sent or left out in a turn, some milliseconds' work; then others have theirs.
+#: Events handled for one group before the next group gets a turn: a few milliseconds of work.
 _TURN: Final = 4096
 #: Copying a slice into a frame counts for this many events of a turn.
 _SLICE_COST: Final = 4
 #: Failed deliveries in one RETRY record.
 _RETRY_ROWS: Final = 4096
-#: Who waits for so much longer because the clock was set back does not notice.
+#: Smaller backward steps of the clock do not adjust leases and retries.
 _STEP_MS: Final = 1000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class Member(Protocol):
-    """Someone who takes deliveries: a subscription of a connected client."""
+    """A consumer group member: one subscription of a connected client."""
 
     #: Unique on this node, never reused.
     id: int
@@ -54,7 +54,7 @@ class Member(Protocol):
     subscription: int
 
     def capacity(self) -> int:
-        """How many events may be sent now."""
+        """Return how many events the member can accept now."""
         ...
 
     def deliver(self, message: Deliver, count: int) -> None:
@@ -67,7 +67,7 @@ class DeadLetter:
     """A delivery that used up its attempts."""
 
     group: str
-    #: When the group began: the same position in its next life is another letter.
+    #: The group's incarnation. After a reset, the same position is a different letter.
     since_ms: int
     position: int
     attempts: int
@@ -76,11 +76,11 @@ class DeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a group is in a partition, now."""
+    """A consumer group's current progress in one partition."""
 
-    #: Everything below is settled.
+    #: All lower positions are settled.
     low: int
-    #: The end of what has fired.
+    #: The position after the last fired event.
     end: int
     #: Fired and not settled.
     lag: int
@@ -97,22 +97,22 @@ class Progress:
 @dataclass(slots=True)
 class _Group:
     name: str
-    #: Invariant: what `queue` was made from; a group that begins again gets new ones of both.
+    #: Invariant: `queue` was built from this state. A reset replaces both.
     saved: GroupState
     queue: GroupQueue
     reader: GroupReader
-    #: Who may be sent to. In an ordered group that is one member at most.
+    #: The members that receive this partition; at most one in an ordered group.
     members: list[Member] = field(default_factory=list)
-    #: It has members on this node, also if this partition is another one's.
+    #: Whether the group has any member on this node, for this partition or another.
     joined: bool = False
-    #: Settlements on their way to the log; others of the reason may join while one is open.
+    #: The latest SETTLE proposal per reason. More positions can be added while it is open.
     settling: dict[SettleReason, SettleProposal] = field(default_factory=dict)
     turn: int = 0
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
 
     def next_member(self) -> Member | None:
-        """A member with room, each in turn."""
+        """Pick the next member with free capacity, round robin."""
         for _ in range(len(self.members)):
             self.turn = (self.turn + 1) % len(self.members)
             if self.members[self.turn].capacity() > 0:
@@ -121,7 +121,7 @@ class _Group:
 
 
 class Dispatcher:
-    """Hands out one partition's events."""
+    """Delivers one partition's events to its consumer groups."""
 
     def __init__(
         self,
@@ -146,39 +146,39 @@ class Dispatcher:
         self._counters = counters
         self._on_dead_letters = on_dead_letters
         self._groups: dict[str, _Group] = {}
-        #: As they were at the start: members may hold what these groups were sent before it.
+        #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
         self._wake = Signal()
-        self._seen_ms = 0  # by the clock, the last time
+        self._seen_ms = 0  # the previous clock reading
         self._stopping = False
-        #: Whether anything may be sent now; else another node may be serving these groups already. Asked
-        #: each time: a process that stood still has been told of nothing yet. `wake` when it changes.
+        #: False when another node may be leading. Checked on every turn, because a paused process
+        #: receives no notification. Call `wake` when the result changes.
         self.may_send: Callable[[], bool] = lambda: True
 
     def stop(self) -> None:
-        """Send nothing more, and let `run` return. Leases need no end: a restart forgets them."""
+        """Stop delivering and make `run` return. Leases exist only in memory and are dropped."""
         self._stopping = True
         for group in self._groups.values():
             group.reader.release()
         self.wake()
 
     def wake(self) -> None:
-        """Something may be deliverable that was not."""
+        """Make the dispatcher check for deliverable events."""
         self._wake.set()
 
     def open_group(self, name: str, policy: RetryPolicy) -> None:
-        """Begin to serve a group that has a GROUP record; the policy may change later."""
+        """Start serving a group that has a GROUP record, or update its retry policy."""
         group = self._groups.get(name)
         if group is None:
             saved = self._state.groups[name]
             queue = GroupQueue(policy, saved.cursor, saved.retries)
             now_ms = self._env.clock.now_ms()
-            # Who saved its retries may have had a clock that was ahead.
+            # The retries may have been saved while a clock was ahead.
             if self._committer.last_ts_ms > now_ms:
                 queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
             reader = GroupReader(self._events, self._prefetcher, self._spawn, saved.cursor.low)
             self._groups[name] = _Group(name, saved, queue, reader)
-            self._pass_over_deleted(name)
+            self._skip_deleted(name)
         else:
             group.queue.policy = policy
 
@@ -188,7 +188,7 @@ class Dispatcher:
             group.queue.policy = policy
 
     def renew_group(self, name: str) -> None:
-        """A group has begun again: its leases and retries are forgotten, its members stay."""
+        """Drop a group's leases and retries after a reset, and keep its members."""
         old = self._groups.pop(name, None)
         if old is not None:
             old.reader.release()
@@ -196,7 +196,10 @@ class Dispatcher:
             self.set_members(name, old.members, joined=old.joined)
 
     def close_group(self, name: str) -> int | None:
-        """A group has ended. If it has members all the same, it stays: the position where they are."""
+        """Stop serving a deleted group.
+
+        If it still has members, keep it and return its cursor position.
+        """
         group = self._groups.get(name)
         if group is not None and group.joined:
             return group.queue.cursor.low
@@ -204,7 +207,7 @@ class Dispatcher:
         return None
 
     def progress(self, name: str) -> Progress | None:
-        """How far a group is; None when it has not begun here."""
+        """Return a group's progress, or None if it does not exist in this partition."""
         saved = self._state.groups.get(name)
         if saved is None:
             return None
@@ -225,14 +228,15 @@ class Dispatcher:
         )
 
     def in_flight(self, name: str, member: Member) -> int:
-        """How many deliveries a member holds here."""
+        """Count the deliveries leased to a member in this partition."""
         group = self._groups.get(name)
         return 0 if group is None else group.queue.in_flight(member.id)
 
     def set_members(self, name: str, members: Sequence[Member], *, joined: bool) -> None:
-        """Who takes this group's deliveries from now on. What others hold stays leased to them.
+        """Set the members that receive a group's deliveries.
 
-        As long as it is `joined` by anybody, the group stays, whatever becomes of its records.
+        Former members keep their leases. While `joined` is true, the group stays open even if the
+        log records its deletion.
         """
         group = self._open(name)
         group.members, group.joined = list(members), joined
@@ -243,17 +247,17 @@ class Dispatcher:
         self.wake()
 
     def release(self, name: str, member: Member) -> None:
-        """A member is gone: what it held goes to others at once."""
+        """Release a departed member's leases for immediate redelivery."""
         group = self._groups.get(name)
         if group is not None:
             group.queue.release(member.id, self._env.clock.now_ms())
             self.wake()
 
     def ack(self, name: str, runs: Iterable[Run], outcome: Outcome, since_ms: int = 0) -> None:
-        """Settle positions; `outcome` is told when that is durable. Acking twice is acking once.
+        """Settle delivered positions, and call `outcome` once that is durable. Idempotent.
 
-        What a group was sent before it began again does not count. `since_ms` says in which of its lives it
-        was sent them, 0: nobody knows; then those that were sent before this node led count all the same.
+        `since_ms` identifies the group incarnation that received the deliveries; 0 means unknown.
+        Acks from before a reset are ignored. Acks of an earlier leader's deliveries are accepted.
 
         Raises:
             Overloaded: the group is not served here yet.
@@ -266,12 +270,12 @@ class Dispatcher:
         self._settle(name, self._acked(group, runs, end), SettleReason.ACKED, outcome)
 
     def purge(self, name: str, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
-        """Settle positions whether or not anybody was sent them; raises as `ack`."""
+        """Settle positions whether or not they were delivered. Raises the same errors as `ack`."""
         end = self._committer.end_position
         self._settle(name, self._acked(self._open(name), runs, end), reason, outcome)
 
     def wants(self, letter: DeadLetter) -> bool:
-        """Whether this still has to become one: its group goes on, and nobody has acked it since."""
+        """Tell whether a dead letter is still needed: it is unacked and its group was not reset."""
         group = self._groups.get(letter.group)
         return (
             group is not None
@@ -288,7 +292,7 @@ class Dispatcher:
                 self.wake()
 
     def dead_lettered(self, letters: Sequence[DeadLetter], outcome: Outcome) -> None:
-        """These events of one group are in the dead-letter topic: settle them, if that is still wanted."""
+        """Settle one group's events after they were published to the dead-letter topic."""
         runs = [(one.position, one.position + 1) for one in letters if self.wants(one)]
         if runs:
             group = self._groups[letters[0].group]
@@ -309,11 +313,11 @@ class Dispatcher:
         reason: str,
         outcome: Outcome,
     ) -> None:
-        """Give a delivery back.
+        """Record a failed delivery, and schedule a retry or a dead letter.
 
         Raises:
-            LeaseLost: it is no longer this member's.
-            Overloaded: as `ack`.
+            LeaseLost: the member no longer holds the lease.
+            Overloaded: the group is not served here yet.
         """
         failures = self._open(name).queue.fail(
             position,
@@ -331,12 +335,12 @@ class Dispatcher:
     def extend(
         self, name: str, member: Member, runs: Sequence[Run], attempt: int, extend_ms: int
     ) -> None:
-        """Give a member more time for what it still holds of `runs`.
+        """Extend the leases that a member still holds within `runs`.
 
         Raises:
-            LeaseLost: that is nothing, or the partition is no longer this member's: whoever has it
-                now need not wait longer than for what was leased already.
-            Overloaded: as `ack`.
+            LeaseLost: the member holds none of them, or the partition was reassigned. The new owner
+                must not wait beyond the existing leases.
+            Overloaded: the group is not served here yet.
         """
         deadline_ms = self._now_ms() + extend_ms
         group = self._open(name)
@@ -352,7 +356,7 @@ class Dispatcher:
         self._nursery = nursery
         nursery.start_soon(self._prefetcher.run)
         while True:
-            # While nothing may be sent, what is due since long must not wake it again and again.
+            # Overdue deadlines would cause a busy loop while sending is not allowed.
             due_ms = self._next_event_ms() if self.may_send() else None
             await self._env.clock.wait(self._wake, due_ms)
             if self._stopping:
@@ -364,7 +368,7 @@ class Dispatcher:
                 failures = group.queue.expire(now_ms, self._env.random.random())
                 self._failed(group.name, failures, "ack timeout", _ignore)
                 if self._deliver(group, now_ms):
-                    # Not those behind it in the same turn, too: they come next, and it comes last.
+                    # The group used up its turn: move it to the back and yield.
                     self._groups[group.name] = self._groups.pop(group.name)
                     break
 
@@ -382,7 +386,7 @@ class Dispatcher:
         return any(group.members and group.reader.keeps_up(end) for group in groups)
 
     def _now_ms(self) -> int:
-        """The time. Leases and retries are spans, which do not become longer when the clock is set back."""
+        """Read the clock. If it stepped back, shift leases and retries to keep their durations."""
         now_ms = self._env.clock.now_ms()
         self._seen_ms, by_ms = now_ms, self._seen_ms - now_ms
         if by_ms > _STEP_MS:
@@ -391,16 +395,19 @@ class Dispatcher:
             self.wake()
         return now_ms
 
-    def _pass_over_deleted(self, name: str) -> None:
-        """It may have begun at a leader that still had more: each copy loses its oldest part in its own time."""
+    def _skip_deleted(self, name: str) -> None:
+        """Settle a group's positions that retention has already deleted from this replica.
+
+        Replicas trim independently, so the group may have started on a leader with a longer log.
+        """
         first = self._state.first_position
         if self._state.groups[name].cursor.low < first:
-            with suppress(Overloaded, NotLeader):  # Then this one sends nothing anyway.
+            with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
                 self.purge(name, [(0, first)], SettleReason.PURGED, _ignore)
 
     def _open(self, name: str) -> _Group:
         group = self._groups.get(name)
-        if group is None:  # A new leader opens a group when it hears of a member.
+        if group is None:  # A new leader opens a group only when a member joins.
             raise Overloaded(f"group {name!r} is not served here yet; try again")
         return group
 
@@ -409,7 +416,7 @@ class Dispatcher:
         return min((t for t in times if t is not None), default=None)
 
     def _deliver(self, group: _Group, now_ms: int) -> bool:
-        """Send what there is and the members have room for; or as much as a turn allows, then True."""
+        """Deliver as much as the members can accept. Return True if the turn ran out first."""
         end = self._committer.end_position if group.letter_bytes < _LETTER_BYTES_MAX else 0
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
@@ -438,34 +445,34 @@ class Dispatcher:
                 since_ms=group.saved.since_ms,
                 sieve=sieve,
             )
-            for frame, due_ms, so_far in frames:
+            for frame, due_ms, handled in frames:
                 member.deliver(frame, len(due_ms))
                 self._counters.sent(frame, due_ms)
-                if so_far < upto and not member.capacity():
-                    # However large the events are: so much is on its way to a client, and no more.
+                if handled < upto and not member.capacity():
+                    # Bound the bytes in flight to a client, however large the events are.
                     break
             else:
-                so_far = sieve.done
-            if so_far < upto:
-                group.queue.untake(grants, so_far, now_ms)
-                upto = so_far
+                handled = sieve.done
+            if handled < upto:
+                group.queue.untake(grants, handled, now_ms)
+                upto = handled
             taken += upto + _SLICE_COST * len(loaded.slices)
-            if expired := [place for place in sieve.left_out if place < upto]:
+            if expired := [place for place in sieve.expired if place < upto]:
                 self._expired(group, positions_of(grants)[expired].tolist())
         group.reader.release()
         return False
 
     def _expired(self, group: _Group, positions: Iterable[int]) -> None:
-        """Settle what nobody is sent any more; it was leased, and cost no credit."""
+        """Settle leased positions whose events have expired. They consume no credit."""
         runs = self._acked(group, RunSet((p, p + 1) for p in positions), 0)
         self._settle(group.name, runs, SettleReason.EXPIRED, _ignore)
 
     def _acked(self, group: _Group, runs: Iterable[Run], end: int) -> list[Run]:
-        """Note in the queue that `runs` are done with; those of them for which that is new."""
+        """Mark `runs` as acked in the queue, and return the newly acked runs."""
         fired = self._committer.end_position
         known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
         if group.queue.is_full:
-            self.wake()  # This may make room.
+            self.wake()  # The acks may unpause the group.
         return [new for start, stop in known for new in group.queue.ack(start, stop, end)]
 
     def _settle(
@@ -489,7 +496,7 @@ class Dispatcher:
     def _failed(
         self, name: str, failures: Sequence[Failure], reason: str, outcome: Outcome
     ) -> None:
-        """Log the attempts; hand over what has none left."""
+        """Log retries for failed deliveries, and dead-letter those with no attempts left."""
         saved = self._groups[name].saved
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
@@ -512,17 +519,17 @@ class Dispatcher:
         self, name: str, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
     ) -> None:
         for first in range(0, len(rows), _RETRY_ROWS):
-            some = rows[first : first + _RETRY_ROWS]
-            told = outcome if first + _RETRY_ROWS >= len(rows) else _ignore
-            self._committer.submit(proposals.retry(name, self._groups[name].saved, some, told))
+            chunk = rows[first : first + _RETRY_ROWS]
+            callback = outcome if first + _RETRY_ROWS >= len(rows) else _ignore
+            self._committer.submit(proposals.retry(name, self._groups[name].saved, chunk, callback))
 
 
 def _ignore(_: ChronosError | None) -> None:
-    """Nobody waits for this outcome."""
+    """Discard the outcome of a proposal."""
 
 
 def _lease_lost(position: int, attempt: int) -> LeaseLost:
     return LeaseLost(
-        f"attempt {attempt} of position {position} is not yours any more: its ack timeout passed"
+        f"the lease on position {position}, attempt {attempt}, was lost: its ack timeout passed"
         " or it was settled; an ack would still count"
     )

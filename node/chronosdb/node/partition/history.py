@@ -1,4 +1,4 @@
-"""What a replay may know of a partition: the committed part of its log."""
+"""The committed part of a partition's log, as replays read it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chronosdb.wal import Log, Record
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """A partition's committed past."""
+    """Read access to a partition's committed records."""
 
     log: Log
     events: Fetcher
@@ -24,34 +24,34 @@ class History:
 
     @property
     def end_offset(self) -> int:
-        """Offsets below this are committed."""
+        """The offset after the last committed event."""
         return self.committer.end_offset
 
     @property
     def end_position(self) -> int:
-        """Positions below this are committed."""
+        """The position after the last committed firing."""
         return self.committer.end_position
 
     @property
     def end_lsn(self) -> int:
-        """Records below this are committed."""
+        """The LSN after the last committed record."""
         return self.state.applied_lsn
 
     def oldest(self) -> Record:
-        """The oldest record that is still stored: its offset and position are the first there are."""
+        """Return the oldest stored record, which has the log's first offset and position."""
         return self.log.read(self.log.start_lsn)
 
     def since(self, ms: int) -> Record | None:
-        """The first record written at `ms` or later."""
+        """Return the first record written at `ms` or later."""
         return first_since(self.log, ms)
 
     def cancelled(self, offsets: Int64s) -> Int64s:
-        """Which of `offsets` are cancelled."""
+        """Return the cancelled offsets among `offsets`."""
         mask = self.state.timers.cancelled.filter(offsets)
         return offsets if mask is None else offsets[mask]
 
-    def follow(self, woken: Callable[[], None]) -> Callable[[], None]:
-        """Call `woken` whenever more is committed, until the returned function is called."""
+    def follow(self, listener: Callable[[], None]) -> Callable[[], None]:
+        """Call `listener` after every commit, until the returned function is called."""
         listeners = self.committer.listeners
-        listeners.append(woken)
-        return lambda: listeners.remove(woken)
+        listeners.append(listener)
+        return lambda: listeners.remove(listener)

@@ -1,7 +1,7 @@
-"""What it takes to open a partition: for a node alone, or as one copy of several.
+"""Opening a partition, either standalone or as a replica.
 
-A copy is opened without knowing who leads. Its state goes no further than what is committed for sure;
-a partition that serves is made of it later, when this node has become the leader.
+A replica opens before its leader is known, and applies only records known to be committed. It
+becomes a serving `Partition` when this node is elected leader.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ _FINGERPRINTS: Final = 16
 
 @dataclass(slots=True)
 class OpenReplica:
-    """A log and what is known from it."""
+    """A replica's open log and the state derived from it."""
 
     log: Log
-    #: Invariant: has applied nothing that is not committed.
+    #: Invariant: has applied only committed records.
     state: PartitionState
-    #: Of all of the log, also of what is not committed.
+    #: Covers the whole log, including uncommitted records.
     epochs: EpochHistory
 
 
 @dataclass(slots=True, kw_only=True)
 class OpenPartition:
-    """Everything that a partition is opened with. Only `options` and `retention` ever change."""
+    """The arguments for opening a partition. Only `options` and `retention` ever change."""
 
     env: Environment
     identity: PartitionId
@@ -52,13 +52,13 @@ class OpenPartition:
     log_options: LogOptions
     options: CommitOptions
     on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
-    #: Its topic's on this node: they go on from one leader's term to the next.
+    #: The topic's counters on this node; they outlive leader epochs.
     counters: Counters = field(default_factory=Counters)
     retention: RetentionLimits = KEEP_FOREVER
     timer_memory: TimerMemory | None = None
 
     def open(self) -> Partition:
-        """The partition of a node that is alone. Blocks; raises as `Partition.open`."""
+        """Open the partition on a standalone node. Blocks; see `Partition.open` for errors."""
         return Partition.open(
             self.env,
             self.identity,
@@ -74,14 +74,14 @@ class OpenPartition:
         )
 
     def open_replica(self, committed_lsn: int = 0) -> OpenReplica:
-        """The log, its state up to what is committed, and its reigns. Blocks.
+        """Open the log, recover its state up to `committed_lsn` and read its epochs. Blocks.
 
         Raises:
-            LogDamaged: bytes that were durable are wrong; nothing was changed.
-            DamagedRecord: the same, further back in the log.
+            LogCorrupt: durable bytes are corrupt; nothing was changed.
+            CorruptRecord: an older record needed for recovery is corrupt.
         """
         if not self.env.disk.exists(self.directory):
-            # Not a loss: other nodes have the copies that count. Views may outlive a copy that was here.
+            # Other replicas have the data. Drop any views that an earlier replica left here.
             self.views.namespaced(self.identity.log_id).delete_range(b"")
         log, state = open_log(
             self.env,
@@ -95,9 +95,9 @@ class OpenPartition:
         try:
             state.recover(min(committed_lsn, log.end_lsn))
             epochs = EpochHistory(state.epochs.epoch_starts)
-            for reign in epochs.epoch_starts[-_FINGERPRINTS:]:
+            for start in epochs.epoch_starts[-_FINGERPRINTS:]:
                 with suppress(CorruptRecord, OutOfRange):
-                    epochs.fingerprints[reign.epoch] = fingerprint(log.read(reign.lsn))
+                    epochs.fingerprints[start.epoch] = fingerprint(log.read(start.lsn))
             for record in log.scan(state.applied_lsn):
                 epochs.note_record(record)
         except CorruptRecord:
@@ -105,17 +105,17 @@ class OpenPartition:
             raise
         return OpenReplica(log, state, epochs)
 
-    def serve(self, copy: OpenReplica, replication: Replication) -> Partition:
-        """A partition that leads, of a copy that has applied all of its log."""
-        assert copy.state.applied_lsn == copy.log.end_lsn
-        # Since it last led, this copy may have been made anew, after a leader that had lost some of it.
+    def serve(self, replica: OpenReplica, replication: Replication) -> Partition:
+        """Create a leading partition from a replica that has applied its whole log."""
+        assert replica.state.applied_lsn == replica.log.end_lsn
+        # The log may have been replaced since this replica last led.
         self.reads.cache.forget(self.identity.log_id)
         return Partition(
             self.env,
             self.identity,
-            log=copy.log,
+            log=replica.log,
             max_batch_bytes=max_batch_bytes(self.log_options, self.identity.topic),
-            state=copy.state,
+            state=replica.state,
             reads=self.reads,
             options=self.options,
             retention=self.retention,

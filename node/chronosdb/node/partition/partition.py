@@ -139,10 +139,10 @@ class Partition:
         retention: RetentionLimits = KEEP_FOREVER,
         timer_memory: TimerMemory | None = None,
     ) -> Partition:
-        """Open or create the log and bring the views up to its end. Blocks: call it in a thread.
+        """Open or create the log and apply it to the views. Blocks: call it in a thread.
 
         Raises:
-            LogDamaged: bytes that were durable are wrong; nothing was changed.
+            LogCorrupt: durable bytes are corrupt; nothing was changed.
         """
         log, state = open_log(
             env,
@@ -156,7 +156,7 @@ class Partition:
         replayed = state.recover()
         if replayed and state.is_rebuilt:
             logger.info(
-                "%s/%d: its views are computed anew, from all %d records of its log",
+                "%s/%d: rebuilt the views from all %d records of the log",
                 identity.topic,
                 identity.partition,
                 replayed,
@@ -175,10 +175,10 @@ class Partition:
         )
 
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until `stop` or `depose`, in an epoch that is in the log, and committed, already.
+        """Serve until `stop` or `depose`. The EPOCH record must already be committed.
 
         Raises:
-            LogFailed: the disk failed; the partition is over until a restart.
+            LogFailed: the disk failed; the partition is unusable until a restart.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
@@ -193,10 +193,10 @@ class Partition:
         epoch: int,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until `stop`; started once this leader's epoch is in the log.
+        """Write the EPOCH record, report the task as started, and serve until `stop`.
 
         Raises:
-            LogFailed: the disk failed; the partition is over until a restart.
+            LogFailed: the disk failed; the partition is unusable until a restart.
         """
         began = trio.Event()
         self.committer.submit(proposals.begin_epoch(node_id, epoch, lambda _: began.set()))
@@ -209,12 +209,12 @@ class Partition:
 
     @property
     def log_bytes(self) -> int:
-        """How much its log holds."""
+        """The size of the partition's log."""
         return self._log.end_lsn - self._log.start_lsn
 
     @property
     def stopping(self) -> bool:
-        """Whether it was stopped or deposed: the log may be closed by now."""
+        """Whether the partition was stopped or deposed. If so, its log may be closed."""
         return self._stopping
 
     def reconfigure(self, options: CommitOptions, retention: RetentionLimits) -> None:
@@ -225,14 +225,14 @@ class Partition:
         self.trimmer.reconfigure(retention, options.dedup_window_ms)
 
     def stop(self) -> None:
-        """Answer what is queued, save the views, close the log; `run` returns then."""
+        """Begin a clean shutdown: finish queued writes, save the views and close the log."""
         self._stopping = True
         self.trimmer.stop()
         self.dispatcher.stop()
         self.committer.stop()
 
     def depose(self, error: ChronosError) -> None:
-        """Another node may lead now: write and deliver nothing more, and tell all who wait `error`.
+        """Step down as leader: stop writing and delivering, and fail waiting requests with `error`.
 
         `serve` returns when the log is closed.
         """
@@ -242,17 +242,17 @@ class Partition:
         self.committer.depose(error)
 
     def publish(self, batch: EventBatch, outcome: PublishOutcome, acks: int | None = None) -> None:
-        """Store a batch; `outcome` is told when it is on disk, on as many as `acks` says.
+        """Store a batch, and call `outcome` once it is as durable as `acks` requires.
 
         Raises:
-            InvalidArgument: the batch is larger than a log record may be.
-            Overloaded: too much is waiting already.
-            NotLeader: this node leads the partition no more.
+            InvalidArgument: the batch does not fit into a log record.
+            Overloaded: the write queue is full.
+            NotLeader: this node no longer leads the partition.
         """
         if len(batch.blob) > self._max_batch_bytes:
             raise InvalidArgument(
-                f"a batch of {len(batch.blob)} bytes; this node's segments (segment_bytes) allow"
-                f" {self._max_batch_bytes}: publish fewer events at a time"
+                f"a batch of {len(batch.blob)} bytes exceeds the {self._max_batch_bytes} that this"
+                " node's segment_bytes allows: publish fewer events at a time"
             )
 
         def answered(placement: Placement | ChronosError) -> None:
@@ -267,7 +267,7 @@ class Partition:
             raise
 
     def create_group(self, name: str, start: str | int, outcome: Outcome) -> None:
-        """Let a group begin at "earliest", "latest" or a time (ms); one that exists stays put."""
+        """Create a group at "earliest", "latest" or a time in ms, unless it already exists."""
         if name in self.state.groups:
             outcome(None)
         else:
@@ -275,7 +275,7 @@ class Partition:
             self.committer.submit(proposals.create_group(name, position, outcome))
 
     def reset_group(self, name: str, position: int, outcome: Outcome) -> None:
-        """Let a group begin again at `position`; its leases, retries and attempts are forgotten."""
+        """Reset a group to `position`, dropping its leases, retries and attempt counts."""
 
         def reset(error: ChronosError | None) -> None:
             if error is None:
@@ -285,28 +285,28 @@ class Partition:
         self.committer.submit(proposals.reset_group(name, position, reset))
 
     def end_group(self, name: str, outcome: Outcome) -> None:
-        """Forget a group that has no members."""
+        """Delete a group that has no members."""
 
         def ended(error: ChronosError | None) -> None:
             position = self.dispatcher.close_group(name) if error is None else None
             if position is not None:
-                self._go_on(name, position)
+                self._recreate_group(name, position)
             outcome(error)
 
         self.committer.submit(proposals.end_group(name, ended))
 
-    def _go_on(self, name: str, position: int) -> None:
-        """A group was joined while its end waited for replicas: it begins again where it was."""
+    def _recreate_group(self, name: str, position: int) -> None:
+        """Recreate a group that a member joined while its deletion was being replicated."""
 
         def begun(error: ChronosError | None) -> None:
             if error is None:
                 self.dispatcher.renew_group(name)
 
-        with suppress(Overloaded, NotLeader):  # Then its members have to join again anyway.
+        with suppress(Overloaded, NotLeader):  # The members have to rejoin anyway.
             self.committer.submit(proposals.create_group(name, position, begun))
 
     def start_position(self, start: str | int) -> int:
-        """The position of "earliest", "latest", or of what fired at a time (ms) or after it."""
+        """Resolve "earliest", "latest" or a fire time in ms to the first matching position."""
         end = self.committer.end_position
         if isinstance(start, str):
             return self.state.first_position if start == "earliest" else end
@@ -316,7 +316,7 @@ class Partition:
         return max(self.state.first_position, min(record.position, end))
 
     def history(self) -> History:
-        """What a replay reads."""
+        """Return read access to the committed log, for replays."""
         return History(self._log, self.events, self.committer, self.state)
 
     def find(self, message_id: bytes) -> Found | None:
@@ -330,7 +330,7 @@ class Partition:
         )
 
     def change(self, message_id: bytes, due_ms: int | None, outcome: ChangeOutcome) -> None:
-        """Cancel an event (`due_ms` None), or let it be due at another time.
+        """Reschedule an event to `due_ms`, or cancel it if `due_ms` is None.
 
         Raises:
             Overloaded: the node is stopping.
@@ -340,7 +340,9 @@ class Partition:
     def cancel_many(
         self, offsets: Sequence[int], due_ms: range, outcome: Callable[[int | ChronosError], None]
     ) -> None:
-        """Cancel those of these events that are still pending, and due then; `outcome` is told how many.
+        """Cancel the given events that are still pending and due within `due_ms`.
+
+        `outcome` receives the number cancelled.
 
         Raises:
             Overloaded: the node is stopping.
@@ -354,7 +356,7 @@ class Partition:
             nursery.cancel_scope.cancel()
         self.events.close()
         async with self.trimmer.passing:
-            # In a thread: of a topic that is deleted hundreds may close at a time, with some fsyncs each.
+            # Closing takes several fsyncs, and deleting a topic can close hundreds of logs.
             with trio.CancelScope(shield=True):
                 await self._threads.run(self._log.close)
         self.closed.set()
@@ -371,10 +373,10 @@ def open_log(
     options: CommitOptions,
     timer_memory: TimerMemory | None = None,
 ) -> tuple[Log, PartitionState]:
-    """Open or create the log, with views that are yet to be brought up. Blocks.
+    """Open or create the log, and return it with a state that still needs `recover`. Blocks.
 
     Raises:
-        LogDamaged: bytes that were durable are wrong; nothing was changed.
+        LogCorrupt: durable bytes are corrupt; nothing was changed.
     """
     store = views.namespaced(identity.log_id)
     trusted = durable_lsn(store, identity.log_id) if options.fsync != "periodic" else 0
@@ -386,14 +388,14 @@ def open_log(
 
 
 def max_batch_bytes(log_options: LogOptions, topic: str) -> int:
-    """A batch so large fits a segment with what else may be in its write group, and a FIRE of it."""
-    most = min(log_options.max_record_bytes, log_options.segment_bytes // 3)
-    # A dead letter says more than its event, which may have been as large as one can be.
-    return most + most // 4 if topic.endswith(SUFFIX) else most
+    """Return the largest batch size that fits a segment with its write group and FIRE record."""
+    limit = min(log_options.max_record_bytes, log_options.segment_bytes // 3)
+    # A dead letter adds headers to an event that may already have the maximum size.
+    return limit + limit // 4 if topic.endswith(SUFFIX) else limit
 
 
 def options_for(options: CommitOptions, settings: Mapping[str, int]) -> CommitOptions:
-    """The node's options with a topic's own settings over them."""
+    """Override the node's commit options with a topic's settings."""
     return replace(
         options,
         dedup_window_ms=settings.get("dedup_window_ms", options.dedup_window_ms),
@@ -404,12 +406,12 @@ def options_for(options: CommitOptions, settings: Mapping[str, int]) -> CommitOp
 
 
 def policy_for(policy: RetryPolicy, topic: str, settings: Mapping[str, int]) -> RetryPolicy:
-    """The node's retry policy with a topic's own settings over it.
+    """Override the node's retry policy with a topic's settings.
 
-    A dead letter is never given up: there is nowhere else for it to go.
+    Events in a dead-letter topic are retried forever, because they have nowhere else to go.
 
     Raises:
-        InvalidArgument: a setting is out of bounds, or they do not go together.
+        InvalidArgument: a setting is out of range or conflicts with another.
     """
     names = ("ack_timeout_ms", "max_attempts", "backoff_ms", "backoff_max_ms")
     own = {name: settings[name] for name in names if name in settings}
@@ -422,7 +424,7 @@ def policy_for(policy: RetryPolicy, topic: str, settings: Mapping[str, int]) -> 
 def retention_for(
     limits: RetentionLimits, topic: str, settings: Mapping[str, int]
 ) -> RetentionLimits:
-    """The node's limits with a topic's own settings over them.
+    """Override the node's retention limits with a topic's settings.
 
     Dead letters stay until they are redriven or purged.
     """

@@ -1,4 +1,4 @@
-"""Which partition: its topic, by a number that is never used again, and its own number there."""
+"""The identity of a partition: topic id and partition number."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ class PartitionId:
 
     @property
     def directory(self) -> str:
-        """Name of its folder in the data directory."""
+        """The name of the partition's directory."""
         return f"{self.topic_id}-{self.partition}"
 
     @property
     def log_id(self) -> bytes:
-        """Stamped into each segment, so that a log in the wrong folder is recognised."""
+        """The id written into each segment, to detect a log in the wrong directory."""
         return self.topic_id.to_bytes(12, "big") + self.partition.to_bytes(4, "big")
 
     @classmethod
     def of_directory(cls, name: str) -> PartitionId | None:
-        """Whose folder has this name, as far as that says; None for any other name."""
+        """Parse a directory name, leaving the topic name empty. Return None if it is invalid."""
         match = _DIRECTORY.fullmatch(name)
         return None if match is None else cls("", int(match[1]), int(match[2]))

@@ -1,8 +1,8 @@
-"""The pending events of a partition as rows: listed in pages, counted, cancelled in bulk.
+"""Listing and counting a partition's pending events.
 
-A page is what is true when it is read; the next continues behind its last row. Between pages events
-may be published, fire or be cancelled: no row is shown twice, and one that stays pending throughout is
-shown once. Work is done in steps, so that a range of millions does not hold up the node.
+Each page reflects the state when it is read, and continues after the previous page's last row. No
+row appears twice, and an event that stays pending throughout appears once. Work is done in steps,
+so that a range of millions does not block the event loop.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _STEP_MAX: Final = 64 * _STEP
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Which pending events: due in [start_ms, end_ms), and with this key if one is given."""
+    """A filter for pending events: due in [start_ms, end_ms), optionally with a given key."""
 
     start_ms: int
     end_ms: int
@@ -43,19 +43,19 @@ class Page:
 async def page(
     partition: Partition, wanted: Range, after: tuple[int, int] | None, limit: int
 ) -> Page:
-    """At most `limit` rows behind `after` = (schedule_ts, offset).
+    """Return up to `limit` pending events after the (schedule_ts, offset) pair `after`.
 
     Raises:
-        DamagedRecord: an event's bytes on disk are not what was written.
+        CorruptRecord: an event is corrupt on disk.
     """
     start_ms = wanted.start_ms if after is None else max(wanted.start_ms, after[0])
     found: list[Due] = []
     missing, step = limit + 1, _STEP
     steps = _steps(partition, Range(start_ms, wanted.end_ms, wanted.key))
     if after is not None:
-        steps = (_behind(due, after) for due in steps)
+        steps = (_after(due, after) for due in steps)
     while (due := await _next(steps, missing if wanted.key is None else step)).size:
-        rows = await _chosen(partition, due, wanted.key)
+        rows = await _with_key(partition, due, wanted.key)
         found.append(Due(rows.due_ms[:missing], rows.offsets[:missing]))
         missing -= found[-1].size
         if missing <= 0:
@@ -69,16 +69,16 @@ async def page(
 
 
 async def count(partition: Partition, wanted: Range) -> int:
-    """How many pending events there are in a range."""
+    """Count the pending events that match a filter."""
     total = 0
     steps = _steps(partition, wanted)
     while (due := await _next(steps, _STEP_MAX)).size:
-        total += (await _chosen(partition, due, wanted.key)).size
+        total += (await _with_key(partition, due, wanted.key)).size
     return total
 
 
 async def _next(steps: Iterator[Due], size: int) -> Due:
-    """The next `size` rows or some more, as far as there are any."""
+    """Collect batches from `steps` until they hold at least `size` rows or run out."""
     found: list[Due] = []
     for due in steps:
         await trio.lowlevel.checkpoint()
@@ -90,7 +90,7 @@ async def _next(steps: Iterator[Due], size: int) -> Due:
 
 
 def _steps(partition: Partition, wanted: Range) -> Iterator[Due]:
-    """The rows of a range, whatever their key, some at a time, in order."""
+    """Yield the pending timers of a time range in ordered batches, without filtering by key."""
     for due in partition.state.timers.between(wanted.start_ms, wanted.end_ms):
         yield from [due] if wanted.key is None else _parts(due)
 
@@ -101,8 +101,8 @@ def _parts(due: Due) -> Iterator[Due]:
         yield Due(due.due_ms[span], due.offsets[span])
 
 
-async def _chosen(partition: Partition, due: Due, key: bytes | None) -> Due:
-    """Those of these events that have `key`, if one is given."""
+async def _with_key(partition: Partition, due: Due, key: bytes | None) -> Due:
+    """Filter events by `key`, if one is given."""
     if key is None:
         return due
     mask = np.zeros(due.size, dtype=np.bool_)
@@ -114,6 +114,6 @@ async def _chosen(partition: Partition, due: Due, key: bytes | None) -> Due:
     return due.where(mask)
 
 
-def _behind(due: Due, after: tuple[int, int]) -> Due:
+def _after(due: Due, after: tuple[int, int]) -> Due:
     at, offset = after
     return due.where((due.due_ms > at) | ((due.due_ms == at) & (due.offsets > offset)))

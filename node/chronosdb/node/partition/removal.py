@@ -1,10 +1,11 @@
-"""Deleting what a deleted topic left: the views and files of its partitions.
+"""Removing the files and views of partitions that were deleted or reassigned.
 
-The metadata forgets the topic first. From then on its folders are rubbish, which is removed at once, or,
-after a crash, at the next start: an id below the metadata's next one, that no topic has, was deleted.
-Folders with higher ids are left alone: metadata that knows less than the disk must not cost data.
-In a cluster a partition may also have moved to other nodes: they have what is in its folder here. It may
-come back as well, so half of a folder must never be taken for a log: a note beside it says that it goes.
+A topic is deleted from the metadata first. Its directories are removed next, or at startup after a
+crash: an unused topic id below the metadata's next id was deleted. Directories with higher ids are
+kept, so that outdated metadata cannot cause data loss.
+
+A reassigned partition may return to this node. A marker file beside its directory keeps a partly
+removed directory from being opened as a log.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from chronosdb.wal.layout import DataDir, join
 
 logger = logging.getLogger(__name__)
 
-#: Ends the name of the note that a folder is being removed.
-_NOTE: Final = ".removed"
+#: Suffix of the file that marks a directory as being removed.
+_MARKER: Final = ".removed"
 
 
 def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: PartitionId) -> None:
-    """Delete a partition that nobody serves. Blocks: call it in a thread.
+    """Delete a closed partition's files and views. Blocks: call it in a thread.
 
-    The note goes last: as long as it is there, the next start knows that there is work left. The log goes
-    first: to delete rows takes space, for a million more than a full disk has left.
+    The marker is deleted last, so that startup can finish an interrupted removal. The log is
+    deleted first, because deleting rows from the views needs free disk space.
     """
-    note = join(data_dir.partitions, identity.directory + _NOTE)
-    disk.open(note, create=True).close()
+    marker = join(data_dir.partitions, identity.directory + _MARKER)
+    disk.open(marker, create=True).close()
     disk.fsync_dir(data_dir.partitions)
     directory = data_dir.partition(identity.directory)
     if disk.exists(directory):
@@ -40,13 +41,13 @@ def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: P
         disk.rmdir(directory)
         disk.fsync_dir(data_dir.partitions)
     views.namespaced(identity.log_id).delete_range(b"")
-    disk.unlink(note)
+    disk.unlink(marker)
     disk.fsync_dir(data_dir.partitions)
 
 
 def is_being_removed(disk: Disk, directory: str) -> bool:
-    """Whether a partition's folder is being removed, or has been."""
-    return disk.exists(directory + _NOTE) or not disk.exists(directory)
+    """Tell whether a partition's directory is being removed or is already gone."""
+    return disk.exists(directory + _MARKER) or not disk.exists(directory)
 
 
 def remove_orphans(
@@ -56,15 +57,15 @@ def remove_orphans(
     cluster: ClusterView,
     node_id: str | None = None,
 ) -> None:
-    """Finish the deletions that a crash cut short. Blocks: call it in a thread.
+    """Finish removals that a crash interrupted. Blocks: call it in a thread.
 
-    With `node_id`, also those of partitions that moved away from that node.
+    With `node_id`, also remove the partitions that were reassigned away from that node.
     """
     known = {topic.id: topic for topic in cluster.topics.values()}
     for name in disk.listdir(data_dir.partitions):
-        noted = PartitionId.of_directory(name.removesuffix(_NOTE))
-        if name.endswith(_NOTE) and noted is not None:
-            remove_partition(disk, data_dir, views, noted)
+        marked = PartitionId.of_directory(name.removesuffix(_MARKER))
+        if name.endswith(_MARKER) and marked is not None:
+            remove_partition(disk, data_dir, views, marked)
     for name in disk.listdir(data_dir.partitions):
         identity = PartitionId.of_directory(name)
         if identity is None:
@@ -75,15 +76,15 @@ def remove_orphans(
         ):
             continue
         if identity.topic_id >= cluster.next_topic_id:
-            logger.warning("the metadata knows nothing of partition folder %s; left alone", name)
+            logger.warning("partition directory %s is unknown to the metadata; keeping it", name)
             continue
-        why = "of a deleted topic" if topic is None else "which other nodes hold"
-        logger.info("removing partition folder %s %s", name, why)
+        why = "its topic was deleted" if topic is None else "it was reassigned to other nodes"
+        logger.info("removing partition directory %s: %s", name, why)
         remove_partition(disk, data_dir, views, identity)
 
 
 def has_replica(topic: TopicInfo, partition: int, node_id: str) -> bool:
-    """Whether a node has a replica; what has none yet, any node may take."""
+    """Tell whether a node has a replica. An unassigned partition counts for every node."""
     if partition >= topic.partitions:
         return False
     replicas = topic.replicas[partition]

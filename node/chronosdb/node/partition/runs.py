@@ -1,4 +1,4 @@
-"""Runs of positions as messages carry them: i64 pairs, half-open."""
+"""The wire encoding of position ranges (runs): half-open pairs of i64."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from chronosdb.wire.limits import MAX_ACK_RUNS
 
 
 def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
-    """The runs of a message.
+    """Decode and validate the position ranges of a message.
 
     Raises:
-        ProtocolError: not pairs of positions, or a run that ends before it begins.
-        InvalidArgument: too many.
+        ProtocolError: the bytes are not pairs, or a run is empty or negative.
+        InvalidArgument: there are too many runs.
     """
     if len(raw) % 16:
         raise ProtocolError(f"runs of {len(raw)} bytes are not pairs of i64")

@@ -1,1 +1,1 @@
-"""What the log holds: the bodies of its records, and events read back out of them."""
+"""Record formats of the partition log, and reading events from those records."""

@@ -1,13 +1,14 @@
-"""CARRY: events of the log's oldest part, stored again at its end, so that the part may be deleted.
+"""CARRY records: old events rewritten at the end of the log, so their segments can be deleted.
 
-An event keeps its offset, the time of its publish and its bytes, the original due time in them: by
-those a repeated publish is recognised. Beside them stands when it is due now, and whether it is pending.
+A carried event keeps its offset, publish time and bytes, including the original due time, so that
+duplicates are still recognised. The record adds its current due time and whether it is pending.
 
 Body, little-endian, no padding (r runs of consecutive offsets, n events in all)::
 
-    r u32 | count u32[r] | first offset i64[r] | published i64[r] | due i64[n] | pending u8[n] | EventBatch
+    r u32 | count u32[r] | first offset i64[r] | published i64[r]
+          | due i64[n] | pending u8[n] | EventBatch
 
-Runs are in ascending order of their offsets and do not overlap; events are in the order of their runs.
+Runs ascend by offset and do not overlap. Events are in the order of their runs.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wal import Draft, OutOfRange, Record
 from chronosdb.wire import BatchBuilder, EventBatch
 
-#: Of one record. Small, because a publisher may have to wait for it.
-#: The first may not be lowered: `carry_index.py` looks so far for a run.
+#: Limits per record; small, because publishes may wait behind it. Never lower EVENTS_MAX:
+#: `CarryIndex.find` searches only that far for a run.
 EVENTS_MAX: Final = 2048
 BYTES_MAX: Final = 256 * 1024
 
 _COUNT_BYTES: Final = 4
-#: Of each event beside its id and body: due and pending here, and its row of the batch.
+#: Bytes per event besides its id and body: due time, pending flag and batch row.
 _EVENT_BYTES: Final = 29
 _RUN_BYTES: Final = 20
 
@@ -38,31 +39,31 @@ Bools = NDArray[np.bool_]
 
 
 class Run(NamedTuple):
-    """Events `first` … `stop` - 1 of a batch, which are neighbours also by offset."""
+    """Events `first` … `stop` - 1 of a batch, with consecutive offsets."""
 
-    #: Offset of the first of them.
+    #: Offset of event `first`.
     offset: int
     published_ms: int
     batch: EventBatch
-    #: When each event of `batch` is due, which may not be what it was published with.
+    #: The current due time of each event of `batch`.
     due_ms: Int64s
     first: int
     stop: int
 
     @property
     def size(self) -> int:
-        """How many events."""
+        """The number of events."""
         return self.stop - self.first
 
     @property
     def nbytes(self) -> int:
-        """What it takes in a record."""
+        """The encoded size of the run in a CARRY record."""
         ids, bodies = self.batch.id_ends, self.batch.body_ends
         variable = ids[self.stop] - ids[self.first] + bodies[self.stop] - bodies[self.first]
         return _RUN_BYTES + _EVENT_BYTES * self.size + variable
 
     def fitting(self, events: int, nbytes: int) -> int:
-        """How many of its events fit into so much."""
+        """Count the leading events that fit within the limits `events` and `nbytes`."""
         ids, bodies, first = self.batch.id_ends, self.batch.body_ends, self.first
 
         def size_up_to(i: int) -> int:
@@ -73,13 +74,13 @@ class Run(NamedTuple):
         return max(0, min(fits, events))
 
     def split(self, count: int) -> tuple[Run, Run]:
-        """The first `count` events, and the rest."""
+        """Split the run after `count` events."""
         middle = self.first + count
         rest = self._replace(offset=self.offset + count, first=middle)
         return self._replace(stop=middle), rest
 
-    def apart(self) -> Run:
-        """The same events without their batch, most of which may be over: it would stay in memory with them."""
+    def detached(self) -> Run:
+        """Copy the events into their own batch, so that the original batch can be freed."""
         builder = BatchBuilder()
         builder.add(self.batch, self.first, self.stop)
         due_ms = self.due_ms[self.first : self.stop].copy()
@@ -88,10 +89,10 @@ class Run(NamedTuple):
 
 
 class Load:
-    """Events on their way: everything of a CARRY record but what may change until it is written."""
+    """The events of a future CARRY record. Due times and pending flags are set by `draft`."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
-        """`runs` do not overlap."""
+        """Encode `runs`, which must not overlap."""
         ordered = sorted(runs, key=lambda run: run.offset)
         builder = BatchBuilder()
         for run in ordered:
@@ -110,11 +111,11 @@ class Load:
 
     @property
     def nbytes(self) -> int:
-        """Of the record's body."""
+        """The size of the record's body."""
         return len(self._head) + 9 * len(self.offsets) + len(self._batch)
 
     def draft(self, due_ms: Int64s, pending: Bools, ts_ms: int, epoch: int) -> Draft:
-        """The record, with what is true when it is written."""
+        """Build the CARRY record with the events' current due times and pending flags."""
         body = (self._head, due_ms.astype("<i8").tobytes(), pending.tobytes(), self._batch)
         return Draft(kind=Kind.CARRY, ts_ms=ts_ms, body=body, epoch=epoch)
 
@@ -137,7 +138,7 @@ class Carry:
         self.due_ms: Int64s = np.frombuffer(body, "<i8", count, at)
         self.pending: Bools = np.frombuffer(body, np.bool_, count, at + 8 * count)
         self.batch = EventBatch(body[at + 9 * count :])
-        #: Where the record lies.
+        #: The record's LSN range.
         self.start, self.stop = record.lsn, record.next_lsn
 
     @property
@@ -147,7 +148,7 @@ class Carry:
 
     @property
     def offsets(self) -> Int64s:
-        """Of every event."""
+        """The offset of every event."""
         return _spread(self.starts, self._counts)
 
     @property
@@ -157,19 +158,15 @@ class Carry:
 
     @property
     def count(self) -> int:
-        """How many events."""
+        """The number of events."""
         return len(self.due_ms)
 
     def runs(self) -> list[Run]:
-        """All runs, in order."""
+        """Return all runs in offset order."""
         return [self._run(i) for i in range(len(self.starts))]
 
     def run_with(self, offset: int) -> Run:
-        """The run that holds an offset.
-
-        Raises:
-            OutOfRange: none does.
-        """
+        """Return the run that holds `offset`, or raise OutOfRange."""
         i = int(np.searchsorted(self.starts, offset, side="right")) - 1
         if i < 0 or offset >= self.starts[i] + self._counts[i]:
             raise OutOfRange(f"offset {offset} was not carried in the record at lsn {self.start}")
@@ -183,7 +180,7 @@ class Carry:
 
 
 def _spread(starts: Int64s, counts: NDArray[np.int64]) -> Int64s:
-    """Every number of runs of consecutive ones."""
+    """Expand (start, count) runs into an array of all their numbers."""
     counts = counts.astype(np.int64)
     shifts = starts - np.concatenate((np.zeros(1, np.int64), np.cumsum(counts)[:-1]))
     return np.repeat(shifts, counts) + np.arange(int(counts.sum()), dtype=np.int64)

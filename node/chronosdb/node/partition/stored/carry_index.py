@@ -1,9 +1,8 @@
-"""Where carried events are: offset → a CARRY record that holds it.
+"""The index from an event's offset to the CARRY record that holds it.
 
-Records applied since the last checkpoint are in memory, older ones in LevelDB: a row per run of offsets,
-keyed by the last of them, so that one step forward from an offset finds its run. Only where a retention
-pass was given up do runs overlap, and it may take some more. A row whose record has been deleted counts
-for nothing. Asked by the thread that writes a checkpoint too.
+Records applied since the last checkpoint are in memory. Older ones are in the store, one row per
+run, keyed by its last offset so that a forward seek finds it. Runs overlap only after an abandoned
+retention pass. Rows of deleted records are ignored. Worker threads also read the index.
 """
 
 from __future__ import annotations
@@ -32,30 +31,28 @@ class Spans(NamedTuple):
     lasts: list[int]
 
     def hold(self, offset: int) -> bool:
-        """Whether one of them holds an offset."""
+        """Tell whether any run holds `offset`."""
         i = bisect_left(self.lasts, offset)
         return i < len(self.lasts) and self.starts[i] <= offset
 
     @classmethod
     def of(cls, carry: Carry) -> Spans:
-        """Those of a record."""
         return cls(carry.start, carry.starts.tolist(), carry.lasts.tolist())
 
 
 class DeletedCarry(NamedTuple):
-    """What must be known of a CARRY record to forget it: eight bytes for each run."""
+    """The keys needed to remove a CARRY record from the index: eight bytes per run."""
 
     lsn: int
     lasts: Int64s
 
     @classmethod
     def of(cls, carry: Carry) -> DeletedCarry:
-        """Of a record that is to be deleted."""
         return cls(carry.start, carry.lasts)
 
 
 class CarryIndex:
-    """One partition's."""
+    """Locates the carried events of one partition."""
 
     def __init__(self, store: KeyValue, log: Log) -> None:
         self._store = store
@@ -63,7 +60,7 @@ class CarryIndex:
         self.clear()
 
     def clear(self) -> None:
-        """Know of none."""
+        """Drop the in-memory entries."""
         # Replaced, never changed: another thread may be reading them.
         #: Applied since the last checkpoint began.
         self._fresh: tuple[Spans, ...] = ()
@@ -71,16 +68,16 @@ class CarryIndex:
         self._writing: tuple[Spans, ...] = ()
 
     def add(self, carry: Carry) -> None:
-        """Take in a record."""
+        """Index a CARRY record."""
         self._fresh = (*self._fresh, Spans.of(carry))
 
     def find(self, offset: int) -> int | None:
-        """The lsn of a record that holds the event at `offset`; None: it was not carried."""
+        """Return the LSN of a CARRY record that holds `offset`, or None if there is none."""
         start_lsn = self._log.start_lsn
         for spans in (*reversed(self._fresh), *reversed(self._writing)):
             if spans.hold(offset):
                 return spans.lsn if spans.lsn >= start_lsn else None
-        # No run is longer than a record may be.
+        # No run has more than EVENTS_MAX events.
         rows = self._store.scan(_KEY.pack(offset, 0), _KEY.pack(offset + EVENTS_MAX, 0))
         for key, value in rows:
             _, lsn = _KEY.unpack(key)
@@ -90,7 +87,7 @@ class CarryIndex:
         return None
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """The rows to write; they stay visible here until `end_checkpoint`."""
+        """Return the rows to save. They stay readable in memory until `end_checkpoint`."""
         assert not self._writing
         self._writing, self._fresh = self._fresh, ()
         return (
@@ -100,7 +97,7 @@ class CarryIndex:
         )
 
     def end_checkpoint(self) -> None:
-        """The rows of `begin_checkpoint` are in the store."""
+        """Free the entries that the checkpoint has saved."""
         self._writing = ()
 
     def forget(self, gone: Iterable[DeletedCarry]) -> None:

@@ -17,12 +17,12 @@ from chronosdb.wire.messages import Deliver
 #: A frame is closed when it has grown past this; one event may be larger.
 FRAME_BYTES: Final = 1024 * 1024
 
-#: A slice, and the place of its first event among all that are granted.
+#: The index of a slice's first event among the granted events, and the slice.
 _Piece = tuple[int, Slice]
 
 
 class Loaded(NamedTuple):
-    """The first of some granted events, in memory."""
+    """The leading granted events that are available in memory."""
 
     #: The offsets and due times of at least these events.
     due: Due
@@ -30,17 +30,17 @@ class Loaded(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """A frame, and what is noted of it."""
+    """A delivery frame with its accounting data."""
 
     frame: Deliver
     #: When its events were due.
     due_ms: Int64s
-    #: How many of the positions granted are dealt with when it is sent.
+    #: The number of granted positions sent or skipped, up to and including this frame.
     upto: int
 
 
 def positions_of(grants: Sequence[Grant]) -> Int64s:
-    """Every position granted, in order."""
+    """Return every granted position, in order."""
     return np.concatenate([np.arange(g.start, g.stop, dtype=np.int64) for g in grants])
 
 
@@ -55,7 +55,7 @@ def deliveries(
     since_ms: int = 0,
     sieve: ExpiryFilter,
 ) -> Iterator[Delivery]:
-    """Yield the frames of the loaded events that pass `sieve`; each is built when it is asked for."""
+    """Lazily build delivery frames for the loaded events that have not expired."""
     positions = positions_of(grants)
     due_ms, offsets = loaded.due
     attempts = np.repeat(
@@ -72,7 +72,7 @@ def deliveries(
             Deliver(
                 subscription=subscription,
                 partition=partition,
-                # A clock that was set back must not make it look early (I3), nor late for as long.
+                # An event must not appear early after the clock stepped back (I3).
                 sent_ms=max(sent_ms, int(due_ms[rows].max())),
                 lease_ms=lease_ms,
                 positions=memoryview(positions[rows].tobytes()),
@@ -88,7 +88,7 @@ def deliveries(
 
 
 def _rows(pieces: Sequence[_Piece], count: int) -> slice | Int64s:
-    """The places of these events: one run of them, unless something between them was left out."""
+    """Return the row indices of `pieces`, as a slice if they are contiguous."""
     first, (last, piece) = pieces[0][0], pieces[-1]
     stop = last + piece.stop - piece.start
     if stop - first == count:
@@ -97,7 +97,7 @@ def _rows(pieces: Sequence[_Piece], count: int) -> slice | Int64s:
 
 
 def _frames(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:
-    """Pieces in groups of about FRAME_BYTES."""
+    """Group pieces into frames of about FRAME_BYTES."""
     frame: list[_Piece] = []
     nbytes = 0
     for at, whole in pieces:
@@ -112,7 +112,7 @@ def _frames(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:
 
 
 def _bounded(piece: Slice) -> Iterable[tuple[Slice, int]]:
-    """A slice cut so that no part is much over FRAME_BYTES, each part with its bytes."""
+    """Split a slice into parts of about FRAME_BYTES at most, each paired with its size."""
     stored, first, last = piece
     ends = stored.batch.body_ends
     size = ends[last] - ends[first]

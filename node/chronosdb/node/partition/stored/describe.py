@@ -1,4 +1,4 @@
-"""A record for people: what `chronos log dump` prints of it."""
+"""Readable descriptions of log records, for `chronos log dump`."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from chronosdb.wal import Record
 
 
 def describe(record: Record) -> dict[str, Any]:
-    """A record for people: `chronos log dump` prints it."""
-    facts = _of_events(record) or _of_others(record)
+    """Describe a record's kind and contents as a JSON-compatible dict."""
+    facts = _describe_events(record) or _describe_control(record)
     return facts or {"kind": f"unknown ({record.kind})"}
 
 
-def _of_events(record: Record) -> dict[str, Any] | None:
+def _describe_events(record: Record) -> dict[str, Any] | None:
     match record.kind:
         case Kind.PUBLISH:
             batch = records.read_batch(record)
@@ -43,7 +43,7 @@ def _of_events(record: Record) -> dict[str, Any] | None:
     return None
 
 
-def _of_others(record: Record) -> dict[str, Any] | None:
+def _describe_control(record: Record) -> dict[str, Any] | None:
     match record.kind:
         case Kind.SETTLE:
             body = records.read_settle(record)
@@ -57,8 +57,11 @@ def _of_others(record: Record) -> dict[str, Any] | None:
             created = records.read_group(record)
             return {"kind": "group", "group": created.group, "start": created.start}
         case Kind.GROUPS:
-            stands = records.read_groups(record)
-            return {"kind": "groups", "groups": [_event_state(one) for one in stands]}
+            snapshots = records.read_groups(record)
+            return {
+                "kind": "groups",
+                "groups": [_describe_group(snapshot) for snapshot in snapshots],
+            }
         case Kind.EPOCH:
             return {"kind": "epoch", "node_id": records.read_epoch(record).node_id}
     return None
@@ -82,11 +85,11 @@ def _carried(carry: Carry) -> list[dict[str, Any]]:
     ]
 
 
-def _event_state(one: records.GroupSnapshot) -> dict[str, Any]:
-    cursor = Cursor.from_bytes(one.cursor)
+def _describe_group(snapshot: records.GroupSnapshot) -> dict[str, Any]:
+    cursor = Cursor.from_bytes(snapshot.cursor)
     return {
-        "group": one.retries.group,
+        "group": snapshot.retries.group,
         "settled_below": cursor.low,
         "settled_above": list(cursor.above()),
-        "retries": [row._asdict() for row in one.retries.rows],
+        "retries": [row._asdict() for row in snapshot.retries.rows],
     }

@@ -20,15 +20,15 @@ class Due(NamedTuple):
 
     @property
     def size(self) -> int:
-        """How many."""
+        """The number of timers."""
         return len(self.offsets)
 
     def where(self, chosen: NDArray[np.bool_] | NDArray[np.intp]) -> Due:
-        """Those that a mask or an array of indices chooses."""
+        """Select timers by a mask or an array of indices."""
         return Due(self.due_ms[chosen], self.offsets[chosen])
 
     def ordered(self) -> Due:
-        """These, in (schedule_ts, offset) order."""
+        """Return the timers sorted by (due time, offset)."""
         order = np.lexsort((self.offsets, self.due_ms))
         return Due(self.due_ms[order], self.offsets[order])
 
@@ -37,7 +37,7 @@ NOTHING: Final = Due(np.empty(0, np.int64), np.empty(0, np.int64))
 
 
 def joined(dues: Sequence[Due]) -> Due:
-    """All of them, one after the other."""
+    """Concatenate batches of timers."""
     if len(dues) == 1:
         return dues[0]
     if not dues:

@@ -1,4 +1,4 @@
-"""Leaving expired events out of what is about to be sent."""
+"""Filtering expired events out of deliveries."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from chronosdb.node.partition.stored.reader import Slice
 
 
 class ExpiryFilter:
-    """Lets through what has not expired at `now_ms`, and notes the rest.
+    """Passes events that have not expired, and records the indices of the others.
 
-    An event is delivered at its expiry no more, as it is from its due time on: [due, expires).
+    An event is deliverable during the half-open interval [due, expires).
     """
 
     def __init__(self, now_ms: int | None, clock_ms: int = 0) -> None:
-        """`now_ms` None: let everything through.
+        """Filter at log time `now_ms`; None disables filtering.
 
-        After the clock was set back, `now_ms` is the time of the log, and `clock_ms` what it shows.
+        `clock_ms` is the wall clock, which is behind log time after a backward step.
         """
         self._now_ms = now_ms
         self._clock_ms = clock_ms
-        #: What has expired: places in the order of what was to be sent.
-        self.left_out: list[int] = []
-        #: How many were let through or left out, when that is known of all there were.
+        #: Input indices of the expired events.
+        self.expired: list[int] = []
+        #: The number of input events; set when `pieces` is exhausted.
         self.done = 0
 
     def pieces(self, slices: Iterable[Slice]) -> Iterator[tuple[int, Slice]]:
-        """What is left of `slices`, each with its place. No work per event where none can expire."""
+        """Yield the unexpired parts of `slices`, each with the input index of its first event."""
         at = 0
         for whole in slices:
             if whole.stored.batch.expiry_len and self._now_ms is not None:
@@ -42,10 +42,11 @@ class ExpiryFilter:
             expires_ms = whole.stored.batch.expires(i)
             if expires_ms is None:
                 continue
-            # What came after the clock was set back may have no life by the time of the log.
-            has_life = expires_ms > whole.stored.published_at(i)
-            if expires_ms <= (now_ms if has_life else self._clock_ms):
-                self.left_out.append(at + i - whole.start)
+            # An event published after the clock stepped back may already be expired by log time.
+            # Judge such an event by the wall clock.
+            use_log_time = expires_ms > whole.stored.published_at(i)
+            if expires_ms <= (now_ms if use_log_time else self._clock_ms):
+                self.expired.append(at + i - whole.start)
                 if start < i:
                     yield at + start - whole.start, Slice(whole.stored, start, i)
                 start = i + 1

@@ -47,7 +47,7 @@ class Stored(NamedTuple):
         return self.published_ms
 
     def ids(self) -> dict[bytes, int]:
-        """The offset of each event by id: of the last, where a batch that is not checked has an id twice."""
+        """Map each message id to its offset. If an id repeats, the last event wins."""
         return dict(zip(self.batch.ids(), range(self.start, self.stop), strict=True))
 
 
@@ -59,7 +59,7 @@ class Fired(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The position after its last."""
+        """The position after the record's last event."""
         return self.start + self.due.size
 
 
@@ -202,7 +202,7 @@ class CachedRecords:
 class EventReader:
     """Reads records from the cache or the log. It blocks, and serves one thread at a time.
 
-    Its methods raise OutOfRange for what is not stored, and DamagedRecord for what is corrupt.
+    Its methods raise OutOfRange for missing data, and CorruptRecord for corrupt data.
     """
 
     def __init__(
@@ -285,7 +285,7 @@ class EventReader:
             try:
                 if self._carry is None or self._carry.start != lsn:
                     self._carry = Carry(self._log.read(lsn))
-                run = self._carry.run_with(offset).apart()
+                run = self._carry.run_with(offset).detached()
                 return Stored(run.batch, run.offset, run.published_ms)
             except OutOfRange:
                 # If that record has just been deleted, a later one holds the event.
@@ -350,7 +350,7 @@ def _dues(find: Callable[[int], Fired | None], runs: Iterable[Run]) -> Iterator[
 
 
 def decode(record: Record) -> Stored | Fired:
-    """A PUBLISH or FIRE record, decoded."""
+    """Decode a PUBLISH or FIRE record."""
     if record.kind == Kind.PUBLISH:
         return Stored(records.read_batch(record), record.offset, record.ts_ms)
     assert record.kind == Kind.FIRE, f"a record of kind {record.kind} holds no events"
@@ -358,12 +358,12 @@ def decode(record: Record) -> Stored | Fired:
 
 
 def first_since(log: Log, ms: int) -> Record | None:
-    """The first record that was written at `ms` or later; None: there is none yet."""
+    """Return the first record written at `ms` or later, or None if there is none."""
     while True:
         start_lsn = log.start_lsn
         try:
             return log.at_time(ms)
         except OutOfRange:
-            # Unless the log lost its oldest part just while it was asked.
+            # Retry if retention deleted segments during the lookup.
             if log.start_lsn == start_lsn:
                 return None

@@ -1,6 +1,6 @@
-"""What the records of a partition's log mean: kinds, bodies, and how each is encoded.
+"""The record kinds of a partition's log and their encodings.
 
-This is the only format that has to survive a crash; every view is computed from it (design §3).
+This is the only format that has to survive a crash; every view is computed from it.
 
 ======== ==== ============================================================ =====================
 kind     code body                                                         header adds
@@ -9,12 +9,12 @@ PUBLISH  1    an EventBatch (docs/protocol.md); no due time is NOW         offse
 FIRE     2    i64 offsets, then i64 due times, in (due, offset) order      positions = offsets
 SETTLE   3    msgpack [group, reason, i64 (start, stop) position pairs]
 RETRY    4    msgpack [group, i64 positions, u16 attempts, i64 due times, u16 failures]
-GROUP    5    msgpack [group, first position]: begins (again); position -1: ended
-EPOCH    6    msgpack [node id]: a leader's term begins, see the header
+GROUP    5    msgpack [group, first position]: created or reset; position -1: deleted
+EPOCH    6    msgpack [node id]: starts the leader epoch given in the header
 CANCEL   7    i64 offsets: they will not fire
 MOVE     8    i64 offsets, then i64 due times: rescheduled
-CARRY    9    events stored again, see carry.py
-GROUPS   10   msgpack [[retries as in RETRY, cursor, since_ms], …]: all groups as they stand
+CARRY    9    events carried forward, see carry.py
+GROUPS   10   msgpack [[retries as in RETRY, cursor, since_ms], …]: a snapshot of all groups
 ======== ==== ============================================================ =====================
 
 A record's `ts_ms` is the leader's clock when it was appended: the `published_ts` of its events, the
@@ -41,12 +41,12 @@ from chronosdb.wire import EventBatch
 Run = tuple[int, int]
 
 
-#: In the place of a GROUP record's first position: the group is no more.
+#: The first position in a GROUP record that deletes the group.
 ENDED: Final = -1
 
 
 class Kind(IntEnum):
-    """The record kinds; numbers are for ever."""
+    """Record kinds. The numbers are stored on disk and must never change."""
 
     PUBLISH = 1
     FIRE = 2
@@ -70,7 +70,7 @@ class SettleReason(IntEnum):
 
 
 class RetryRow(NamedTuple):
-    """A delivery that failed: which attempt comes next, when, and how many have failed by now."""
+    """A failed delivery: its next attempt number, retry time and failure count."""
 
     position: int
     attempt: int
@@ -108,7 +108,7 @@ class Retries(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def packed(self) -> RetryRows:
-        """The same rows as one array."""
+        """The retries as one structured array."""
         rows = np.empty(len(self.positions) // 8, RETRY_ROW)
         columns = (self.positions, self.attempts, self.due, self.failures)
         for name, column in zip(RetryRow._fields, columns, strict=True):
@@ -117,20 +117,20 @@ class Retries(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True):
-    """Body of GROUP: everything below `start` counts as settled; ENDED: the group is forgotten."""
+    """Body of GROUP. Positions below `start` count as settled; ENDED deletes the group."""
 
     group: str
     start: int
 
 
 class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """One group as it stands; GROUPS has all of them."""
+    """The complete state of one consumer group, as stored in GROUPS records and checkpoints."""
 
-    #: Also its name.
+    #: Also holds the group's name.
     retries: Retries
     #: In the encoding of `Cursor`.
     cursor: bytes
-    #: Log time at which it began, or began again.
+    #: Log time of the group's creation or last reset.
     since_ms: int
 
 
@@ -149,97 +149,97 @@ _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 
 
 def publish(batch: EventBatch, ts_ms: int, epoch: int) -> Draft:
-    """A PUBLISH record: the batch's own bytes."""
+    """Build a PUBLISH record whose body is the encoded batch."""
     body = (batch.blob,)
     return Draft(kind=Kind.PUBLISH, ts_ms=ts_ms, body=body, offsets=batch.count, epoch=epoch)
 
 
 def fire(due: Due, ts_ms: int, epoch: int) -> Draft:
-    """A FIRE record: these became due, in this order."""
+    """Build a FIRE record that assigns positions to due events in the given order."""
     return Draft(kind=Kind.FIRE, ts_ms=ts_ms, body=_pack_due(due), positions=due.size, epoch=epoch)
 
 
 def cancel(offsets: Int64s, ts_ms: int, epoch: int) -> Draft:
-    """A CANCEL record."""
+    """Build a CANCEL record."""
     return Draft(kind=Kind.CANCEL, ts_ms=ts_ms, body=(_pack(offsets),), epoch=epoch)
 
 
 def move(due: Due, ts_ms: int, epoch: int) -> Draft:
-    """A MOVE record: these are due at other times from now on."""
+    """Build a MOVE record, which reschedules events."""
     return Draft(kind=Kind.MOVE, ts_ms=ts_ms, body=_pack_due(due), epoch=epoch)
 
 
 def settle(group: str, reason: SettleReason, runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
-    """A SETTLE record."""
+    """Build a SETTLE record."""
     packed = array("q", chain.from_iterable(runs)).tobytes()
     return _draft(Kind.SETTLE, Settle(group, reason, packed), ts_ms, epoch)
 
 
 def retry(group: str, rows: Sequence[RetryRow] | RetryRows, ts_ms: int, epoch: int) -> Draft:
-    """A RETRY record."""
+    """Build a RETRY record."""
     return _draft(Kind.RETRY, retries(group, rows), ts_ms, epoch)
 
 
 def retries(group: str, rows: Sequence[RetryRow] | RetryRows) -> Retries:
-    """Failed deliveries of a group as columns."""
+    """Encode a group's failed deliveries as columns."""
     packed = np.asarray(rows, RETRY_ROW)
     return Retries(group, *[packed[name].tobytes() for name in RetryRow._fields])
 
 
-def groups(stand: Sequence[GroupSnapshot], ts_ms: int, epoch: int) -> Draft:
-    """A GROUPS record: every group there is, after exactly the records before this one."""
-    return _draft(Kind.GROUPS, stand, ts_ms, epoch)
+def groups(snapshots: Sequence[GroupSnapshot], ts_ms: int, epoch: int) -> Draft:
+    """Build a GROUPS record: a snapshot of all groups as of the preceding record."""
+    return _draft(Kind.GROUPS, snapshots, ts_ms, epoch)
 
 
 def group(name: str, start: int, ts_ms: int, epoch: int) -> Draft:
-    """A GROUP record: the group begins (again) at position `start`, or ends (ENDED)."""
+    """Build a GROUP record that creates or resets a group at `start`, or deletes it (ENDED)."""
     return _draft(Kind.GROUP, Group(name, start), ts_ms, epoch)
 
 
 def epoch_start(node_id: str, ts_ms: int, epoch: int) -> Draft:
-    """An EPOCH record."""
+    """Build an EPOCH record."""
     return _draft(Kind.EPOCH, Epoch(node_id), ts_ms, epoch)
 
 
 def read_batch(record: Record) -> EventBatch:
-    """The events of a PUBLISH record."""
+    """Decode the events of a PUBLISH record."""
     return EventBatch(record.body)
 
 
 def read_due(record: Record) -> Due:
-    """The body of a FIRE record, in position order, or of a MOVE record."""
+    """Decode a FIRE record, in position order, or a MOVE record."""
     columns = np.frombuffer(record.body, dtype="<i8")
     count = len(columns) // 2
     return Due(due_ms=columns[count:], offsets=columns[:count])
 
 
 def read_cancel(record: Record) -> Int64s:
-    """The offsets of a CANCEL record."""
+    """Decode the offsets of a CANCEL record."""
     return np.frombuffer(record.body, dtype="<i8")
 
 
 def read_settle(record: Record) -> Settle:
-    """The body of a SETTLE record."""
+    """Decode a SETTLE record."""
     return _decode_settle(record.body)
 
 
 def read_retries(record: Record) -> Retries:
-    """The body of a RETRY record."""
+    """Decode a RETRY record."""
     return _decode_retries(record.body)
 
 
 def read_group(record: Record) -> Group:
-    """The body of a GROUP record."""
+    """Decode a GROUP record."""
     return _decode_group(record.body)
 
 
 def read_groups(record: Record) -> list[GroupSnapshot]:
-    """The body of a GROUPS record."""
+    """Decode a GROUPS record."""
     return _decode_groups(record.body)
 
 
 def read_epoch(record: Record) -> Epoch:
-    """The body of an EPOCH record."""
+    """Decode an EPOCH record."""
     return _decode_epoch(record.body)
 
 

@@ -1,1 +1,1 @@
-"""Deleting the oldest part of a log, after what is alive there has been written again at its end."""
+"""Deleting a log's oldest segments after rewriting their live state at its end."""

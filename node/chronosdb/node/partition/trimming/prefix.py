@@ -1,8 +1,8 @@
-"""The oldest part of a log, read before it is deleted: what of it must be carried forward.
+"""Finding the events to carry forward before a log's oldest segments (the prefix) are deleted.
 
-That is every event whose end, its FIRE or CANCEL, does not go too: pending ones, and those that fired
-later, which groups and replays still reach. Reading goes in steps of about STEP_BYTES. Where it may be
-more than there is room for, it is measured first: what was stored again in vain would make the log longer.
+Pending events are carried, and so are events that fired after the prefix, which groups and replays
+can still read. If they might exceed the budget they are measured first, because an abandoned pass
+only makes the log longer.
 """
 
 from __future__ import annotations
@@ -22,67 +22,67 @@ from chronosdb.sched import PendingSet
 from chronosdb.wal import CorruptRecord, Log, Record
 from chronosdb.wire.errors import Conflict, Overloaded
 
-#: Short enough that a thread which reads does not keep the event loop waiting.
+#: Bytes read per step; small enough that the reading thread does not stall the event loop.
 STEP_BYTES: Final = 256 * 1024
-#: MOVE records that are looked at together.
+#: MOVE records processed per batch.
 _MOVES: Final = 1024
 
 
 class CarryBudget(NamedTuple):
-    """How much may be stored again, in bytes."""
+    """Limits, in bytes, on the events carried forward in one retention pass."""
 
-    #: In one load, about.
+    #: Target size of a CARRY record.
     load: int = BYTES_MAX
-    #: In one load of a single event, which has as much as it needs.
+    #: Maximum size of a CARRY record that holds one large event.
     event: int = 2**63
-    #: In all loads.
+    #: Maximum size of all CARRY records together.
     total: int = 2**63
 
 
-_ANY: Final = CarryBudget()
+_UNLIMITED: Final = CarryBudget()
 
 
 class Prefix:
-    """The records below `stop_lsn`."""
+    """The log records below `stop_lsn`, which retention is about to delete."""
 
     def __init__(
-        self, log: Log, stop_lsn: int, cancelled: PendingSet, room: CarryBudget = _ANY
+        self, log: Log, stop_lsn: int, cancelled: PendingSet, budget: CarryBudget = _UNLIMITED
     ) -> None:
-        """`cancelled` holds every event that is cancelled now."""
+        """`cancelled` must hold the offsets of all currently cancelled events."""
         self._log = log
-        self._room = room
+        self._budget = budget
         self._stop_lsn = stop_lsn
         self._cancelled = cancelled
-        #: Offsets that need no carrying: their end is in here or before, or they are in a load already.
+        #: Offsets that need no carrying: they ended before `stop_lsn` or are already in a load.
         self._done = PendingSet()
-        #: Not looked at yet. A record of one event takes half a kilobyte here: the log may be full of them.
+        #: Unprocessed MOVE records. Bounded, because each takes about 500 bytes.
         self._moves: list[Due] = []
-        #: Where a rescheduled event that was not done by then has been moved to.
+        #: New due times of the rescheduled events that may need carrying.
         self._moved: dict[int, int] = {}
-        #: With so many of them it is time to see which are done since.
-        self._many = _MOVES
+        #: `_moved` is pruned when it exceeds this size.
+        self._prune_at = _MOVES
         #: Size of the largest record with events.
         self._largest = 0
-        #: CARRY records in here.
+        #: The CARRY records in the prefix.
         self.carries: list[DeletedCarry] = []
-        #: Offsets of which the CANCEL is in here.
+        #: Offsets whose CANCEL record is in the prefix.
         self.cancels = PendingSet()
 
     def loads(self) -> Iterator[Load | None]:
-        """What to carry, in records; None: a step in which there was none. To be exhausted once.
+        """Yield the contents of each CARRY record, and None after each read step. Call only once.
 
         Raises:
-            Conflict: an event has no room; said before the first load.
-            Overloaded: all together have none; likewise.
+            Conflict: one event exceeds the budget. Raised before the first load.
+            Overloaded: the total exceeds the budget. Raised before the first load.
         """
-        yield from self._survey()
-        is_much = self._stop_lsn - self._log.start_lsn > self._room.total
-        if is_much or self._largest > self._room.event:
+        yield from self._scan_changes()
+        may_exceed = self._stop_lsn - self._log.start_lsn > self._budget.total
+        if may_exceed or self._largest > self._budget.event:
             yield from self._measure()
         yield from self._gather(self._done)
 
-    def _survey(self) -> Iterator[None]:
-        """Learn what is over, and what was moved."""
+    def _scan_changes(self) -> Iterator[None]:
+        """Scan the prefix for fired, cancelled and rescheduled events."""
         for record in self._steps():
             if record is None:
                 yield None
@@ -91,35 +91,35 @@ class Prefix:
         self._follow_moves()
 
     def _measure(self) -> Iterator[None]:
-        """Go through all loads to see whether there is room; raises as `loads`."""
+        """Check the size of all loads against the budget, without writing them."""
         total = 0
         for load in self._gather(self._done.between(0, self._log.next_offset)):
             if load is not None:
                 total += load.nbytes
-                if load.nbytes > self._room.event:
+                if load.nbytes > self._budget.event:
                     raise Conflict(
                         f"an event of {load.nbytes} bytes is too large for segments of this size:"
-                        " raise segment_bytes to what it was when that was stored"
+                        " raise segment_bytes to its value when the event was published"
                     )
-                if total > self._room.total:
-                    raise Overloaded("there is no disk space for storing again what is alive there")
+                if total > self._budget.total:
+                    raise Overloaded("there is no disk space for carrying live events forward")
             yield None
 
     def _gather(self, done: PendingSet) -> Iterator[Load | None]:
-        """The loads; what is in them is added to `done`."""
-        hold = _Hold(self._room.load)
+        """Yield batches of events to carry forward, adding their offsets to `done`."""
+        builder = _LoadBuilder(self._budget.load)
         for record in self._steps():
             if record is None:
                 yield None
                 continue
             for run in self._kept(record, done):
-                for load in hold.add(run):
+                for load in builder.add(run):
                     yield self._rescheduled(load)
-        if hold:
-            yield self._rescheduled(hold.empty())
+        if builder:
+            yield self._rescheduled(builder.empty())
 
     def _note(self, record: Record) -> None:
-        """What ends or changes in here."""
+        """Track the events that a record fires, cancels or reschedules."""
         if record.kind in {Kind.PUBLISH, Kind.CARRY}:
             self._largest = max(self._largest, record.nbytes)
         match record.kind:
@@ -134,7 +134,7 @@ class Prefix:
             case Kind.CARRY:
                 carry = Carry(record)
                 self.carries.append(DeletedCarry.of(carry))
-                # What was over by then ended before this record, perhaps in what is deleted already.
+                # These events ended before this record, possibly in a deleted segment.
                 self._done.add_many(carry.offsets[~carry.pending])
 
     def _follow_moves(self) -> None:
@@ -142,12 +142,12 @@ class Prefix:
         self._moves.clear()
         kept = due.where(_outside(self._done, due.offsets) & _outside(self._cancelled, due.offsets))
         self._moved.update(zip(kept.offsets.tolist(), kept.due_ms.tolist(), strict=True))
-        if len(self._moved) > self._many:
+        if len(self._moved) > self._prune_at:
             self._moved = {o: at_ms for o, at_ms in self._moved.items() if o not in self._done}
-            self._many = max(_MOVES, 2 * len(self._moved))
+            self._prune_at = max(_MOVES, 2 * len(self._moved))
 
     def _steps(self) -> Iterator[Record | None]:
-        """The records, and None after each step."""
+        """Yield the prefix's records, and None after every STEP_BYTES."""
         nbytes = 0
         for record in self._log.scan(self._log.start_lsn, self._stop_lsn):
             yield record
@@ -157,7 +157,7 @@ class Prefix:
                 yield None
 
     def _kept(self, record: Record, done: PendingSet) -> Iterator[Run]:
-        """The runs of a record's events that must be carried, and are not done."""
+        """Yield the runs of a record's events that still have to be carried forward."""
         if record.kind == Kind.PUBLISH:
             batch = records.read_batch(record)
             due_ms = np.frombuffer(batch.due, np.int64)
@@ -172,7 +172,7 @@ class Prefix:
             wanted = wanted[_outside(self._cancelled, wanted)]
             if not len(wanted):
                 continue
-            # The same event may be published and carried in here.
+            # The prefix may hold both the PUBLISH and a CARRY of the same event.
             done.add_many(wanted)
             for part in np.split(wanted, np.flatnonzero(np.diff(wanted) != 1) + 1):
                 first = run.first + int(part[0]) - run.offset
@@ -185,8 +185,8 @@ class Prefix:
         return load
 
 
-class _Hold:
-    """Runs gathered until they fill a record."""
+class _LoadBuilder:
+    """Collects runs of events until they fill a CARRY record."""
 
     def __init__(self, nbytes: int) -> None:
         self._limit = nbytes
@@ -195,20 +195,20 @@ class _Hold:
         self._nbytes = nbytes
 
     def add(self, run: Run) -> Iterator[Load]:
-        """Take in a run; gives every load that is full."""
+        """Add a run, and yield each load that becomes full."""
         while run.size:
             fits = run.fitting(self._events, self._nbytes)
             if not fits and self._runs:
                 yield self.empty()
                 continue
-            # An event that is larger than a record should be has one for itself.
+            # An oversized event gets a record of its own.
             taken, run = run.split(max(1, fits))
-            self._runs.append(taken.apart())
+            self._runs.append(taken.detached())
             self._events -= taken.size
             self._nbytes -= taken.nbytes
 
     def empty(self) -> Load:
-        """What is in here, taken out."""
+        """Return the collected runs as a load, and start a new one."""
         load = Load(self._runs)
         self._runs, self._events, self._nbytes = [], EVENTS_MAX, self._limit
         return load
@@ -217,23 +217,23 @@ class _Hold:
         return bool(self._runs)
 
 
-def _outside(some: PendingSet, offsets: Int64s) -> Bools:
-    """Which of `offsets` are not in a set."""
-    inside = some.filter(offsets)
+def _outside(members: PendingSet, offsets: Int64s) -> Bools:
+    """Return a mask of the `offsets` that are not in `members`."""
+    inside = members.filter(offsets)
     return np.zeros(len(offsets), np.bool_) if inside is None else ~inside
 
 
 class ObsoleteEntries(NamedTuple):
-    """What views need not remember any more when the oldest part of a log is deleted."""
+    """View entries that become obsolete when a log's oldest segments are deleted."""
 
     cancels: PendingSet
     carries: Sequence[DeletedCarry]
 
 
 def find_obsolete_entries(log: Log, stop_lsn: int) -> ObsoleteEntries:
-    """Read that part, for a copy whose leader has carried what is alive in it. Blocks."""
+    """Scan a follower's log below `stop_lsn` for view entries to drop with it. Blocks."""
     cancels, carries = PendingSet(), []
-    # What is damaged here is no concern of anybody any more: some rows then stay that mean nothing.
+    # Corruption in segments that are about to be deleted only leaves harmless stale rows.
     with suppress(CorruptRecord):
         for record in log.scan(log.start_lsn, stop_lsn):
             if record.kind == Kind.CANCEL:

@@ -1,6 +1,6 @@
-"""Proposals that say again what the log's oldest part said, before it is deleted.
+"""Proposals that rewrite the live state of old segments before those are deleted.
 
-They are decided alone: what they state is the state after exactly the records before theirs.
+They are exclusive, so each records exactly the state after the preceding record.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ _OVERHEAD = 128
 
 
 class CarryProposal:
-    """Store events again, as they are when it is decided."""
+    """Rewrites old events at the end of the log, with their current state."""
 
-    #: What cannot be written now can be in a minute: nothing is deleted until then.
+    #: The next pass can retry; nothing is deleted until then.
     sheddable = True
     exclusive = True
     acks = Acks.QUORUM
@@ -51,7 +51,7 @@ class CarryProposal:
 
 
 class GroupsProposal:
-    """Write down all groups, and let none begin before `cut` from now on."""
+    """Writes a snapshot of all groups, and prevents groups from starting before `cut`."""
 
     sheddable = True
     exclusive = True
@@ -65,22 +65,22 @@ class GroupsProposal:
         self._outcome = outcome
 
     def decide(self, staging: Staging) -> Draft | None:
-        """Decide which records to write.
+        """Build the GROUPS record.
 
         Raises:
-            Conflict: something before `cut` is needed after all, or the groups do not fit into a record.
+            Conflict: records before `cut` are still needed, or the snapshot is too large.
         """
         state = staging.state
-        # By the time of the record that this writes: no later one is older.
+        # Use the new record's timestamp: no later record can be older.
         window = state.window_at(max(staging.now_ms, state.applied_ms), self._window_ms)
         if window.lsn < self._cut.lsn or settled(state) < self._cut.position:
-            raise Conflict("a group began, or the dedup window was not as far as it seemed")
-        stand = [group.snapshot(name) for name, group in state.groups.items()]
-        draft = records.groups(stand, staging.now_ms, staging.epoch)
+            raise Conflict("a consumer group or the dedup window still needs the segments")
+        snapshots = [group.snapshot(name) for name, group in state.groups.items()]
+        draft = records.groups(snapshots, staging.now_ms, staging.epoch)
         if draft.nbytes > self._nbytes_max:
             raise Conflict(
-                f"what the groups have settled takes {draft.nbytes} bytes, more than a record may"
-                " have; some group leaves many gaps behind it"
+                f"the snapshot of the consumer groups ({draft.nbytes} bytes) does not fit into a"
+                " record: a group has too many gaps between its acked positions"
             )
         state.first_position = max(state.first_position, self._cut.position)
         return draft
@@ -93,5 +93,5 @@ class GroupsProposal:
 
 
 def settled(state: PartitionState) -> int:
-    """Every group has settled all positions below this."""
+    """Return the position below which every group has settled everything."""
     return min((group.cursor.low for group in state.groups.values()), default=2**63 - 1)

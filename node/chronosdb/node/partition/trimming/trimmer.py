@@ -1,9 +1,13 @@
-"""Retirement: deletes the oldest segments of a partition's log, after carrying forward what is alive.
+"""Deleting the oldest segments of a partition's log.
 
-In this order, so that a crash anywhere between leaves a log that says everything: events that are pending,
-or that fired later, are stored again (CARRY); the groups are written down (GROUPS); then the segments go. The
-views are saved before, only so that the next start need not compute them anew from what is left. What was
-begun and not finished is begun anew, and costs no more than its space.
+The order of steps leaves a complete log after a crash at any point:
+
+1. Rewrite the events that are pending or fired after those segments (CARRY).
+2. Write a snapshot of the groups (GROUPS).
+3. Checkpoint the views, so that the next start need not rebuild them.
+4. Delete the segments.
+
+An interrupted pass starts over and only wastes disk space.
 """
 
 from __future__ import annotations
@@ -33,24 +37,24 @@ from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
 
 logger = logging.getLogger(__name__)
 
-#: About as much is read and carried before it is deleted; less where there is not so much room.
+#: Approximate bytes of log deleted per pass; fewer when disk space is short.
 _PASS_BYTES: Final = 1024 * 1024 * 1024
-#: Between two steps of reading, and between two records that are carried: publishers go first.
+#: The pause after each read step and CARRY record, which gives publishes priority.
 _PAUSE_S: Final = 0.004
-#: The window that the committer uses is looked up once a second.
+#: The committer updates its dedup window only once a second.
 _WINDOW_SLACK_MS: Final = 2000
 _END: Final = object()
 
 
 @dataclass(frozen=True, slots=True)
 class RetentionLimits:
-    """How much of a partition's past is kept; 0: all of it."""
+    """Limits on how much of a partition's log is kept; 0 means no limit."""
 
-    #: After this time a segment may go; never before the dedup window is over.
+    #: The age at which a segment may be deleted, once it has also left the dedup window.
     ms: int = 0
-    #: The oldest segments may go while the log is larger.
+    #: The log size above which the oldest segments may be deleted.
     nbytes: int = 0
-    #: A group without which nothing goes: it may begin later, and must find everything then.
+    #: Nothing is deleted until this group exists, because it must see every event.
     keeper: str | None = None
 
     def __bool__(self) -> bool:
@@ -71,26 +75,27 @@ def may_delete(
     carried_bytes: int = 0,
     old_lsn: int = 0,
 ) -> Sequence[SegmentInfo]:
-    """The oldest segments that nothing needs: below the dedup window, and below `position`.
+    """Return the oldest segments that exceed the retention limits and are no longer needed.
 
-    What was stored again and is pending: the log is none the smaller for that being stored once more.
-    Records below `old_lsn` are older than the limit, whatever their timestamps say.
+    A segment is needed if it ends after `window_lsn` or `position`. `carried_bytes` do not count
+    towards the size limit, because carrying them again would free nothing. Records below `old_lsn`
+    exceed the age limit regardless of their timestamps.
     """
     total = segments[-1].end.lsn - segments[0].start.lsn - carried_bytes
     for count, segment in enumerate(segments[:-1]):
         is_old = limits.ms and (
             segment.end.ts_ms <= now_ms - limits.ms or segment.end.lsn <= old_lsn
         )
-        is_too_much = limits.nbytes and total > limits.nbytes
+        is_over_size = limits.nbytes and total > limits.nbytes
         is_needed = segment.end.lsn > window_lsn or segment.end.position > position
-        if is_needed or not (is_old or is_too_much):
+        if is_needed or not (is_old or is_over_size):
             return segments[:count]
         total -= segment.nbytes
     return segments[:-1]
 
 
 class LogTrimmer:
-    """One partition's."""
+    """Applies retention to one partition's log."""
 
     def __init__(
         self,
@@ -117,39 +122,39 @@ class LogTrimmer:
         self._stopping = False
         #: Whether the settings have changed since the running pass began.
         self._outdated = False
-        #: Up to which lsn each pass has stored events again, how large they were, and which may be pending.
+        #: Per pass: its end LSN, the mean event size, and the carried offsets still pending.
         self._carried: deque[tuple[int, float, PendingSet]] = deque()
-        #: Held during a pass: the log must not be closed under it.
+        #: Held during a pass, to keep the log open.
         self.passing = trio.Lock()
 
     @property
     def min_age_ms(self) -> int:
-        """Nothing is deleted before this time has passed since it was written."""
+        """The age that a record must reach before time-based retention deletes it."""
         return max(self.limits.ms, self._window_ms)
 
     def reconfigure(self, limits: RetentionLimits, window_ms: int) -> None:
-        """Apply changed topic settings. A pass that was planned under the old ones deletes nothing more."""
+        """Apply changed topic settings, aborting a pass that was planned under the old ones."""
         self._outdated |= (limits, window_ms) != (self.limits, self._window_ms)
         self.limits, self._window_ms = limits, window_ms
 
     def stop(self) -> None:
-        """Let a pass end at its next step."""
+        """Abort the running retention pass at its next step."""
         self._stopping = True
 
     async def run(self, now_ms: int) -> None:
-        """Delete what may go now. What is refused on the way is tried again another time."""
+        """Delete the segments that are past retention. After a failure, the next call retries."""
         async with self.passing:
             self._outdated = False
             try:
-                # The log is closed by whoever holds this next, when the partition is stopping.
-                gone = () if self._stopping else self._may_go(now_ms)
-                while gone:
-                    some = _share(gone, min(_PASS_BYTES, self._spare_bytes()))
-                    await self._retire(some)
-                    gone = gone[len(some) :]
+                # A stopping partition may already have closed the log.
+                deletable = () if self._stopping else self._deletable(now_ms)
+                while deletable:
+                    batch = _leading(deletable, min(_PASS_BYTES, self._spare_bytes()))
+                    await self._trim(batch)
+                    deletable = deletable[len(batch) :]
             except (ChronosError, CorruptRecord, OutOfFiles) as error:
                 if not self._stopping:
-                    logger.info("%s: old segments stay for now: %s", self._name, error)
+                    logger.info("%s: cannot delete old segments, will retry: %s", self._name, error)
 
     def pinned_bytes(self, now_ms: int) -> dict[str, int]:
         """Return, by group, the size of the segments past retention that the group still needs."""
@@ -171,7 +176,7 @@ class LogTrimmer:
             if (nbytes := sum(one.nbytes for one in expired if one.end.position > low))
         }
 
-    def _may_go(self, now_ms: int) -> Sequence[SegmentInfo]:
+    def _deletable(self, now_ms: int) -> Sequence[SegmentInfo]:
         keeper = self.limits.keeper
         if keeper is not None and keeper not in self._state.groups:
             return ()
@@ -196,41 +201,41 @@ class LogTrimmer:
         )
 
     def _carried_bytes(self, start_lsn: int) -> int:
-        """What of the log is there because it was stored again, and is pending still."""
+        """Estimate the bytes of log taken by carried events that are still pending."""
         while self._carried and self._carried[0][0] <= start_lsn:
             self._carried.popleft()
         for _, _, offsets in self._carried:
             offsets.keep_all(self._state.timers.pending)
         return int(sum(each * len(offsets) for _, each, offsets in self._carried))
 
-    async def _retire(self, gone: Sequence[SegmentInfo]) -> None:
-        cut = gone[-1].end
-        # Nothing is carried in vain.
+    async def _trim(self, deletable: Sequence[SegmentInfo]) -> None:
+        cut = deletable[-1].end
+        # Fail before carrying anything if the views cannot be saved.
         self._may_save(cut)
         cancelled = self._state.timers.cancelled.between(0, cut.offset)
-        # What was as large as a batch may be is a little larger now.
+        # A maximum-size batch grows slightly in a CARRY record.
         largest = self._record_bytes + self._record_bytes // 4
-        room = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
-        prefix = Prefix(self._log, cut.lsn, cancelled, room)
+        budget = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
+        prefix = Prefix(self._log, cut.lsn, cancelled, budget)
         carried = await self._carry(prefix)
         self._check_settings()
         await self._write(partial(GroupsProposal, cut, self._window_ms, self._record_bytes))
         while self._may_save(cut) and not self._stopping:
             reached = self._state.dedup_expired_lsn
             await self._committer.save_views()
-            # Nothing else tells the ids of what is deleted: to forget many takes more than one checkpoint.
+            # Ids must expire while their records exist, which can take several checkpoints.
             if not reached < self._state.dedup_expired_lsn < cut.lsn:
                 break
         self._check_settings()
         await self._committer.drop_before(cut.lsn)
-        await self._forget(prefix)
-        nbytes = cut.lsn - gone[0].start.lsn
+        await self._drop_obsolete(prefix)
+        nbytes = cut.lsn - deletable[0].start.lsn
         self._counters.dropped_bytes += nbytes
         logger.info(
             "%s: %d segments with %d bytes were deleted; the log begins at offset %d, %d events"
             " before it were carried forward",
             self._name,
-            len(gone),
+            len(deletable),
             nbytes,
             cut.offset,
             carried,
@@ -241,7 +246,7 @@ class LogTrimmer:
             raise Conflict("the topic's settings have changed")
 
     async def _carry(self, prefix: Prefix) -> int:
-        """Store again what is alive; how many events."""
+        """Write the prefix's live events as CARRY records, and return their number."""
         carried, nbytes = PendingSet(), 0
         had_space = self._committer.has_space()
         steps = prefix.loads()
@@ -250,7 +255,7 @@ class LogTrimmer:
                 raise Overloaded("the node is shutting down")
             if isinstance(step, Load):
                 if had_space and not self._committer.has_space():
-                    raise Overloaded("the disk has become full meanwhile")
+                    raise Overloaded("the disk filled up while carrying live events forward")
                 await self._write(partial(CarryProposal, step))
                 carried.add_many(step.offsets)
                 nbytes += step.nbytes
@@ -261,42 +266,45 @@ class LogTrimmer:
         return count
 
     def _spare_bytes(self) -> int:
-        """What carrying may use; on a full disk half of what is left, for events must fire meanwhile."""
+        """Return the disk space available for CARRY records.
+
+        On a full disk this is half of the reserve, so that events can still fire.
+        """
         left = self._log.spendable(emergency=True)
         return max(self._log.spendable(emergency=False), left // 2)
 
     async def _write(self, proposal: Callable[[Outcome], Proposal]) -> None:
-        """Have something written; returns when it is on disk."""
-        reply = Future[ChronosError | None]()
-        self._committer.submit(proposal(reply.set))
-        error = await reply.get()
+        """Submit a proposal and wait until it is committed."""
+        future = Future[ChronosError | None]()
+        self._committer.submit(proposal(future.set))
+        error = await future.get()
         if error is not None:
             raise error
 
     def _may_save(self, cut: Point) -> bool:
-        """Whether there is space for a checkpoint; on a full disk an older one will do.
+        """Tell whether there is disk space for a checkpoint.
 
         Raises:
-            Overloaded: there is none, and the views in the store need what is before `cut`.
+            Overloaded: there is no space, and the last checkpoint is older than `cut`.
         """
         has_space = self._committer.has_space()
         if not has_space and self._state.saved_lsn < cut.lsn:
             raise Overloaded("there is no disk space for saving the views")
         return has_space
 
-    async def _forget(self, prefix: Prefix) -> None:
-        """Let the views lose what only a deleted part of the log needed.
+    async def _drop_obsolete(self, prefix: Prefix) -> None:
+        """Drop the view entries that only the deleted segments needed.
 
-        Not a moment before: after a crash a group may begin in that part. Rows that stay, because of a
-        crash here or a full disk, mean nothing.
+        This must follow the deletion: after a crash, a group could still start in those segments.
+        Rows left behind by a crash or a full disk are harmless.
         """
-        # As in views that are computed from what the log still says.
+        # Match the views that a rebuild from the remaining log would give.
         self._state.timers.cancelled.discard_all(prefix.cancels)
         if self._committer.has_space():
             await self._threads.run(self._state.carried.forget, prefix.carries)
 
 
-def _share(segments: Sequence[SegmentInfo], nbytes: int) -> Sequence[SegmentInfo]:
-    """The first of them, at least one and about `nbytes`."""
+def _leading(segments: Sequence[SegmentInfo], nbytes: int) -> Sequence[SegmentInfo]:
+    """Return the leading segments that fit into `nbytes`, and at least one."""
     limit = segments[0].start.lsn + nbytes
     return [s for i, s in enumerate(segments) if i == 0 or s.end.lsn <= limit]

@@ -1,1 +1,1 @@
-"""What is computed from the log, and could be again: `state.py` applies each record to all of it."""
+"""Views: state that is derived from the log and can be rebuilt from it."""

@@ -1,9 +1,8 @@
-"""The dedup index: message id → offset of the event that has it.
+"""The dedup index, which maps message ids to offsets.
 
-An id is known for the dedup window after its publish, and for as long as its event is pending. Ids
-applied since the last checkpoint are in a dict, older ones in LevelDB, which is not even asked for ids
-above all that it has: those that clients make ascend. The window is measured on log timestamps: an
-offset below `floor` was published too long ago to count by itself.
+An id is known for the dedup window after its publish, measured in log time, and for as long as its
+event is pending. Ids applied since the last checkpoint are in memory; older ones are in the store.
+Client-generated ids ascend, so ids above the highest stored one skip the store lookup.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ _OFFSET_BYTES = 8
 
 
 class DedupIndex:
-    """One partition's ids."""
+    """The message ids of one partition."""
 
     def __init__(self, store: KeyValue, is_pending: Callable[[int], bool]) -> None:
         self._store = store
@@ -39,12 +38,12 @@ class DedupIndex:
         return len(self._fresh) + len(self._writing)
 
     def add(self, offsets: Mapping[bytes, int]) -> None:
-        """Take in events by id, stored at these offsets."""
+        """Index new events, given their offsets by id."""
         self._fresh.update(offsets)
         self._highest_fresh = max(self._highest_fresh, max(offsets, default=b""))
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
-        """The offset of each id that is known; None when not one of them was ever seen."""
+        """Look up the offset of each id. Return None instead of a list if all ids are new."""
         lowest = min(ids, default=b"")
         stored = self._store.get_many(ids) if lowest <= self._highest_stored else None
         fresh = lowest <= self._highest_fresh and not self._fresh.keys().isdisjoint(ids)
@@ -54,15 +53,15 @@ class DedupIndex:
         return [self._inside(self._newest(i, raw)) for i, raw in zip(ids, rows, strict=False)]
 
     def last(self, message_id: bytes) -> int | None:
-        """The offset of the last event that had an id, also when it has left the window and is over.
+        """Return the offset of the last event with this id, even outside the dedup window.
 
-        Known until a checkpoint after that has deleted its row.
+        The id is found until a checkpoint deletes its row.
         """
         [raw] = self._store.get_many([message_id])
         return self._newest(message_id, raw)
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """The rows to write; they stay visible here until `end_checkpoint`."""
+        """Return the rows to save. They stay readable in memory until `end_checkpoint`."""
         assert not self._writing
         self._writing, self._fresh = self._fresh, {}
         self._highest_stored = max(self._highest_stored, self._highest_fresh)
@@ -72,14 +71,13 @@ class DedupIndex:
         )
 
     def end_checkpoint(self) -> None:
-        """The rows of `begin_checkpoint` are in the store."""
+        """Free the ids that the checkpoint has saved."""
         self._writing = {}
 
     def obsolete(self, rows: Sequence[tuple[bytes, int]]) -> list[bytes]:
-        """Of ids and offsets that are to be forgotten, the ids whose rows the running checkpoint deletes.
+        """Return the ids to delete among expired (id, offset) pairs.
 
-        A later event may have taken an id over: in the store already, or in what is being written
-        with the deletions, and before them.
+        An id is kept if a later event has reused it, in the store or in the running checkpoint.
         """
         stored = self._store.get_many([message_id for message_id, _ in rows])
         return [
@@ -89,7 +87,6 @@ class DedupIndex:
         ]
 
     def _is_writing(self, ids: Sequence[bytes]) -> bool:
-        """Whether the running checkpoint writes one of these."""
         return not self._writing.keys().isdisjoint(ids)
 
     def _newest(self, message_id: bytes, raw: bytes | None) -> int | None:
@@ -97,7 +94,7 @@ class DedupIndex:
         return self._saved(message_id, raw) if offset is None else offset
 
     def _saved(self, message_id: bytes, raw: bytes | None) -> int | None:
-        """The offset that the store has, or will have, when it has `raw` now."""
+        """Return an id's offset after the running checkpoint, given its stored value `raw`."""
         offset = self._writing.get(message_id)
         if offset is None and raw is not None:
             return int.from_bytes(raw, "little")

@@ -1,9 +1,9 @@
-"""Which ids may be forgotten: of events that have left the dedup window and are not pending any more.
+"""Expiry of message ids whose events have left the dedup window and are no longer pending.
 
-Most are forgotten when the window passes their record. An event that is pending then keeps its id, and
-is noted here when it ends. Rows go with the next checkpoint or right after it, and the log is read for
-them by the thread that writes it. The window may pass any number at once, as when a week after a large
-import the first event comes: then some go with each checkpoint, for what comes meanwhile waits in memory.
+Most ids expire when the window passes their record. A pending event keeps its id until it fires or
+is cancelled. The checkpoint thread reads the expired ids from the log and deletes their rows. A
+large backlog is spread over several checkpoints, because new ids accumulate in memory while one
+runs.
 """
 
 from __future__ import annotations
@@ -25,33 +25,33 @@ from chronosdb.node.partition.views.timers import Timers
 from chronosdb.sched import PendingSet
 from chronosdb.wal import Record
 
-#: Ended events are read this much at a time.
+#: Bytes of ended events read at a time.
 _READ_BYTES: Final = 4 * 1024 * 1024
-#: So many are looked up at a time: each takes 200 bytes until it is forgotten.
-_LOOKED_UP: Final = 10_000
-#: What a checkpoint forgets besides as many as came since the last: some seconds' work.
+#: Ids looked up per batch; each takes about 200 bytes.
+_LOOKUP_BATCH: Final = 10_000
+#: Ids expired per checkpoint beyond the number added since the last: a few seconds of work.
 _BACKLOG: Final = 1 << 18
 
 
 class Place(NamedTuple):
-    """Between two records."""
+    """A boundary between two log records."""
 
     lsn: int
-    #: Of the next event.
+    #: The offset of the next event.
     offset: int
 
 
 class ExpiredIds(NamedTuple):
     """The ids that a checkpoint deletes. Both are read from the log when iterated."""
 
-    #: Of events that had left the window before they ended: nothing will tell of them again.
+    #: Ids of events that ended after leaving the window. A later scan would not find them.
     ended: Iterator[bytes]
-    #: Of events that have left the window since the last checkpoint: any number of them.
+    #: Ids of events that have left the window since the last checkpoint.
     passed: Iterator[bytes]
 
 
 class DedupExpiry:
-    """One partition's."""
+    """Selects the message ids that each checkpoint of a partition deletes."""
 
     def __init__(
         self, index: EventIndex, dedup: DedupIndex, timers: Timers, carried: CarryIndex
@@ -64,21 +64,18 @@ class DedupExpiry:
         self.begin_at(Place(0, 0))
 
     def begin_at(self, place: Place) -> None:
-        """Ids of events before `place` have been forgotten, but for pending ones.
-
-        Those of what the log has lost as well: nothing tells them any more. Views may be older than that.
-        """
+        """Resume id expiry at `place`, or at the start of the log if that is later."""
         start = self._log.segments()[0].start
-        #: Invariant: never falls. An event before it has a row only while it is pending, or is noted, or
-        #: when a power cut took back the checkpoint that deleted it: such a row means nothing.
+        #: Invariant: never decreases. An earlier event has a row only if it is pending or in
+        #: `_ended`, or if a power cut undid the deletion, which is harmless.
         self.reached = max(place, Place(start.lsn, start.offset))
-        #: Offsets before `reached` that were pending until they ended, since the last checkpoint began.
+        #: Offsets before `reached` that fired or were cancelled since the last checkpoint.
         self._ended: list[Int64s] = []
-        #: The end of the log when that was.
+        #: The log's end offset at the last checkpoint.
         self._seen = self._log.next_offset
 
     def end(self, offsets: Int64s) -> None:
-        """These are about to be pending no more."""
+        """Track events that fire or are cancelled. Call this while they are still pending."""
         late = offsets[offsets < self.reached.offset]
         mask = self._timers.pending.filter(late)
         late = late if mask is None else late[mask]
@@ -86,9 +83,9 @@ class DedupExpiry:
             self._ended.append(late)
 
     def begin_checkpoint(self, window: Place) -> ExpiredIds:
-        """The ids to delete, now that the dedup window begins at `window`."""
+        """Return the ids to delete, given that the dedup window starts at `window`."""
         ended, self._ended = self._ended, []
-        # A window that was made longer begins before what was forgotten already.
+        # A lengthened window can start before ids that have already expired.
         start, self.reached = self.reached, max(self.reached, self._within_reach(window))
         kept = self._timers.pending.between(start.offset, self.reached.offset)
         return ExpiredIds(
@@ -96,7 +93,7 @@ class DedupExpiry:
         )
 
     def _within_reach(self, window: Place) -> Place:
-        """As far towards the window as one checkpoint gets, at least the next record."""
+        """Return how far towards `window` one checkpoint expires ids: at least one record."""
         first = max(self.reached.offset, self._log.segments()[0].start.offset)
         last = first + _BACKLOG + self._log.next_offset - self._seen
         self._seen = self._log.next_offset
@@ -108,17 +105,19 @@ class DedupExpiry:
     def _ended_ids(self, ended: list[Int64s]) -> Iterator[bytes]:
         if ended:
             offsets = np.sort(np.concatenate(ended))
-            for first in range(0, len(offsets), _LOOKED_UP):
-                yield from self._dedup.obsolete(self._noted(offsets[first : first + _LOOKED_UP]))
+            for first in range(0, len(offsets), _LOOKUP_BATCH):
+                yield from self._dedup.obsolete(
+                    self._read_ids(offsets[first : first + _LOOKUP_BATCH])
+                )
 
     def _passed_ids(self, start_lsn: int, stop_lsn: int, kept: PendingSet) -> Iterator[bytes]:
         for record in self._log.scan(max(start_lsn, self._log.start_lsn), stop_lsn):
             if record.kind == Kind.PUBLISH:
                 yield from self._dedup.obsolete(_rows(record, kept))
 
-    def _noted(self, offsets: Int64s) -> list[tuple[bytes, int]]:
-        """Ids and offsets of ended events."""
-        # Retention may have deleted a cancelled event. Its row then stays, and means nothing.
+    def _read_ids(self, offsets: Int64s) -> list[tuple[bytes, int]]:
+        """Read the (id, offset) pairs of the events at `offsets`."""
+        # Retention may have deleted a cancelled event. Its row then stays, harmlessly.
         reader = EventReader(self._log, self._carried, skip_lost=True)
         ids: list[bytes] = []
         while len(ids) < len(offsets):
@@ -128,6 +127,6 @@ class DedupExpiry:
 
 
 def _rows(record: Record, kept: PendingSet) -> list[tuple[bytes, int]]:
-    """Ids and offsets of a record's events, without those in `kept`."""
+    """Return the (id, offset) pairs of a record's events, except offsets in `kept`."""
     rows = list(zip(records.read_batch(record).ids(), range(record.offset, 2**63), strict=False))
     return [row for row in rows if row[1] not in kept] if len(kept) else rows

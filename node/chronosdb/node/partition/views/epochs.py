@@ -1,9 +1,9 @@
-"""Which leader wrote which part of a log, and up to where two logs agree (pure).
+"""Leader epoch history, and finding the common prefix of two logs. No I/O.
 
-Every record carries the epoch of the leader that wrote it, a leader writes its records one after the
-other, and each epoch has one leader. So two logs that both hold records of an epoch are equal up to
-where the first of them leaves it. Only an undetected rollback of a node can issue an epoch twice; a
-fingerprint of each epoch's first record exposes that.
+Every record carries its leader's epoch, and each epoch has one leader, which appends in order. Two
+logs that share an epoch are therefore equal up to the earlier end of that epoch. Only an undetected
+rollback of a node can issue an epoch twice; a fingerprint of each epoch's first record exposes
+that.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from chronosdb.wal.crc import crc32c
 
 
 class EpochStart(NamedTuple):
-    """A leader's part of a log."""
+    """The start of a leader epoch in a log."""
 
     epoch: int
-    #: Of the first record of this epoch that the log holds.
+    #: The LSN of the epoch's first stored record.
     lsn: int
 
 
 class EpochHistory:
-    """The reigns of one log, oldest first."""
+    """The leader epochs of one log, oldest first."""
 
     def __init__(self, epoch_starts: Iterable[tuple[int, int]] = ()) -> None:
         #: Invariant: epochs and lsns ascend strictly.
-        self.epoch_starts = [EpochStart(*reign) for reign in epoch_starts]
+        self.epoch_starts = [EpochStart(*start) for start in epoch_starts]
         #: By epoch; known for the newest ones.
         self.fingerprints: dict[int, int] = {}
 
@@ -39,7 +39,7 @@ class EpochHistory:
         return self.epoch_starts[-1].epoch if self.epoch_starts else 0
 
     def note(self, epoch: int, lsn: int) -> None:
-        """A record of `epoch` was written at `lsn`, the end of the log."""
+        """Track a record of `epoch` that was appended at `lsn`."""
         if epoch != self.last:
             assert epoch > self.last, (epoch, self.last)
             self.epoch_starts.append(EpochStart(epoch, lsn))
@@ -51,26 +51,25 @@ class EpochHistory:
             self.fingerprints[record.epoch] = fingerprint(record)
 
     def truncate(self, lsn: int) -> None:
-        """The log ends at `lsn` from now on."""
+        """Drop the epochs that start at or after `lsn`."""
         while self.epoch_starts and self.epoch_starts[-1].lsn >= lsn:
             self.fingerprints.pop(self.epoch_starts.pop().epoch, None)
 
     def begin_at(self, lsn: int) -> None:
-        """The log begins at `lsn` from now on."""
-        gone = bisect_right(self.epoch_starts, lsn, key=lambda reign: reign.lsn) - 1
+        """Drop the epochs that end at or before `lsn`, the new start of the log."""
+        gone = bisect_right(self.epoch_starts, lsn, key=lambda start: start.lsn) - 1
         if gone > 0:
-            for reign in self.epoch_starts[:gone]:
-                self.fingerprints.pop(reign.epoch, None)
+            for start in self.epoch_starts[:gone]:
+                self.fingerprints.pop(start.epoch, None)
             del self.epoch_starts[:gone]
 
     def clear(self) -> None:
-        """There are no records."""
         self.epoch_starts.clear()
         self.fingerprints.clear()
 
 
 class Extent(NamedTuple):
-    """What must be known of a log to compare it with another."""
+    """A log's bounds and epochs, used to compare it with another replica's log."""
 
     start_lsn: int
     end_lsn: int
@@ -84,7 +83,7 @@ def fingerprint(record: Record) -> int:
 
 
 def before_fork(leader: Extent, follower: Extent) -> Extent:
-    """Return the follower's log up to the first epoch that the two logs know as different ones."""
+    """Return the follower's log up to the first epoch whose start differs from the leader's."""
     starts = dict(leader.epoch_starts)
     for number, (epoch, lsn) in enumerate(follower.epoch_starts):
         if epoch in starts and _is_whole(leader, starts[epoch]) and _is_whole(follower, lsn):
@@ -100,20 +99,20 @@ def _is_whole(log: Extent, lsn: int) -> bool:
 
 
 def common_prefix_end(leader: Extent, follower: Extent) -> int | None:
-    """Up to which lsn the follower's log is the leader's too.
+    """Return the LSN up to which the follower's log matches the leader's.
 
-    None: nowhere; the follower has to begin anew.
+    None means that the follower must discard its log.
     """
     ends = _ends(leader)
     for epoch, end_lsn in reversed(_ends(follower).items()):
         if epoch in ends:
             return min(ends[epoch], end_lsn)
-    # It has nothing of the leader's. But a log begins where all before was committed: there it may stay.
+    # No shared epoch. All records before a log's start were committed, so it can resume there.
     lsn = follower.start_lsn
     return lsn if leader.start_lsn <= lsn <= leader.end_lsn else None
 
 
 def _ends(log: Extent) -> dict[int, int]:
-    """Where each reign ends, oldest first."""
+    """Return the end LSN of each epoch, oldest first."""
     stops = [*(lsn for _, lsn in log.epoch_starts), log.end_lsn][1:]
     return {epoch: stop for (epoch, _), stop in zip(log.epoch_starts, stops, strict=True)}

@@ -1,4 +1,4 @@
-"""Where a stored event stands: pending, fired or cancelled."""
+"""The state of a stored event: pending, fired or cancelled."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from chronosdb.node.partition.views.timers import Timers
 
 
 class EventState(StrEnum):
-    """One of these at any time; the last two are for ever."""
+    """The state of an event. FIRED and CANCELLED are final."""
 
     PENDING = "pending"
     FIRED = "fired"
@@ -16,7 +16,7 @@ class EventState(StrEnum):
 
 
 def event_state(timers: Timers, offset: int) -> EventState:
-    """Where the event at `offset`, which is in the log, stands."""
+    """Return the state of the stored event at `offset`."""
     if offset in timers.pending:
         return EventState.PENDING
     return EventState.CANCELLED if offset in timers.cancelled else EventState.FIRED

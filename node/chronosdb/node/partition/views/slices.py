@@ -1,8 +1,8 @@
-"""The timers of a partition in order of time: rows of the store, and what came since the last checkpoint.
+"""A partition's timers ordered by time, in the store and in memory since the last checkpoint.
 
-Time is cut into slices. A checkpoint writes one row for each slice in which something new is due, so
-that what is due soon can be read without the rest. Nothing is ever taken out of a row: who reads one
-passes over what is not pending any more, and a slice goes as a whole when its time is over.
+Time is divided into slices. A checkpoint writes one row per slice that has new timers, so that the
+next timers can be read without the rest. Rows are immutable: readers skip timers that are no longer
+pending, and a slice is deleted whole once all its timers have fired.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ _SLICE_BITS: Final = 14
 _ROW_KEY: Final = struct.Struct(">QQ")
 _ROWS: Final = b"row:"
 _ROWS_END: Final = b"row;"
-#: A slice of very many is read again for each part that is taken of it: for at most so many parts.
+#: A large slice is reread for each part loaded from it, so the number of parts is limited.
 _PARTS_MAX: Final = 8
-#: Timers shown at a time.
-_SHOWN: Final = 4096
+#: Timers listed per batch.
+_LIST_BATCH: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Portion:
-    """Timers of rows of the store, from `start_ms` up to but not including `end_ms`; None: all."""
+    """Stored timers due in [start_ms, end_ms). An `end_ms` of None means no upper bound."""
 
     due: Due
     start_ms: int
     end_ms: int | None
 
     def parts(self, size: int) -> list[Portion]:
-        """The same in turn, each of about `size`; all of one millisecond stay together."""
+        """Split into consecutive parts of about `size` timers, never within a millisecond."""
         if self.due.size <= size:
             return [self]
         due = _by_time(self.due)
@@ -61,17 +61,20 @@ class Portion:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What slices hold from `start_ms` to before `stop_ms`: still the same while a thread reads it."""
+    """A view of the timers due in [start_ms, stop_ms), which a worker thread can read."""
 
     store: KeyValue
     start_ms: int
     stop_ms: int
-    #: What is in no row, or in rows of the checkpoint `hidden_lsn`, which is being written.
+    #: Timers in memory, including those that the checkpoint at `hidden_lsn` is writing.
     recent: Sequence[Due]
     hidden_lsn: int | None
 
     def first(self, wanted: int) -> Portion:
-        """Up to when about `wanted` timers are due, recent ones counted; of these, those in rows."""
+        """Return the stored timers of the earliest time range with about `wanted` timers.
+
+        In-memory timers count towards `wanted` but are not returned.
+        """
         rows: list[bytes] = []
         count = 0
         end_ms: int | None = None
@@ -88,53 +91,52 @@ class View:
         dues_ms = np.concatenate([stored.due_ms, *(run.due_ms for run in recent)])
         wanted = max(wanted, count // _PARTS_MAX)
         if len(dues_ms) > wanted:
-            # All of one millisecond stay together.
+            # Never split within a millisecond.
             end_ms = max(int(np.partition(dues_ms, wanted)[wanted]), int(dues_ms.min()) + 1)
             stored = stored.where(stored.due_ms < end_ms)
         return Portion(stored, self.start_ms, end_ms)
 
     def _slices(self) -> Iterator[tuple[int, list[bytes]]]:
-        """The rows of each slice that has any."""
+        """Yield the number and rows of each non-empty time slice."""
         bounds = _row_key(_slice(self.start_ms), 0), _row_key(_slice(self.stop_ms - 1) + 1, 0)
-        for number, rows in groupby(self.store.scan(*bounds), lambda row: _row_place(row[0])[0]):
-            # Those of the running checkpoint may be in the store already: they are in memory still.
-            yield number, [row for key, row in rows if _row_place(key)[1] != self.hidden_lsn]
+        for number, rows in groupby(self.store.scan(*bounds), lambda row: _parse_key(row[0])[0]):
+            # Skip rows of the running checkpoint: their timers are still in memory.
+            yield number, [row for key, row in rows if _parse_key(key)[1] != self.hidden_lsn]
 
 
 class Slices:
-    """All timers that are not over, and some that are."""
+    """All pending timers by time slice, plus stale ones that readers must skip."""
 
     def __init__(self, store: KeyValue) -> None:
         self._store = store
         self.clear()
 
     def clear(self) -> None:
-        """Hold nothing in memory."""
-        #: Since the last checkpoint began: about `checkpoint_bytes` of log bound them.
+        """Drop the in-memory timers."""
+        #: Added since the last checkpoint began; bounded by about `checkpoint_bytes` of log.
         self._unsaved = _Runs()
-        #: What the running checkpoint is writing, and its lsn: rows of that are not looked at meanwhile.
+        #: The timers and LSN of the running checkpoint, whose rows readers skip.
         self._saving = _Runs()
         self._saving_lsn: int | None = None
 
     def add(self, due: Due) -> None:
-        """Take in timers."""
         self._unsaved.add(due)
 
     def recent(self, start_ms: int, stop_ms: int) -> list[Due]:
-        """Timers due in [start_ms, stop_ms) of which no row is looked at yet."""
+        """Return the in-memory timers due in [start_ms, stop_ms)."""
         runs = [*self._saving.ordered(), *self._unsaved.ordered()]
         return [_until(_since(run, start_ms), stop_ms) for run in runs]
 
     def view(self, start_ms: int, stop_ms: int = NEVER_MS) -> View:
-        """What there is from `start_ms` to before `stop_ms`."""
+        """Return a view of the timers due in [start_ms, stop_ms)."""
         recent = self.recent(start_ms, stop_ms)
         return View(self._store, start_ms, stop_ms, recent, self._saving_lsn)
 
     def between(self, start_ms: int, end_ms: int) -> Iterator[Due]:
-        """What is due in [start_ms, end_ms), some at a time; each as it is when it is asked for."""
+        """Yield the timers due in [start_ms, end_ms), reading each batch on demand."""
         next_ms: int | None = start_ms
         while next_ms is not None and next_ms < end_ms:
-            portion = self.view(next_ms, end_ms).first(_SHOWN)
+            portion = self.view(next_ms, end_ms).first(_LIST_BATCH)
             stop_ms = end_ms if portion.end_ms is None else min(portion.end_ms, end_ms)
             yield joined([portion.due, *self.recent(next_ms, stop_ms)])
             next_ms = portion.end_ms
@@ -151,7 +153,7 @@ class Slices:
         Blocks; any thread may call it.
 
         Raises:
-            ViewsDamaged: a row cannot be decoded, or has a timer of another slice.
+            ViewsCorrupt: a row cannot be decoded, or has a timer of another slice.
         """
         rows: list[Due] = []
         numbers: list[int] = []
@@ -161,7 +163,7 @@ class Slices:
                 next_key = row_key
                 break
             try:
-                numbers.append(_row_place(row_key)[0])
+                numbers.append(_parse_key(row_key)[0])
                 rows.append(timer_row.unpacked(row))
             except (struct.error, TypeError, ValueError) as error:
                 raise ViewsCorrupt(f"a row of timers cannot be decoded: {error}") from error
@@ -173,24 +175,24 @@ class Slices:
         return [due], next_key
 
     def begin_checkpoint(self, lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
-        """The rows to write; those due before `since_ms` are over. To be iterated by any thread."""
+        """Return the rows to save, omitting timers before `since_ms`. Any thread may iterate."""
         assert not self._saving
         self._saving, self._unsaved = self._unsaved, _Runs()
         self._saving_lsn = lsn if self._saving else None
         return _rows(self._saving.parts(), lsn, since_ms)
 
     def end_checkpoint(self) -> None:
-        """The rows of `begin_checkpoint` are in the store."""
+        """Free the timers that the checkpoint has saved."""
         self._saving = _Runs()
         self._saving_lsn = None
 
 
 class _Runs:
-    """Timers in memory, put in order when somebody asks for them."""
+    """In-memory timers, sorted on demand."""
 
     def __init__(self) -> None:
         self._added: list[Due] = []
-        # Invariant: by time, and each was more than twice as long as the next when that one came.
+        # Invariant: each run is sorted by time and more than twice as long as the next.
         self._runs: list[Due] = []
 
     def __bool__(self) -> bool:
@@ -200,11 +202,11 @@ class _Runs:
         self._added.append(due)
 
     def parts(self) -> list[Due]:
-        """All of them, as they lie."""
+        """Return all timers without sorting them."""
         return [*self._runs, *self._added]
 
     def ordered(self) -> list[Due]:
-        """All of them, in a few runs by time."""
+        """Return all timers as a few runs, each sorted by time."""
         if self._added:
             run = _by_time(joined(self._added))
             self._added.clear()
@@ -215,12 +217,12 @@ class _Runs:
 
 
 def stale_rows(before_ms: int | None) -> tuple[bytes, bytes]:
-    """The key range of rows in which all is due before this time; None: of all rows."""
+    """Return the key range of rows entirely due before `before_ms`, or of all rows if None."""
     return _ROWS, _ROWS_END if before_ms is None else _row_key(_slice(before_ms), 0)
 
 
 def _rows(parts: list[Due], lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
-    """One row per slice."""
+    """Encode the timers due from `since_ms` on as one row per time slice."""
     due = joined(parts)
     due = due.where(due.due_ms >= since_ms)
     slices = np.maximum(due.due_ms, 0) >> _SLICE_BITS
@@ -254,8 +256,8 @@ def _row_key(number: int, lsn: int) -> bytes:
     return _ROWS + _ROW_KEY.pack(number, lsn)
 
 
-def _row_place(key: bytes) -> tuple[int, int]:
-    """The slice of a row and the lsn of its checkpoint."""
+def _parse_key(key: bytes) -> tuple[int, int]:
+    """Decode a row key into its slice number and checkpoint LSN."""
     number, lsn = _ROW_KEY.unpack(key[len(_ROWS) :])
     return number, lsn
 

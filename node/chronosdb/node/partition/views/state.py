@@ -1,9 +1,9 @@
-"""A partition as a deterministic state machine over its log (design §3).
+"""A partition as a deterministic state machine over its log.
 
-`apply` is the only way state changes, in service and in recovery alike. All of it is views: each can
-be thrown away and computed again from the log. A checkpoint writes them to LevelDB in one batch with
-the log position they have applied; on open the tail is re-applied from there, and on any doubt the
-views are rebuilt from the first record.
+State changes only through `apply`, both in service and in recovery. All state consists of views
+that can be rebuilt from the log. A checkpoint saves them in one batch with the LSN they have
+applied. Recovery replays the log from there, or from the first record if the checkpoint is
+unusable.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from chronosdb.wal import KeyValue, Log, Record
 logger = logging.getLogger(__name__)
 
 _META_KEY: Final = b"meta"
-_FORGOTTEN_KEY: Final = b"forgotten"
+_EXPIRED_KEY: Final = b"forgotten"
 _AGE_KEY: Final = b"age"
 _GROUPS: Final = b"group:"
 _IDS: Final = b"id:"
 _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
 _SAVE_EVERY: Final = 16 * 1024 * 1024
-#: Raised whenever the layout of the views changes: older ones are then rebuilt.
+#: Increment when the layout of the views changes; older views are then rebuilt.
 _VIEWS_VERSION: Final = 10
 #: A batch is in memory until it is written, about 100 bytes for an id.
 _DELETES_PER_BATCH: Final = 10_000
@@ -69,17 +69,17 @@ _decode_group: Final = msgspec.msgpack.Decoder(GroupSnapshot).decode
 
 @dataclass(slots=True)
 class GroupState:
-    """A group's durable progress in one partition; a group that begins again gets a new one."""
+    """A group's durable progress in one partition. A reset replaces the object."""
 
     #: Settled positions. Invariant (I7): never goes back, except by a GROUP record (reset).
     cursor: Cursor
     #: Failed deliveries to try again. Invariant: none of them is settled.
     retries: RetryTable = field(default_factory=RetryTable)
-    #: Log time at which it began, or began again: tells its successive lives apart.
+    #: Log time of the creation or last reset, which identifies the group's incarnation.
     since_ms: int = 0
 
     def settle(self, start: int, stop: int) -> None:
-        """Positions `start` … `stop` - 1 need no more deliveries."""
+        """Mark positions `start` … `stop` - 1 as settled, and drop their retries."""
         self.cursor.settle(start, stop)
         self.retries.drop(start, stop)
 
@@ -89,24 +89,23 @@ class GroupState:
         self.retries.update(rows.compress(is_open))
 
     def copy(self) -> GroupState:
-        """As it is now."""
         return GroupState(self.cursor.copy(), RetryTable(self.retries), self.since_ms)
 
     def snapshot(self, name: str) -> GroupSnapshot:
-        """All of it, to be written."""
+        """Encode the group's state for a GROUPS record or a checkpoint."""
         rows = self.retries.rows()
         return GroupSnapshot(records.retries(name, rows), self.cursor.to_bytes(), self.since_ms)
 
     @classmethod
     def of(cls, written: GroupSnapshot) -> GroupState:
-        """What `snapshot` wrote. Raises CorruptStateError."""
+        """Restore a group from a snapshot. Raises CorruptStateError."""
         retries = RetryTable()
         retries.update(written.retries.packed)
         return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms)
 
 
 class PartitionState:
-    """Everything a partition knows, computed from its log up to `applied_lsn`."""
+    """A partition's state, computed from its log up to `applied_lsn`."""
 
     def __init__(
         self,
@@ -123,12 +122,12 @@ class PartitionState:
         self.dedup = DedupIndex(store.namespaced(_IDS), lambda o: o in self.timers.pending)
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.index = EventIndex(log)
-        self._forgetting = DedupExpiry(self.index, self.dedup, self.timers, self.carried)
+        self._dedup_expiry = DedupExpiry(self.index, self.dedup, self.timers, self.carried)
         self.groups: dict[str, GroupState] = {}
-        #: Groups that ended since the last checkpoint began; rows of them may be in the store.
+        #: Groups deleted since the last checkpoint began; the store may still have their rows.
         self._ended: set[str] = set()
         self.epoch = 0
-        #: Whose records they are, up to `applied_lsn`.
+        #: Leader epochs up to `applied_lsn`.
         self.epochs = EpochHistory()
         #: Time of the last record applied.
         self.applied_ms = 0
@@ -137,17 +136,17 @@ class PartitionState:
         #: The offset of the next event there; None until a record has been applied.
         self._applied_offset: int | None = None
         self.age = LogAge()
-        #: The end of the last GROUPS record. What was deleted of the log, or is about to be, had been
-        #: said again by then, as far as it was alive.
+        #: The end of the last GROUPS record. The live state of all segments that are deleted, or
+        #: about to be, was rewritten before this LSN.
         self.rewritten_lsn = 0
         #: The lsn that the last checkpoint in the store has applied.
         self.saved_lsn = 0
         #: Whether `recover` had to begin with the first record.
         self.is_rebuilt = False
-        #: None until the window was set: nothing is forgotten before that.
+        #: No ids expire until `slide_window` sets this.
         self._window_ms: int | None = None
-        #: Positions below this may be deleted at any time: a group begins here at the earliest.
-        #: Invariant: never falls, and no group has an unsettled position below it.
+        #: The earliest position at which a group can start; lower ones may be deleted at any time.
+        #: Invariant: never decreases, and no group has an unsettled position below it.
         self.first_position = log.segments()[0].start.position
 
     def apply(
@@ -156,9 +155,9 @@ class PartitionState:
         value: Stored | Fired | None = None,
         ids: Mapping[bytes, int] | None = None,
     ) -> None:
-        """Take in the next record.
+        """Apply the next log record.
 
-        `value` is its decoded form, `ids` the offsets by id of what it publishes, where the caller has them.
+        To avoid decoding it again, pass its decoded `value` and its events' offsets by id.
         """
         assert self.applied_lsn <= record.lsn, (self.applied_lsn, record.lsn)
         if record.epoch > self.epoch:
@@ -177,7 +176,10 @@ class PartitionState:
         self._applied_offset = record.offset + record.offsets
 
     def _apply_to_groups(self, record: Record) -> None:
-        """A group that is not known began in what has been deleted: a GROUPS record will tell."""
+        """Apply a consumer group record.
+
+        An unknown group was created in a deleted segment; a later GROUPS record restores it.
+        """
         match record.kind:
             case Kind.SETTLE:
                 body = records.read_settle(record)
@@ -191,11 +193,11 @@ class PartitionState:
             case Kind.GROUP:
                 self._apply_group(records.read_group(record), record.ts_ms)
             case Kind.GROUPS:
-                self._learn_groups(records.read_groups(record))
+                self._restore_groups(records.read_groups(record))
                 self.rewritten_lsn = record.next_lsn
 
-    def _learn_groups(self, written: Iterable[GroupSnapshot]) -> None:
-        """Those that are known are as it is written: everything before was applied."""
+    def _restore_groups(self, written: Iterable[GroupSnapshot]) -> None:
+        """Restore unknown groups from a snapshot. Known groups already match it."""
         for one in written:
             if one.retries.group not in self.groups:
                 self.groups[one.retries.group] = GroupState.of(one)
@@ -204,7 +206,7 @@ class PartitionState:
         match record.kind:
             case Kind.CANCEL:
                 offsets = records.read_cancel(record)
-                self._forgetting.end(offsets)
+                self._dedup_expiry.end(offsets)
                 self.timers.cancel(offsets)
             case Kind.MOVE:
                 self.timers.move(records.read_due(record))
@@ -223,7 +225,7 @@ class PartitionState:
             self.groups[body.group] = GroupState(Cursor(body.start), since_ms=ts_ms)
 
     def _apply_carry(self, carry: Carry) -> None:
-        """Only who computes the views from a log without its oldest part learns of events here."""
+        """Index a CARRY record. During a rebuild, also restore its pending events."""
         self.carried.add(carry)
         offsets = carry.offsets[carry.pending]
         known = self.timers.pending.filter(offsets)
@@ -236,10 +238,10 @@ class PartitionState:
         self.timers.restore(Due(carry.due_ms[new], carry.offsets[new]), published[new])
 
     def recover(self, committed_lsn: int | None = None, save_every: int = _SAVE_EVERY) -> int:
-        """Bring the views up to the end of the log; returns how many records were applied.
+        """Load the last checkpoint, replay the log, and return the number of records applied.
 
-        Of a log that may be overruled they go only as far as is known to be committed. They are saved
-        whenever `save_every` bytes were applied: neither all ids nor all timers are ever in memory.
+        A replica stops at `committed_lsn`, because later records may be truncated. A checkpoint
+        every `save_every` bytes bounds the ids and timers in memory.
         """
         try:
             loaded = self._load()
@@ -248,7 +250,7 @@ class PartitionState:
             loaded = False
         self.is_rebuilt = not loaded
         if not loaded:
-            self._forget()
+            self._reset()
         end_lsn = self._log.end_lsn if committed_lsn is None else committed_lsn
         count = 0
         unsaved_lsn = self.applied_lsn
@@ -265,7 +267,7 @@ class PartitionState:
         return count
 
     def _save(self) -> None:
-        """A checkpoint, now: nobody else is at work yet."""
+        """Write a checkpoint synchronously. Only safe during recovery."""
         self.timers.place()
         checkpoint = self.begin_checkpoint()
         checkpoint.write()
@@ -273,8 +275,8 @@ class PartitionState:
 
     @property
     def dedup_expired_lsn(self) -> int:
-        """Ids of events below this are forgotten, but for pending ones; if not yet, by the running checkpoint."""
-        return self._forgetting.reached.lsn
+        """The LSN below which only pending events keep their ids, after the running checkpoint."""
+        return self._dedup_expiry.reached.lsn
 
     def observe_time(self, now_ms: int, monotonic_ms: int) -> None:
         """Bring `age` up to date; `window_at` relies on it."""
@@ -283,7 +285,7 @@ class PartitionState:
         self.age.observe(now_ms, monotonic_ms, self.applied_ms, applied)
 
     def window_at(self, log_ms: int, window_ms: int) -> Place:
-        """Where a dedup window of this length begins at this log time."""
+        """Return the start of a dedup window of `window_ms` at log time `log_ms`."""
         since_ms = self.age.credible(log_ms) - window_ms
         first = first_since(self._log, since_ms)
         if first is None:
@@ -291,23 +293,23 @@ class PartitionState:
         return max(Place(first.lsn, first.offset), self.age.older_than(window_ms))
 
     def slide_window(self, log_ms: int, window_ms: int) -> None:
-        """Ids from before the window may be used again now, unless they are pending.
+        """Advance the dedup window, so that older ids can be reused unless they are pending.
 
-        What is decided at `log_ms` is written with that time. But nothing need be written, and the
-        clock may be set back: for good they are forgotten only by the time of the last record.
+        No record may be written at `log_ms`, and the clock may step back. Rows are therefore only
+        deleted by checkpoints, which use the time of the last applied record.
         """
         self._window_ms = window_ms
         self.dedup.floor = self.window_at(log_ms, window_ms).offset
         self._log.release_files()
 
     def begin_checkpoint(self) -> Checkpoint:
-        """A consistent picture of the views, ready to be written by another thread."""
+        """Take a consistent snapshot of the views, for another thread to write."""
         window = Place(0, 0)
         if self._window_ms is not None:
-            # Not by the log's end, which another leader may overrule.
+            # Use applied records only: another leader may truncate the rest.
             window = self.window_at(self.applied_ms, self._window_ms)
-        forgotten = self._forgetting.begin_checkpoint(window)
-        reached = self._forgetting.reached
+        forgotten = self._dedup_expiry.begin_checkpoint(window)
+        reached = self._dedup_expiry.reached
         self.epochs.begin_at(self._log.start_lsn)
         meta = _Meta(
             _VIEWS_VERSION,
@@ -329,7 +331,7 @@ class PartitionState:
         )
         stale = [
             (_TIMERS + low, _TIMERS + high)
-            for low, high in (self.timers.stale_rows(), self.timers.unasked_rows(reached.offset))
+            for low, high in (self.timers.stale_rows(), self.timers.ended_rows(reached.offset))
         ]
         ended = [_GROUPS + name.encode() for name in self._ended - self.groups.keys()]
         self._ended.clear()
@@ -344,7 +346,7 @@ class PartitionState:
         )
 
     def end_checkpoint(self, checkpoint: Checkpoint) -> None:
-        """The checkpoint is in the store."""
+        """Mark a checkpoint as saved, and free its in-memory entries."""
         self.dedup.end_checkpoint()
         self.timers.end_checkpoint()
         self.carried.end_checkpoint()
@@ -353,7 +355,7 @@ class PartitionState:
 
     def _apply_events(self, value: Stored | Fired, ids: Mapping[bytes, int] | None) -> None:
         if isinstance(value, Fired):
-            self._forgetting.end(value.due.offsets)
+            self._dedup_expiry.end(value.due.offsets)
             self.timers.fire(value.due.offsets)
         else:
             self.dedup.add(value.ids() if ids is None else ids)
@@ -365,7 +367,7 @@ class PartitionState:
         if meta is None or meta.version != _VIEWS_VERSION or meta.log_id != self._log_id:
             return False
         if not self._log.start_lsn <= meta.applied_lsn <= self._log.end_lsn:
-            # The log lost what these views have seen (fsync mode `periodic` and a power cut).
+            # The views are ahead of the log: a power cut with fsync mode `periodic`.
             return False
         checkpoint_chain.verify(self._store)
         self.applied_lsn = self.saved_lsn = meta.applied_lsn
@@ -373,8 +375,8 @@ class PartitionState:
         self.rewritten_lsn = meta.rewritten_lsn
         self.epochs = EpochHistory(meta.epoch_starts)
         self.applied_ms = meta.applied_ms
-        forgotten = self._store.get(_FORGOTTEN_KEY)
-        self._forgetting.begin_at(Place(0, 0) if forgotten is None else _decode_place(forgotten))
+        forgotten = self._store.get(_EXPIRED_KEY)
+        self._dedup_expiry.begin_at(Place(0, 0) if forgotten is None else _decode_place(forgotten))
         self.age = LogAge(self._store.get(_AGE_KEY))
         self.timers.load()
         for key, raw in self._store.scan(_GROUPS, _GROUPS[:-1] + b";"):
@@ -382,26 +384,26 @@ class PartitionState:
             self.groups[key[len(_GROUPS) :].decode()] = GroupState.of(saved)
         return True
 
-    def _forget(self) -> None:
-        """Begin again with nothing, in memory and in the store."""
+    def _reset(self) -> None:
+        """Discard all views, in memory and in the store."""
         if self._store.get(_META_KEY) is not None:
             # First, so that a crash cannot leave half of the rows looking like a checkpoint.
             self._store.write((), [_META_KEY])
         self._store.delete_range(b"", b"\xff")
-        self.timers.begin_anew()
+        self.timers.begin_rebuild()
         self.carried.clear()
         self.groups.clear()
         self._ended.clear()
         self.epochs.clear()
         self.age = LogAge()
-        # Events that the log has lost are known from CARRY records only, while they are pending.
+        # Pending events of deleted segments are restored from CARRY records.
         start = self._log.segments()[0].start
         self.epoch = self.rewritten_lsn = self.saved_lsn = 0
         self.applied_lsn, self.applied_ms = start.lsn, start.ts_ms
-        self._forgetting.begin_at(Place(0, 0))
+        self._dedup_expiry.begin_at(Place(0, 0))
 
     def _saved_groups(self) -> Iterator[tuple[bytes, bytes]]:
-        """Groups as they are now. The thread that writes them also encodes them."""
+        """Copy the groups now, and encode them lazily in the checkpoint thread."""
         groups = [(name, group.copy()) for name, group in self.groups.items()]
         return (
             (_GROUPS + name.encode(), msgspec.msgpack.encode(group.snapshot(name)))
@@ -411,23 +413,23 @@ class PartitionState:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The views at `applied_lsn`, and how to write them."""
+    """A snapshot of the views at `applied_lsn`, ready to be written."""
 
     store: KeyValue
     puts: Iterable[tuple[bytes, bytes]]
     deletes: Iterable[bytes]
-    #: Rows of ids before `reached`; until that is written they are looked for again.
+    #: Keys of expired ids before `reached`. They are rescanned unless `reached` is saved.
     forgotten: Iterator[bytes]
     reached: Place
     stale: Sequence[tuple[bytes, bytes]]
     applied_lsn: int
 
     def write(self) -> None:
-        """One atomic batch, then the clean-up that may be lost. Blocks: call it in a thread."""
+        """Write one atomic batch, then delete obsolete rows. Blocks: call it in a thread."""
         checkpoint_chain.write(self.store, self.puts, self.deletes)
-        while some := list(islice(self.forgotten, _DELETES_PER_BATCH)):
-            self.store.write((), some)
-        self.store.write([(_FORGOTTEN_KEY, msgspec.msgpack.encode(self.reached))])
+        while keys := list(islice(self.forgotten, _DELETES_PER_BATCH)):
+            self.store.write((), keys)
+        self.store.write([(_EXPIRED_KEY, msgspec.msgpack.encode(self.reached))])
         for start, stop in self.stale:
             self.store.delete_range(start, stop)
 
@@ -443,7 +445,7 @@ class UnknownRecord(Exception):
 
 
 def saved_meta(store: KeyValue) -> _Meta | None:
-    """What the last checkpoint says of itself, None when there is none that can be read."""
+    """Return the last checkpoint's metadata, or None if it is missing or unreadable."""
     raw = store.get(_META_KEY)
     try:
         return None if raw is None else _decode_meta(raw)
@@ -452,7 +454,10 @@ def saved_meta(store: KeyValue) -> _Meta | None:
 
 
 def durable_lsn(store: KeyValue, log_id: bytes) -> int:
-    """Below this the log was synced before the views were written: damage there is not a torn tail."""
+    """Return the LSN known to be synced at the last checkpoint.
+
+    Bad bytes below it are corruption, not a torn write.
+    """
     meta = saved_meta(store)
     return meta.durable_lsn if meta is not None and meta.log_id == log_id else 0
 

@@ -1,4 +1,4 @@
-"""The memory that a node gives to its timing wheels, in equal shares for its partitions."""
+"""A node's memory budget for timing wheels, shared equally among its partitions."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ from typing import Final
 
 from chronosdb.sched.level import TIMER_BYTES
 
-#: A wheel of fewer would do nothing but be filled.
-_FEWEST: Final = 4
+#: A smaller wheel would be refilled constantly.
+_MIN_TIMERS: Final = 4
 
 
 class TimerMemory:
-    """How many timers each partition may have at hand."""
+    """Limits the number of timers that each partition keeps in memory."""
 
     def __init__(self, nbytes: int = 64 * 1024 * 1024) -> None:
         self._nbytes = nbytes
         self._partitions: set[str] = set()
 
     def join(self, partition: str) -> None:
-        """This partition has a share from now on."""
+        """Give a partition a share of the budget."""
         self._partitions.add(partition)
 
     def leave(self, partition: str) -> None:
-        """This partition is no more; fine if it had no share."""
+        """Release a partition's share, if it has one."""
         self._partitions.discard(partition)
 
     @property
     def share(self) -> int:
-        """Timers for each partition."""
+        """The number of timers that each partition may keep in memory."""
         each = self._nbytes // TIMER_BYTES // max(1, len(self._partitions))
-        return max(_FEWEST, each)
+        return max(_MIN_TIMERS, each)

@@ -1,7 +1,7 @@
-"""A row of timers for the store: two columns of differences, each as narrow as its widest needs.
+"""The stored encoding of timers: two columns of deltas, each in the narrowest integer type.
 
-A slice and a checkpoint leave six bytes for a timer of sixteen. LevelDB writes a row some ten times
-while rows of other checkpoints come to lie around it, so bytes here are what a pending event costs.
+A timer typically takes 6 bytes instead of 16. LevelDB compaction rewrites each row about ten times,
+so this size dominates the cost of a pending event.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from numpy.typing import NDArray
 
 from chronosdb.node.partition.stored.due import Due, Int64s
 
-#: How many, the earliest due time, the lowest offset, bytes of a due time, bytes of an offset.
+#: Count, earliest due time, lowest offset, bytes per due time, bytes per offset.
 _HEAD: Final = struct.Struct("<IqqBB")
-#: Bytes of a difference, and how far it reaches.
+#: Bytes per delta, and the exclusive upper bound of that width.
 _WIDTHS: Final = ((1, 1 << 8), (2, 1 << 16), (4, 1 << 32), (8, 1 << 64))
 
 
 def packed(due: Due) -> bytes:
-    """The row of these timers, of which there must be some; they keep their order."""
+    """Encode one or more timers as a row, keeping their order."""
     first_ms, times = _differences(due.due_ms)
     lowest, offsets = _differences(due.offsets)
     head = _HEAD.pack(due.size, first_ms, lowest, times.itemsize, offsets.itemsize)
@@ -29,7 +29,7 @@ def packed(due: Due) -> bytes:
 
 
 def unpacked(row: bytes) -> Due:
-    """The timers of a row."""
+    """Decode a row of timers."""
     size, first_ms, lowest, time_bytes, offset_bytes = _HEAD.unpack_from(row)
     times = np.frombuffer(row, f"<u{time_bytes}", size, _HEAD.size)
     offsets = np.frombuffer(row, f"<u{offset_bytes}", size, _HEAD.size + times.nbytes)
@@ -37,13 +37,13 @@ def unpacked(row: bytes) -> Due:
 
 
 def count(row: bytes) -> int:
-    """How many timers a row has."""
+    """Return the number of timers in a row."""
     size: int = _HEAD.unpack_from(row)[0]
     return size
 
 
 def _differences(column: Int64s) -> tuple[int, NDArray[np.unsignedinteger]]:
-    """The lowest value, and how far above it each lies; modulo 2**64, which undoes itself."""
+    """Return a column's minimum and each value's distance from it, modulo 2**64."""
     lowest = column.min()
     differences = (column - lowest).view(np.uint64)
     highest = int(differences.max())

@@ -1,10 +1,10 @@
-"""The timers of a partition: which offsets are pending, and the wheel that says when they are due.
+"""A partition's timers: the pending offsets, and the timing wheel that fires them.
 
-Both are views of the log. All timers are kept in slices of time, most of them in the store
-(`slices.py`); of these the wheel holds what is due next, before the *horizon*, and no more than its
-share of memory. When it has room again, what comes behind the horizon is loaded.
-A timer that is cancelled or moved stays where it is, in wheel and rows, and is passed over when it
-comes up: what counts is `pending` and `moved`.
+All timers are kept in time slices, mostly in the store (`slices.py`). The wheel holds those due
+before the *horizon*, within its share of memory, and loads more as it drains.
+
+A cancelled or rescheduled timer stays in the wheel and the rows, and is skipped when it comes due:
+`pending` and `moved` are authoritative.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.sched import CorruptStateError, PendingSet, Wheel
 from chronosdb.wal import KeyValue
 
-#: Timers looked at at a time: a few milliseconds' work.
+#: Timers processed per step: a few milliseconds of work.
 _STEP: Final = 32_768
 _PENDING_KEY: Final = b"pending"
 _CANCELLED_KEY: Final = b"cancelled"
 _MOVED_KEY: Final = b"moved"
-_OVER: Final = b"over:"
+_ENDED: Final = b"over:"
 
 _decode_moved: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 
@@ -56,18 +56,18 @@ class Timers:
         self.clear()
 
     def clear(self) -> None:
-        """Hold no timers."""
+        """Drop all in-memory timer state."""
         self.pending = PendingSet()
         self.cancelled = PendingSet()
         #: Rescheduled events that are still pending, and when they are due now.
         self.moved: dict[int, int] = {}
-        #: Rescheduled events that are over, and when they were due: rows of the store, in the end.
-        self._over: dict[int, int] = {}
-        self._saving_over: dict[int, int] = {}
-        #: Invariant: of all that is pending and placed, it has what is due before `_horizon_ms`,
-        #: and that is in `_slices` as well.
+        #: Last due times of rescheduled events that have ended, until a checkpoint saves them.
+        self._ended: dict[int, int] = {}
+        self._saving_ended: dict[int, int] = {}
+        #: Invariant: holds every placed, pending timer due before `_horizon_ms`. Those timers are
+        #: also in `_slices`.
         self.wheel = Wheel(self._started_ms)
-        #: None: no pending timer is anywhere but in the wheel.
+        #: None means that every pending timer is in the wheel.
         self._horizon_ms: int | None = None
         self._slices.clear()
         #: Published since the last `place`. Most of a backlog fires at once and never needs a slot.
@@ -75,41 +75,41 @@ class Timers:
         #: The earliest due time that left the wheel while its FIRE record is still being written.
         self._taken_ms: int | None = None
 
-    def begin_anew(self) -> None:
-        """Hold no timers, and none in the wheel until `fill`.
+    def begin_rebuild(self) -> None:
+        """Clear the timers for a rebuild, and keep the wheel empty until `fill`.
 
-        What a long log says is so in rows as soon as it is saved, and most of it is over in the end.
+        Most timers of a long log have already fired, so they never need to enter the wheel.
         """
         self.clear()
         self._horizon_ms = BEGINNING_MS
 
     def publish(self, due_ms: Int64s, first_offset: int) -> None:
-        """Take in events due at `due_ms`, stored at `first_offset` and the offsets after it."""
+        """Add pending events with consecutive offsets from `first_offset`."""
         stop = first_offset + len(due_ms)
         self.pending.add_range(first_offset, stop)
         self._incoming.append(Due(due_ms, np.arange(first_offset, stop, dtype=np.int64)))
 
     def restore(self, due: Due, published_due_ms: Int64s) -> None:
-        """Take in pending events of which the log has lost the publish, and perhaps a move."""
+        """Add carried pending events whose PUBLISH and MOVE records may have been deleted."""
         self.pending.add_many(due.offsets)
         self._incoming.append(due)
         moved = due.where(due.due_ms != published_due_ms)
         self.moved.update(zip(moved.offsets.tolist(), moved.due_ms.tolist(), strict=True))
 
     def fire(self, offsets: Int64s) -> None:
-        """These offsets are pending no more."""
+        """Mark events as fired."""
         self._taken_ms = None
         self._end(offsets)
 
     def cancel(self, offsets: Int64s) -> None:
-        """These offsets will not fire."""
+        """Mark events as cancelled."""
         self._end(offsets)
         self.cancelled.add_many(offsets)
 
     def move(self, due: Due) -> None:
-        """These offsets are due at other times now.
+        """Reschedule pending events.
 
-        One that is not pending has been carried behind the move, in a log without its oldest part.
+        During a rebuild an offset may not be pending yet; a later CARRY record restores it.
         """
         mask = self.pending.filter(due.offsets)
         if mask is not None:
@@ -119,24 +119,24 @@ class Timers:
         self._unconfirmed.discard_many(due.offsets)
 
     def due_of(self, offset: int) -> int | None:
-        """When a rescheduled event is due, or was; None: at the time that it was published with."""
-        for known in (self.moved, self._over, self._saving_over):
+        """Return a rescheduled event's latest due time, or None if it was never rescheduled."""
+        for known in (self.moved, self._ended, self._saving_ended):
             if offset in known:
                 return known[offset]
-        raw = self._store.get(_OVER + offset.to_bytes(8, "big"))
+        raw = self._store.get(_ENDED + offset.to_bytes(8, "big"))
         return None if raw is None else int.from_bytes(raw, "little", signed=True)
 
     def place(self) -> None:
-        """Let what was published or moved, and not fired since, be due at its time."""
+        """Insert new and rescheduled timers into the slices and the wheel, unless they fired."""
         for due in self._incoming:
             valid = self._valid(due)
             if valid.size:
                 self._slices.add(valid)
-                self._wind(valid)
+                self._insert(valid)
         self._incoming.clear()
         if len(self.wheel) > self._memory.share:
             edge_ms = self.wheel.cut(self._memory.share // 2)
-            # Overdue timers stay in the wheel, and what follows them may have to be loaded yet.
+            # Never raise the horizon here: later timers may not be loaded yet.
             if self._horizon_ms is None or edge_ms < self._horizon_ms:
                 self._horizon_ms = edge_ms
 
@@ -145,7 +145,7 @@ class Timers:
         assert not self._incoming
         self._keep_share(now_ms)
         taken = [Due(*self.wheel.expire(now_ms, limit))]
-        while (left := limit - sum(due.size for due in taken)) and self._is_overtaken(now_ms):
+        while (left := limit - sum(due.size for due in taken)) and self._is_past_horizon(now_ms):
             self._load_at_once()
             taken.append(Due(*self.wheel.expire(now_ms, left)))
         due = self._valid(joined(taken))
@@ -153,12 +153,12 @@ class Timers:
         return due
 
     def put_back(self, due: Due) -> None:
-        """Undo `expire`: they could not be fired."""
+        """Undo `expire` for timers whose FIRE record could not be written."""
         self._taken_ms = None
         self.wheel.insert(due.due_ms, due.offsets)
 
     def sweep(self, now_ms: int) -> None:
-        """Let the wheel lose what is over: where nothing is fired, nobody takes it out."""
+        """Remove fired and cancelled timers from the wheel of a follower, which never expires any."""
         self._keep_share(now_ms)
         waiting: list[Due] = []
         while True:
@@ -166,19 +166,21 @@ class Timers:
             waiting.append(self._valid(due))
             if due.size == _STEP:
                 continue
-            if sum(due.size for due in waiting) >= self._low_mark or not self._is_overtaken(now_ms):
+            if sum(due.size for due in waiting) >= self._low_mark or not self._is_past_horizon(
+                now_ms
+            ):
                 break
             self._load_at_once()
         for due in waiting:
             self.wheel.insert(due.due_ms, due.offsets)
 
     def next_wakeup_ms(self) -> int | None:
-        """When to call `expire` next; never later than the next due time."""
+        """Return when to call `expire` next; never later than the next due time."""
         wakeup_ms = self.wheel.next_wakeup_ms()
         return self._horizon_ms if wakeup_ms is None else wakeup_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
-        """How many timers are due from each edge to before the next, as far as the wheel knows."""
+        """Count the wheel's timers between consecutive edges, up to the horizon."""
         horizon_ms = self._horizon_ms
         return self.wheel.count_due(
             [edge for edge in edges_ms if horizon_ms is None or edge <= horizon_ms]
@@ -191,10 +193,9 @@ class Timers:
         return due if mask is None else due.where(mask)
 
     def between(self, start_ms: int, end_ms: int) -> Iterator[Due]:
-        """Pending timers due in [start_ms, end_ms), slice by slice, each in (due, offset) order.
+        """Yield batches of pending timers due in [start_ms, end_ms), in (due, offset) order.
 
-        May be resumed later (each slice shows what is true when it is asked for), not after the
-        partition was closed.
+        Each batch reflects the state when it is read. Do not iterate after the partition closes.
         """
         return (self._valid(due).ordered() for due in self._slices.between(start_ms, end_ms))
 
@@ -216,7 +217,7 @@ class Timers:
         return self._slices.read_rows(key, max_rows, max_timers)
 
     def confirm(self, due: Due) -> None:
-        """Tell the audit of these timers. One that is outdated, or that the wheel missed, is ignored."""
+        """Mark timers as found by the audit, except outdated ones and those the wheel missed."""
         unfired_ms = self._unfired_ms()
         if unfired_ms is not None:
             due = due.where(due.due_ms >= unfired_ms)
@@ -224,25 +225,25 @@ class Timers:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the wheel should have more of what is due later."""
+        """Whether the wheel is low on timers and more remain to be loaded."""
         return self._horizon_ms is not None and len(self.wheel) < self._low_mark
 
     def missing(self) -> View:
-        """Where to read what the wheel has room for.
+        """Return a view of the timers beyond the horizon.
 
-        While that is read, in whatever thread, no checkpoint may run.
+        No checkpoint may run while the view is being read.
         """
         assert self._horizon_ms is not None
         return self._slices.view(self._horizon_ms)
 
     def read(self, view: View) -> list[Portion]:
-        """The next timers for the wheel, to be taken in one by one. Blocks; changes nothing: any thread may."""
+        """Read the next timers to pass to `load_portion`. Blocks; any thread may call it."""
         return view.first(max(1, min(_STEP, self._memory.share // 4))).parts(_STEP)
 
-    def take_in(self, portion: Portion) -> None:
-        """Put what was read, and what has come since, into the wheel.
+    def load_portion(self, portion: Portion) -> None:
+        """Load stored timers into the wheel, with the in-memory timers of the same time range.
 
-        Of no use, and left alone, if the horizon is another by now.
+        The portion is ignored if the horizon has moved since it was read.
         """
         start_ms = portion.start_ms
         if self._horizon_ms != start_ms:
@@ -250,10 +251,10 @@ class Timers:
         self._horizon_ms = portion.end_ms
         end_ms = NEVER_MS if portion.end_ms is None else portion.end_ms
         due = joined([portion.due, *self._slices.recent(start_ms, end_ms)])
-        self._wind(self._valid(due))
+        self._insert(self._valid(due))
 
     def load(self) -> None:
-        """Know what the last checkpoint says, if there is one; the wheel waits for `fill`."""
+        """Load the last checkpoint, if any. The wheel stays empty until `fill`."""
         raw = self._store.get(_PENDING_KEY)
         if raw is None:
             return
@@ -263,56 +264,56 @@ class Timers:
         self._horizon_ms = BEGINNING_MS
 
     def fill(self) -> None:
-        """Have what is due next in the wheel, after `begin_anew` or `load`. Blocks: not on the event loop."""
+        """Load the next timers into the wheel after `begin_rebuild` or `load`. Blocks."""
         if self._horizon_ms == BEGINNING_MS:
             self._load_at_once()
-            # Millions may have been cancelled of what came due meanwhile: `expire` would have to pass over them.
-            while self.has_capacity and self._is_overtaken(self._started_ms):
+            # Skip overdue cancelled timers here, off the event loop: there may be millions.
+            while self.has_capacity and self._is_past_horizon(self._started_ms):
                 self._load_at_once()
 
     def begin_checkpoint(self, lsn: int) -> Iterator[tuple[bytes, bytes]]:
-        """The rows to write for a checkpoint at `lsn`; they stay visible until it has ended."""
-        self._saving_over, self._over = self._over, {}
+        """Return the rows to save. They stay readable in memory until `end_checkpoint`."""
+        self._saving_ended, self._ended = self._ended, {}
         head = [
             (_PENDING_KEY, self.pending.to_bytes()),
             (_CANCELLED_KEY, self.cancelled.to_bytes()),
             (_MOVED_KEY, msgspec.msgpack.encode(self.moved)),
         ]
-        over = [
-            (_OVER + offset.to_bytes(8, "big"), due.to_bytes(8, "little", signed=True))
-            for offset, due in self._saving_over.items()
+        ended = [
+            (_ENDED + offset.to_bytes(8, "big"), due.to_bytes(8, "little", signed=True))
+            for offset, due in self._saving_ended.items()
         ]
         unfired_ms = self._unfired_ms()
         since_ms = NEVER_MS if unfired_ms is None else unfired_ms
-        return chain(head, over, self._slices.begin_checkpoint(lsn, since_ms))
+        return chain(head, ended, self._slices.begin_checkpoint(lsn, since_ms))
 
     def end_checkpoint(self) -> None:
-        """The rows of `begin_checkpoint` are in the store."""
+        """Free the entries that the checkpoint has saved."""
         self._slices.end_checkpoint()
-        self._saving_over = {}
+        self._saving_ended = {}
 
     def stale_rows(self) -> tuple[bytes, bytes]:
-        """The key range of rows in which every timer has fired."""
+        """Return the key range of rows in which every timer has fired."""
         return stale_rows(self._unfired_ms())
 
-    def unasked_rows(self, offset: int) -> tuple[bytes, bytes]:
-        """The key range of what was kept of rescheduled events below `offset`, whose ids are forgotten."""
-        return _OVER, _OVER + offset.to_bytes(8, "big")
+    def ended_rows(self, offset: int) -> tuple[bytes, bytes]:
+        """Return the key range of saved due times for rescheduled events below `offset`."""
+        return _ENDED, _ENDED + offset.to_bytes(8, "big")
 
     def _stored(self, key: bytes) -> bytes:
         raw = self._store.get(key)
         if raw is None:
-            raise CorruptStateError(f"a checkpoint without {key!r}")
+            raise CorruptStateError(f"the checkpoint has no {key!r} row")
         return raw
 
     def _end(self, offsets: Int64s) -> None:
         self.pending.discard_many(offsets)
         if self.moved:
             for offset in self.moved.keys() & set(offsets.tolist()):
-                self._over[offset] = self.moved.pop(offset)
+                self._ended[offset] = self.moved.pop(offset)
 
     def _valid(self, due: Due) -> Due:
-        """Those that are pending at just this time; each once."""
+        """Keep the timers that are pending at their current due time, without duplicates."""
         mask = self.pending.filter(due.offsets)
         if mask is not None:
             due = due.where(mask)
@@ -325,31 +326,34 @@ class Timers:
 
     @property
     def _low_mark(self) -> int:
-        """With fewer timers than this the wheel wants more."""
+        """The wheel size below which more timers are loaded."""
         return self._memory.share // 2
 
-    def _is_overtaken(self, now_ms: int) -> bool:
-        """Whether what is not in the wheel may be due."""
+    def _is_past_horizon(self, now_ms: int) -> bool:
+        """Tell whether timers that are not loaded yet may already be due."""
         return self._horizon_ms is not None and self._horizon_ms <= now_ms
 
     def _keep_share(self, now_ms: int) -> None:
-        """Begin a new wheel if the clock was set back: the old one keeps all that is due until it is there again."""
+        """Replace an overfull wheel after the clock stepped back.
+
+        A wheel cannot evict timers that are due before its own time.
+        """
         if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
             self.wheel = Wheel(now_ms)
             self._horizon_ms = BEGINNING_MS
 
     def _load_at_once(self) -> None:
         for portion in self.read(self.missing()):
-            self.take_in(portion)
+            self.load_portion(portion)
 
-    def _wind(self, due: Due) -> None:
-        """Put into the wheel what belongs there."""
+    def _insert(self, due: Due) -> None:
+        """Insert the timers due before the horizon into the wheel."""
         if self._horizon_ms is not None:
             due = due.where(due.due_ms < self._horizon_ms)
         if due.size:
             self.wheel.insert(due.due_ms, due.offsets)
 
     def _unfired_ms(self) -> int | None:
-        """Nothing that is due before this is still to fire; None: nothing at all is."""
+        """Return a lower bound on the due times of unfired timers, or None if there are none."""
         times = (self.wheel.next_wakeup_ms(), self._taken_ms, self._horizon_ms)
         return min((t for t in times if t is not None), default=None)

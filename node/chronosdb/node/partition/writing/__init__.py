@@ -1,1 +1,1 @@
-"""The way into the log: whoever wants something proposes it, and `committer.py` alone decides and writes."""
+"""The write path: callers submit proposals, and the committer decides and writes them."""

@@ -1,4 +1,4 @@
-"""When a write counts as done: which copies must have it on disk before it is answered."""
+"""Acknowledgement levels, and the committer's interface to replication."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.wire.errors import ChronosError
 
 
 class Acks(IntEnum):
-    """What a publisher waits for; without replicas all are the same."""
+    """The replicas that must store a publish before it is acknowledged."""
 
     #: The leader's disk. A failover may lose it.
     LEADER = 0
@@ -22,7 +22,7 @@ class Acks(IntEnum):
 
 
 class Deposed(Exception):
-    """This node does not lead the partition any more; what waited is to be told `error`."""
+    """This node no longer leads the partition. Waiting requests fail with `error`."""
 
     def __init__(self, error: ChronosError) -> None:
         super().__init__(error.message)
@@ -30,14 +30,14 @@ class Deposed(Exception):
 
 
 class Replication(Protocol):
-    """The other copies of a partition, as its committer sees them."""
+    """The committer's interface to a partition's followers."""
 
     def appended(self) -> None:
-        """There are new records in the log, not synced here yet: send them."""
+        """Start sending newly appended records, which are not yet synced locally."""
         ...
 
     def synced(self) -> None:
-        """The log is durable up to its `synced_lsn`."""
+        """Report that the leader's log is durable up to its `synced_lsn`."""
         ...
 
     def trimmed(self) -> None:
@@ -45,10 +45,10 @@ class Replication(Protocol):
         ...
 
     async def committed(self, lsn: int) -> None:
-        """Return when everything below `lsn` is committed: it will never be lost.
+        """Wait until all records below `lsn` are committed.
 
         Raises:
-            Deposed: that will not be known here.
+            Deposed: leadership was lost, so the outcome is unknown.
         """
         ...
 
@@ -57,17 +57,17 @@ class Replication(Protocol):
         ...
 
     def report_corruption(self, error: CorruptRecord) -> None:
-        """What is to be read next is damaged here: this node leads no more, before that is mended."""
+        """Report a corrupt local record. This node stops leading until it is repaired."""
         ...
 
 
 async def unless_corrupt(
     replication: Replication | None, work: Callable[[], Awaitable[None]]
 ) -> None:
-    """Do it. Damage that it meets ends this leadership, or, of a node alone, the node.
+    """Run `work`, and give up leadership if it reads a corrupt record.
 
     Raises:
-        DamagedRecord: there are no replicas.
+        CorruptRecord: the node is standalone, so no replica can take over.
     """
     try:
         await work()

@@ -1,7 +1,6 @@
-"""Proposals that change pending events: cancel, and reschedule.
+"""Proposals that cancel or reschedule pending events.
 
-Each is decided in the committer's turn, where firing is decided too: an event is either fired or
-withdrawn, never both, and whichever is in the log first holds for ever.
+The committer decides both changes and firing, so they cannot race: the first in the log wins.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 
 Change = Literal["cancelled", "rescheduled", "already_fired", "not_found"]
-#: Told how it ended, once that is on disk.
+#: Receives the result once it is durable.
 ChangeOutcome = Callable[[Change | ChronosError], None]
 
 _OVERHEAD: Final = 128
 
 
 class ChangeProposal:
-    """Cancel the event with an id (`due_ms` None), or let it be due at another time."""
+    """Reschedules an event by id, or cancels it if `due_ms` is None."""
 
     sheddable = False
     exclusive = False
@@ -44,7 +43,7 @@ class ChangeProposal:
         self._expiries: dict[int, int | None] = {}
 
     def decide(self, staging: Staging) -> Draft | None:
-        """Raises InvalidArgument when the event must not be due then."""
+        """Build the CANCEL or MOVE record. Raises InvalidArgument for a disallowed due time."""
         offset = self._offset(staging)
         if offset is None:
             self._change = "not_found"
@@ -64,10 +63,10 @@ class ChangeProposal:
         self._outcome(error)
 
     def _offset(self, staging: Staging) -> int | None:
-        """Where the event with the id is, or was until just now.
+        """Find the event's offset, even if its id has just expired.
 
-        Of one that was published before the dedup window the id is free as soon as it is over. But who is too
-        late by a moment, or asks again because an answer was lost, is not to be told that there never was one.
+        An event older than the dedup window frees its id when it fires or is cancelled. A late or
+        retried request should still get that result instead of "not_found".
         """
         known = staging.find([self._message_id])
         if known is not None and known[0] is not None:
@@ -75,7 +74,7 @@ class ChangeProposal:
         offset = staging.state.dedup.last(self._message_id)
         if offset is None or offset >= staging.state.index.log.start_offset:
             return offset
-        # A row that has outlived what the log says of its event means nothing.
+        # Ignore a stale row whose event has been deleted.
         return None if staging.state.carried.find(offset) is None else offset
 
     def _expiry(self, staging: Staging, offset: int) -> int | None:
@@ -100,7 +99,7 @@ class ChangeProposal:
         if due_ms == NOW:
             due_ms = staging.now_ms
         staging.limits.check_due(due_ms, staging.now_ms)
-        _check_life(self._expiry(staging, offset), due_ms)
+        _check_expiry(self._expiry(staging, offset), due_ms)
         self._change = "rescheduled"
         staging.move(offset, due_ms)
         due = Due(np.array([due_ms], np.int64), np.array([offset], np.int64))
@@ -108,9 +107,9 @@ class ChangeProposal:
 
 
 class CancelManyProposal:
-    """Cancel those of many events that are still pending, and due in a range of times.
+    """Cancels the given events that are still pending and due within a time range.
 
-    They were when they were looked up. But whoever was told since that one is due next year, say, relies on it.
+    The range is checked again because an event may have been rescheduled since the lookup.
     """
 
     sheddable = False
@@ -147,10 +146,10 @@ class CancelManyProposal:
         return moved_ms is None or moved_ms in self._due_ms
 
 
-def _check_life(expires_ms: int | None, due_ms: int) -> None:
-    """That an event which is due at `due_ms` has not expired by then."""
+def _check_expiry(expires_ms: int | None, due_ms: int) -> None:
+    """Raise InvalidArgument if the event would have expired by `due_ms`."""
     if expires_ms is not None and due_ms >= expires_ms:
         raise InvalidArgument(
             f"the event expires at {expires_ms}: due at {due_ms}, it would never be delivered."
-            " Let it be due earlier, or cancel it and publish another"
+            " Choose an earlier time, or cancel it and publish a new event"
         )

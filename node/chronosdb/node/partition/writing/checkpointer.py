@@ -1,10 +1,10 @@
-"""The checkpointer: saves a partition's views beside the committer, in a thread of its own.
+"""The checkpointer: saves a partition's views in a worker thread.
 
-The picture is taken at once, between two write groups; only writing it takes time, and publishing
-goes on meanwhile. Losing a checkpoint loses nothing: the log's tail is re-applied at the next start.
+The snapshot is taken between two write groups, and publishing continues while it is written. A lost
+checkpoint loses no data: the next start replays the log's tail.
 
-Ids and timers stay in memory until they are saved. When checkpoints fall too far behind (`is_lagging`),
-a leader refuses publishes and a follower pauses applying.
+Ids and timers stay in memory until they are saved. When checkpoints fall too far behind
+(`is_lagging`), a leader refuses publishes and a follower pauses applying.
 """
 
 from __future__ import annotations
@@ -52,20 +52,20 @@ class Checkpointer:
         self._nbytes = nbytes
         self._lag_max_bytes = max(_LAG_CHECKPOINTS * nbytes, _LAG_MIN_BYTES)
         self._interval_ms = interval_ms
-        #: LevelDB is done for after a failed write, so nothing is written to a disk that is full.
+        #: A failed write makes LevelDB unusable, so never write to a full disk.
         self._has_space = has_space
         self._timings = timings
         self._name = name
-        #: Whether it was said that there is no space, since the last checkpoint.
-        self._has_complained = False
+        #: Whether a full disk has been logged since the last checkpoint.
+        self._has_warned = False
         #: When the first change since the last checkpoint was seen; None: the views are saved.
         self._changed_ms: int | None = None
         self._changed = Signal()
-        #: What kept one from being finished: this state can have no other, whoever asked for that one.
-        self._damage: CorruptRecord | None = None
+        #: The error that interrupted a checkpoint. No further checkpoint of this state is safe.
+        self._corruption: CorruptRecord | None = None
         #: Held while a checkpoint is written: it reads the log.
         self.saving = trio.Lock()
-        #: Called just before the picture is taken.
+        #: Called just before the snapshot is taken.
         self.before: Callable[[], None] = lambda: None
 
     @property
@@ -78,11 +78,11 @@ class Checkpointer:
         )
 
     def observe_time(self) -> None:
-        """Let the state read the clocks."""
+        """Pass the current wall-clock and monotonic time to the partition state."""
         self._state.observe_time(self._env.clock.credible_ms(), self._env.clock.monotonic_ms())
 
     def changed(self) -> None:
-        """Records were applied."""
+        """Schedule a checkpoint because records were applied."""
         first = self._changed_ms is None
         if first or self._state.age.is_ahead:
             self.observe_time()
@@ -92,10 +92,10 @@ class Checkpointer:
             self._changed.set()
 
     async def run(self) -> None:
-        """Save when due, for ever.
+        """Write checkpoints as they become due, until cancelled.
 
         Raises:
-            DamagedRecord: ids that are to be forgotten cannot be read.
+            CorruptRecord: expired ids cannot be read from the log.
         """
         while True:
             due_ms = None if self._changed_ms is None else self._changed_ms + self._interval_ms
@@ -105,24 +105,24 @@ class Checkpointer:
                 self.changed()
             else:
                 await self._env.clock.wait(self._changed, due_ms)
-            if self._damage is not None:
-                raise self._damage
+            if self._corruption is not None:
+                raise self._corruption
             if self._is_due() and not self._has_space():
-                self._complain()
+                self._warn_disk_full()
                 await trio.sleep(_FULL_DISK_PAUSE_S)
             elif self._is_due():
                 await self.save()
 
     async def save(self) -> None:
-        """Save now; raises as `run`.
+        """Write a checkpoint now. Raises CorruptRecord like `run`.
 
-        Once begun it is not cancelled: what is in the picture is marked as saved.
+        The write is shielded from cancellation, because a snapshot cannot be undone.
         """
         async with self.saving:
-            if self._damage is not None:
-                raise self._damage
+            if self._corruption is not None:
+                raise self._corruption
             self._changed_ms = None
-            self._has_complained = False
+            self._has_warned = False
             began_s = trio.current_time()
             try:
                 with trio.CancelScope(shield=True):
@@ -132,16 +132,16 @@ class Checkpointer:
                     await self._env.threads.run(checkpoint.write)
                     self._state.end_checkpoint(checkpoint)
             except CorruptRecord as error:
-                self._damage = error
+                self._corruption = error
                 self._changed.set()
                 raise
         self._timings.add(trio.current_time() - began_s)
 
-    def _complain(self) -> None:
-        if not self._has_complained:
-            self._has_complained = True
+    def _warn_disk_full(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
             logger.warning(
-                "%s: no disk space to save its views; a start would take longer", self._name
+                "%s: no disk space to save its views; the next startup will be slower", self._name
             )
 
     def _is_due(self) -> bool:

@@ -1,7 +1,7 @@
-"""Small publishes of one write group become one record.
+"""Coalescing the small publishes of a write group into one record.
 
-Many clients that publish single events at one time would else fill the log with records of one event:
-each with a header and a checksum of its own, an entry in the cache, and a slice of its own in deliveries.
+Otherwise, concurrent single-event publishes would each cost a record header, a checksum, a cache
+entry and a slice in every delivery.
 """
 
 from __future__ import annotations
@@ -16,31 +16,28 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wal import Draft
 from chronosdb.wire import BatchBuilder, EventBatch
 
-#: Batches are joined up to this size. It is copied, so it must be cheap; larger ones stay as they came.
+#: Maximum size of a coalesced batch; small, because coalescing copies the events.
 COALESCED_BYTES: Final = 64 * 1024
 
-#: A batch with its place, and its offsets by id.
+#: A stored batch and its offsets by id.
 Published: TypeAlias = tuple[Stored, Mapping[bytes, int]]
 
 
 def coalesce(
     drafts: Sequence[Draft], published: Sequence[Published]
 ) -> tuple[Sequence[Draft], Sequence[Published]]:
-    """The drafts of a write group and what they publish, neighbours that are small as one.
-
-    Offsets and the order of everything stay as they were decided.
-    """
+    """Merge adjacent small PUBLISH drafts and their batches, preserving offsets and order."""
     if len(published) < 2:
         return drafts, published
     joined_drafts: list[Draft] = []
     joined: list[Published] = []
     waiting = iter(published)
-    for publishes, some in groupby(drafts, lambda draft: draft.kind == Kind.PUBLISH):
+    for publishes, adjacent in groupby(drafts, lambda draft: draft.kind == Kind.PUBLISH):
         if not publishes:
-            joined_drafts += some
+            joined_drafts += adjacent
             continue
-        for run in _runs([(draft, next(waiting)) for draft in some]):
-            draft, one = run[0] if len(run) == 1 else _one_of(run)
+        for run in _runs([(draft, next(waiting)) for draft in adjacent]):
+            draft, one = run[0] if len(run) == 1 else _merge(run)
             joined_drafts.append(draft)
             joined.append(one)
     return joined_drafts, joined
@@ -50,7 +47,7 @@ _Written: TypeAlias = tuple[Draft, Published]
 
 
 def _runs(written: Sequence[_Written]) -> Iterator[list[_Written]]:
-    """Neighbours that are together no larger than JOINED_BYTES."""
+    """Group adjacent publishes into runs of at most COALESCED_BYTES."""
     run: list[_Written] = []
     size = 0
     for one in written:
@@ -63,7 +60,7 @@ def _runs(written: Sequence[_Written]) -> Iterator[list[_Written]]:
     yield run
 
 
-def _one_of(run: Sequence[_Written]) -> _Written:
+def _merge(run: Sequence[_Written]) -> _Written:
     builder = BatchBuilder()
     ids: dict[bytes, int] = {}
     for _, (stored, offsets) in run:

@@ -1,9 +1,9 @@
-"""The committer: the one task that writes a partition's log, and the only owner of its state.
+"""The committer: the only task that writes a partition's log and changes its state.
 
-It takes whatever has queued, decides it, adds the events that came due, appends all of it as one
-group, syncs once, applies it, and only then answers (group commit). While the disk works, sessions
-decode what comes next. Where the partition has replicas, they get the bytes while the disk syncs, and
-the group is applied when enough of them have it. The first failed write or sync ends all this (I15).
+It uses group commit: take the queued proposals, decide them, add the events that came due, append
+everything, sync once, apply, and only then respond. Followers receive the records during the sync,
+and the group is applied once a quorum has it. The first failed write or sync stops the committer
+(I15).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.wal import CorruptRecord, DiskFull, Draft, Log, OutOfFiles, OutOfRange, Record
 from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
 
-#: Expired timers may take a sixteenth of a group, 16 bytes each: publishes go between two parts of many.
+#: Timers (16 bytes each) may fill a sixteenth of a write group, so bursts cannot starve publishes.
 _FIRE_SHARE: Final = 16 * 16
 #: A write group is closed after this many disk reads for its proposals, because timers wait for it.
 _READS_MAX: Final = 16
@@ -49,22 +49,22 @@ _FULL_DISK_PAUSE_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class CommitOptions:
-    """When a write counts as committed, and when the views are saved."""
+    """Settings for a partition's syncs, checkpoints and write limits."""
 
-    #: `batch`: one sync per group, before the answers. `every_event`: one per request.
-    #: `periodic`: answers first, sync every `fsync_interval_ms`; a power cut may lose that much.
+    #: `batch`: sync once per write group, before responding. `every_event`: sync once per request.
+    #: `periodic`: respond first and sync every `fsync_interval_ms`, which a power cut may lose.
     fsync: str = "batch"
     fsync_interval_ms: int = 50
     #: A checkpoint is due after this many bytes of log, or this long after the first of them.
     checkpoint_bytes: int = 16 * 1024 * 1024
     checkpoint_interval_ms: int = 30_000
-    #: Publishes waiting, in bytes: beyond it publishers are told Overloaded.
+    #: Bytes of queued publishes above which new ones fail with Overloaded.
     queue_bytes: int = 256 * 1024 * 1024
     dedup_window_ms: int = 7 * 24 * 3600 * 1000
     #: See `Limits`; 0: none.
     max_delay_ms: int = 0
     max_pending: int = 0
-    #: What a publish waits for that does not say so: see `Acks`.
+    #: The default `Acks` level of a publish.
     acks: int = Acks.QUORUM
     #: One write group, about: large enough to make an fsync cheap per event, small enough not to
     #: delay a timer by more than a few milliseconds.
@@ -73,7 +73,7 @@ class CommitOptions:
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """One write group, decided."""
+    """A write group whose records are ready to append."""
 
     proposals: Sequence[Proposal]
     drafts: Sequence[Draft]
@@ -81,7 +81,7 @@ class _Group:
     published: Sequence[Published]
     #: Taken out of the wheel for this group.
     expired: Due
-    #: `expired` and what is published in this group and due already.
+    #: `expired`, plus this group's new events that are already due.
     fired: Due
 
 
@@ -113,7 +113,7 @@ class Committer:
         replication: Replication | None = None,
     ) -> None:
         self._env = env
-        #: None: there is no other copy.
+        #: None on a standalone node.
         self._replication = replication
         self._log = log
         self._state = state
@@ -122,7 +122,7 @@ class Committer:
         self._counters = counters
         self._limits = limits
         self._disk = DiskMonitor(name, log, counters.disk)
-        #: Told when `end_position` has grown.
+        #: Called when `end_position` has grown.
         self.on_fired: Callable[[], None] = lambda: None
         self._checkpointer = Checkpointer(
             env,
@@ -139,22 +139,22 @@ class Committer:
         )
         self._wake = Signal()
         self._stopping = False
-        #: What everybody is told once another node may lead.
+        #: The error for all requests once this leader is deposed.
         self._refusal: ChronosError | None = None
-        self._late = None if replication is None else DeferredResponses(replication)
+        self._deferred = None if replication is None else DeferredResponses(replication)
         self._paused = False
         #: A write group is under way.
         self._writing = False
         #: `periodic` only: when the oldest unsynced group was written.
         self._unsynced_since_ms: int | None = None
         self._window_checked_ms = 0
-        #: What the log is to lose next, and who waits for it.
+        #: A requested segment deletion: the new start LSN and the caller's future.
         self._drop: tuple[int, Future[ChronosError | None]] | None = None
         #: Positions below this are committed and may be delivered (I6, I11).
         self.end_position = log.next_position
         #: Offsets below this are committed.
         self.end_offset = log.next_offset
-        #: Told whenever something was committed.
+        #: Called after every commit.
         self.listeners: list[Callable[[], None]] = []
 
     @property
@@ -163,41 +163,41 @@ class Committer:
         return self._log.last_ts_ms
 
     def submit(self, proposal: Proposal) -> None:
-        """Queue a proposal; it is told how it ended.
+        """Queue a proposal. Its `committed` or `refused` method receives the outcome.
 
         Raises:
             Overloaded: the queue is full, or the partition is stopping. Nothing was stored.
-            NotLeader: this node leads the partition no more.
+            NotLeader: this node no longer leads the partition.
         """
         if self._refusal is not None:
-            raise _again(self._refusal)
+            raise _copy_error(self._refusal)
         if self._stopping:
             raise Overloaded("the node is shutting down; try again when it is back")
         self._queue.add(proposal)
         self._wake.set()
 
     async def drop_before(self, lsn: int) -> None:
-        """Let the log lose its segments below `lsn`, between two write groups.
+        """Delete the log segments below `lsn`, between two write groups.
 
         Raises:
-            Overloaded: the disk is too full even for that, or the partition is stopping.
-            NotLeader: this node leads the partition no more.
+            Overloaded: the disk is too full to record the new start, or the partition is stopping.
+            NotLeader: this node no longer leads the partition.
         """
         async with self._checkpointer.saving:
             if self._refusal is not None:
-                raise _again(self._refusal)
+                raise _copy_error(self._refusal)
             if self._stopping:
                 raise Overloaded("the node is shutting down")
             assert self._drop is None
-            reply = Future[ChronosError | None]()
-            self._drop = (lsn, reply)
+            future = Future[ChronosError | None]()
+            self._drop = (lsn, future)
             self._wake.set()
-            error = await reply.get()
+            error = await future.get()
         if error is not None:
             raise error
 
     async def save_views(self) -> None:
-        """Have a checkpoint written; returns when it is in the store."""
+        """Write a checkpoint and wait until it is saved."""
         await self._checkpointer.save()
 
     def observe_time(self) -> None:
@@ -205,7 +205,7 @@ class Committer:
         self._checkpointer.observe_time()
 
     def has_space(self) -> bool:
-        """Whether there is disk space for a checkpoint."""
+        """Tell whether there is disk space for a checkpoint."""
         return self._log.has_space()
 
     def reconfigure(self, options: CommitOptions, limits: Limits) -> None:
@@ -215,12 +215,12 @@ class Committer:
         self._options, self._limits = options, limits
 
     def stop(self) -> None:
-        """Finish what is queued, save the views, and let `run` return."""
+        """Finish the queued proposals, save the views, and make `run` return."""
         self._stopping = True
         self._wake.set()
 
     def pause(self, paused: bool) -> None:
-        """Write nothing while `paused`, so that replicas can become level; what comes in waits."""
+        """Pause or resume writing. While paused, proposals queue and followers can catch up."""
         self._paused = paused
         self._wake.set()
 
@@ -230,9 +230,9 @@ class Committer:
         return self._writing
 
     def depose(self, error: ChronosError) -> None:
-        """Write nothing more, tell all who wait `error`, and let `run` return.
+        """Stop writing, fail all waiting proposals with `error`, and make `run` return.
 
-        What is written and not known to be committed is for the next leader to judge.
+        The next leader decides whether uncommitted records survive.
         """
         self._refusal = error
         self._wake.set()
@@ -241,17 +241,17 @@ class Committer:
         """Commit until stopped, or deposed.
 
         Raises:
-            LogFailed: the disk failed; nothing after that was answered with success.
+            LogFailed: the disk failed; no later write was acknowledged.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(unless_corrupt, self._replication, self._checkpointer.run)
             nursery.start_soon(self._loader.run)
-            if self._late is not None:
-                nursery.start_soon(self._late.run)
+            if self._deferred is not None:
+                nursery.start_soon(self._deferred.run)
             with suppress(Deposed):
                 await unless_corrupt(self._replication, self._commit_until_stopped)
-            # After a stop only those wait whose events are committed, and not known to be everywhere.
-            self._refuse_all(self._refusal or Timeout("the node is shutting down; ask again"))
+            # After a clean stop, only committed publishes with acks=all can still be waiting.
+            self._refuse_all(self._refusal or Timeout("the node is shutting down; try again"))
             nursery.cancel_scope.cancel()
         if self._refusal is not None:
             return
@@ -270,7 +270,7 @@ class Committer:
             if not self._paused:
                 self._writing = True
                 await self._drop_segments()
-                # Before anything is taken: whoever waits must be answered if the log is damaged here.
+                # This may hit corruption, so it runs while `_refuse_all` can reach every proposal.
                 self._slide_window(self._env.clock.now_ms())
                 await self._commit(self._admit(self._queue.take()))
                 self._writing = False
@@ -296,19 +296,19 @@ class Committer:
         return admitted
 
     def _refuse_all(self, error: ChronosError) -> None:
-        """Whoever still waits will hear nothing else; after a stop that is nobody but for replicas."""
-        late = [] if self._late is None else self._late.take_all()
-        for proposal in [*late, *self._queue.take_all()]:
-            proposal.refused(_again(error))
+        """Fail every waiting proposal and segment deletion with `error`."""
+        deferred = [] if self._deferred is None else self._deferred.take_all()
+        for proposal in [*deferred, *self._queue.take_all()]:
+            proposal.refused(_copy_error(error))
         if self._drop is not None:
-            _, reply = self._drop
+            _, future = self._drop
             self._drop = None
-            reply.set(_again(error))
+            future.set(_copy_error(error))
         for listener in list(self.listeners):
             listener()
 
     def _next_deadline_ms(self) -> int | None:
-        """When the next timer or periodic sync is due."""
+        """Return when the next timer or periodic sync is due."""
         timer = self._state.timers.next_wakeup_ms()
         if self._unsynced_since_ms is None:
             return timer
@@ -321,7 +321,7 @@ class Committer:
         now_ms = decisions.staging.now_ms
         group = self._group_of(decisions)
         self._loader.changed()
-        # One that is alone has no other beside it: see `ProposalQueue.take`.
+        # An exclusive proposal is the only one in its group: see `ProposalQueue.take`.
         exclusive = bool(proposals) and proposals[0].exclusive
         sync = exclusive or self._must_sync(now_ms, writes=bool(group.drafts))
         waiting = group.proposals
@@ -339,14 +339,14 @@ class Committer:
                 waiting = await self._replicate(self._replication, waiting)
             self._apply(group, written)
         for proposal in waiting:
-            if self._late is not None and proposal.acks == Acks.ALL:
-                # Also one that wrote nothing: what it repeats is committed, but may not be everywhere.
-                self._late.add(self._log.end_lsn, proposal)
+            if self._deferred is not None and proposal.acks == Acks.ALL:
+                # Duplicates wait too: the original may not be on all in-sync replicas yet.
+                self._deferred.add(self._log.end_lsn, proposal)
             else:
                 proposal.committed()
 
     async def _store(self, group: _Group, sync: bool) -> list[Record]:
-        """Write the group, here; replicas are sent it before it is synced."""
+        """Write a group to the local log, and send it to the followers before syncing."""
         monotonic_s = trio.lowlevel.current_clock().current_time
         run = self._env.threads.run
         if self._replication is None:
@@ -361,10 +361,10 @@ class Committer:
     async def _replicate(
         self, replication: Replication, proposals: Sequence[Proposal]
     ) -> Sequence[Proposal]:
-        """See what was written committed; returns who is yet to be answered.
+        """Wait until the log is committed, and return the proposals that still need a response.
 
         Raises:
-            Deposed: nobody will know here whether it is committed.
+            Deposed: leadership was lost, so the outcome is unknown.
         """
         for proposal in proposals:
             if proposal.acks == Acks.LEADER:
@@ -374,7 +374,7 @@ class Committer:
             await replication.committed(self._log.end_lsn)
         except Deposed as deposed:
             for proposal in rest:
-                proposal.refused(_again(deposed.error))
+                proposal.refused(_copy_error(deposed.error))
             raise
         return rest
 
@@ -440,7 +440,7 @@ class Committer:
         if self._options.fsync != "periodic":
             return writes
         since = self._unsynced_since_ms
-        # At once, when the clock was set back: nobody knows how long it has been.
+        # Sync at once if the clock stepped back, because the elapsed time is unknown.
         return since is not None and not 0 <= now_ms - since < self._options.fsync_interval_ms
 
     def _write(self, group: _Group, sync: bool, monotonic_s: Callable[[], float]) -> list[Record]:
@@ -451,13 +451,13 @@ class Committer:
         return written
 
     def _append(self, group: _Group) -> list[Record]:
-        """The only place where the log is written. Runs in a worker thread."""
+        """Reserve space and append a write group to the log. Runs in a worker thread."""
         nbytes = sum(draft.nbytes for draft in group.drafts)
         self._log.reserve(nbytes, emergency=not group.published)
         return self._log.append(group.drafts)
 
     async def _save_space(self, group: _Group, error: DiskFull) -> None:
-        """Nothing was written: refuse what may be refused, write the rest into the reserve."""
+        """Handle a full disk: refuse sheddable proposals and write the rest into the reserve."""
         self._disk.full()
         self._state.index.on_change()  # The indexer may have space to give back.
         self._state.timers.put_back(group.expired)
@@ -466,19 +466,21 @@ class Committer:
             if proposal.sheddable:
                 proposal.refused(Overloaded(f"no disk space for more events: {error}"))
         if len(kept) < len(group.proposals):
-            # At once: with the next publishes in the group it would be too large again.
+            # Retry at once, before new publishes make the group too large again.
             await self._commit(kept)
         elif self._stopping:
-            # Whoever deletes the topic, to make room, waits for that.
+            # Do not wait for space: the topic may be being deleted to free some.
             for proposal in kept:
-                proposal.refused(Overloaded(f"stopping without disk space: {error}"))
+                proposal.refused(
+                    Overloaded(f"the partition is stopping and the disk is full: {error}")
+                )
         else:
             # Even the reserve is used up. Acks and firing wait for space; nothing is dropped.
             self._queue.put_back(kept)
             await trio.sleep(_FULL_DISK_PAUSE_S)
 
     def _apply(self, group: _Group, written: Sequence[Record]) -> None:
-        """Move the state past what is now in the log."""
+        """Apply committed records to the state, and notify the listeners."""
         published = iter(group.published)
         for record in written:
             value: Stored | Fired | None = None
@@ -502,10 +504,10 @@ class Committer:
             listener()
 
     async def _drop_segments(self) -> None:
-        """The other place where the log is changed; nothing is written meanwhile."""
+        """Carry out a requested segment deletion while no write is in progress."""
         if self._drop is None:
             return
-        lsn, reply = self._drop
+        lsn, future = self._drop
         error: ChronosError | None = None
         try:
             await self._env.threads.run(self._log.drop_before, lsn)
@@ -515,10 +517,10 @@ class Committer:
             self._replication.trimmed()
         self._state.index.on_change()
         self._drop = None
-        reply.set(error)
+        future.set(error)
 
     def _slide_window(self, now_ms: int) -> None:
-        """Let ids leave the dedup window, once a second; at once back in, when the clock was set back."""
+        """Update the dedup window once a second, or at once if the clock stepped back."""
         if not 0 <= now_ms - self._window_checked_ms < _WINDOW_CHECK_MS:
             self._window_checked_ms = now_ms
             self.observe_time()
@@ -526,6 +528,6 @@ class Committer:
             self._state.slide_window(log_ms, self._options.dedup_window_ms)
 
 
-def _again(error: ChronosError) -> ChronosError:
-    """An error for one more receiver: each raises its own."""
+def _copy_error(error: ChronosError) -> ChronosError:
+    """Copy an error, so that each receiver raises its own instance."""
     return type(error)(error.message, details=error.details)

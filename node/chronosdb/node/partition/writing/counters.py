@@ -1,8 +1,7 @@
-"""What happened to a topic's partitions on this node, and to its disk, as plain numbers.
+"""In-memory counters of topic and disk activity on this node. They reset on restart.
 
-They are added to once per record or frame, never per event, by the tasks that do the work; whoever
-wants them reads them (`readings.py`). Partitions share them, so they are added to on the event loop
-alone. Nothing here is durable: they begin at zero with the node.
+Counters are updated once per record or frame, never per event. Partitions share them, so only the
+event loop may update them.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from chronosdb.wal import Record
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import Deliver
 
-#: Milliseconds: fine where punctuality is judged, coarse where an outage is.
+#: Histogram bounds in milliseconds: fine for normal operation, coarse for outages.
 LATENESS_MS: Final = (
     *(1, 2, 3, 5, 10, 20, 50, 100, 200, 500),
     *(1000, 2000, 5000, 10_000, 30_000, 60_000, 600_000, 3_600_000),
@@ -38,7 +37,7 @@ GROUP_BYTES: Final = tuple(4**n for n in range(4, 13))
 
 @dataclass(slots=True)
 class DiskCounters:
-    """What a node's logs and views did to its disk, all together. Invariant: none ever falls."""
+    """Cumulative disk statistics of all logs and views on a node."""
 
     #: Size of a write group in the log.
     group_bytes: Histogram = field(default_factory=lambda: Histogram(GROUP_BYTES))
@@ -48,11 +47,11 @@ class DiskCounters:
 
 @dataclass(slots=True)
 class Counters:
-    """One topic's numbers, or with `merge` the sum of several. Invariant: none ever falls."""
+    """Cumulative counters of one topic, or of several after `merge`."""
 
     #: Events stored.
     published: int = 0
-    #: Publishes of single events that were answered with the event that was there already.
+    #: Published events that were duplicates of stored ones.
     duplicates: int = 0
     #: Batches that were refused, by error code.
     refused: Counter[str] = field(default_factory=Counter)
@@ -65,11 +64,11 @@ class Counters:
     delivered: int = 0
     #: Deliveries that failed and are tried again.
     retried: int = 0
-    #: Events stored again, so that the oldest part of the log could be deleted.
+    #: Events carried forward by retention.
     carried: int = 0
-    #: Of segments that were deleted.
+    #: Bytes of deleted segments.
     dropped_bytes: int = 0
-    #: Deliveries that are over, by reason.
+    #: Settled deliveries, by reason.
     settled: Counter[SettleReason] = field(default_factory=Counter)
     #: How long after its due time an event was first sent to a group, in milliseconds.
     lateness_ms: Histogram = field(default_factory=lambda: Histogram(LATENESS_MS))
@@ -77,7 +76,7 @@ class Counters:
     disk: DiskCounters = field(default_factory=DiskCounters)
 
     def committed(self, record: Record) -> None:
-        """A record is in the log."""
+        """Count the events of a committed record."""
         match record.kind:
             case Kind.PUBLISH:
                 self.published += record.offsets
@@ -97,20 +96,20 @@ class Counters:
                 self.rescheduled += records.read_due(record).size
 
     def answered(self, outcome: Placement | ChronosError) -> None:
-        """A publish was answered."""
+        """Count the duplicates or the error in a publish result."""
         if isinstance(outcome, ChronosError):
             self.refused[outcome.code] += 1
         elif outcome.duplicates is not None:
             self.duplicates += sum(outcome.duplicates)
 
     def sent(self, frame: Deliver, due_ms: Int64s) -> None:
-        """A frame of events that were due at `due_ms` was sent."""
+        """Count a sent frame, and record the lateness of its first attempts."""
         self.delivered += len(due_ms)
         first = np.frombuffer(frame.attempts, np.uint16) == 1
         self.lateness_ms.add_many(frame.sent_ms - (due_ms if first.all() else due_ms[first]))
 
     def merge(self, other: Counters) -> None:
-        """Add everything that `other` has counted of topics."""
+        """Add the counters of `other`, except the shared disk counters."""
         for name in self.__slots__:
             mine, its = getattr(self, name), getattr(other, name)
             match mine:

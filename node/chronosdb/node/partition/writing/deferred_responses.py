@@ -1,4 +1,4 @@
-"""Publishes that are committed, but are to be on all in-sync replicas before they are answered."""
+"""Responses to acks=all publishes, deferred until every in-sync replica has the events."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from chronosdb.node.runtime.clock import Signal
 
 
 class DeferredResponses:
-    """Those of one partition. The groups that are written next do not wait for them."""
+    """A partition's queue of deferred responses. It does not block later write groups."""
 
     def __init__(self, replication: Replication) -> None:
         self._replication = replication
-        #: And up to which lsn all replicas must have the log; in the order of the log.
+        #: In log order, each with the LSN that all in-sync replicas must reach.
         self._waiting: deque[tuple[int, Proposal]] = deque()
         self._added = Signal()
 
     def add(self, lsn: int, proposal: Proposal) -> None:
-        """Answer it when all replicas have everything below `lsn`."""
+        """Respond to `proposal` once all in-sync replicas have reached `lsn`."""
         self._waiting.append((lsn, proposal))
         self._added.set()
 
     def take_all(self) -> list[Proposal]:
-        """Those that were not answered; nobody will."""
+        """Remove and return the proposals that still await a response."""
         taken = [proposal for _, proposal in self._waiting]
         self._waiting.clear()
         return taken
 
     async def run(self) -> None:
-        """Answer, until cancelled, or until there is nothing more to be known."""
+        """Send responses as replicas catch up, until cancelled or deposed."""
         with suppress(Deposed):
             while True:
                 await self._added.wait()
                 while self._waiting:
                     await self._replication.fully_replicated(self._waiting[0][0])
-                    if self._waiting:  # else all were taken just when the first was everywhere
+                    if self._waiting:  # `take_all` may have run during the wait.
                         self._waiting.popleft()[1].committed()

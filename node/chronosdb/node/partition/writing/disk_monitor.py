@@ -1,4 +1,4 @@
-"""What an operator is told about a partition's disk: that it is slow, full, or has space again."""
+"""Log messages about a partition's disk being slow, full or usable again."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from chronosdb.wal import Log
 logger = logging.getLogger(__name__)
 
 _SLOW_S: Final = 1.0
-#: A slow disk is slow for long: once in this time is said enough.
-_SILENCE_S: Final = 60.0
+#: The minimum time between two warnings about slow fsyncs.
+_WARN_INTERVAL_S: Final = 60.0
 
 
 class DiskMonitor:
-    """Times fsyncs, and says once what has changed. Used by one task, or its thread, at a time."""
+    """Times fsyncs and logs changes in disk state. Not safe for concurrent use."""
 
     def __init__(self, name: str, log: Log, counters: DiskCounters) -> None:
         self._name = name
@@ -25,17 +25,17 @@ class DiskMonitor:
         self._counters = counters
         #: How long the last fsync took, until that is counted.
         self._took_s: float | None = None
-        #: When a slow fsync was last spoken of.
+        #: When a slow fsync was last logged.
         self._warned_s: float | None = None
         self._is_full = False
 
     def sync(self, monotonic_s: Callable[[], float]) -> None:
-        """`Log.sync`, timed with this clock; raises what that raises."""
+        """Sync the log, time it with `monotonic_s`, and warn if it was slow."""
         began_s = monotonic_s()
         self._log.sync()
         now_s = monotonic_s()
         self._took_s = now_s - began_s
-        if now_s - began_s > _SLOW_S and not self._silent(now_s):
+        if now_s - began_s > _SLOW_S and not self._warned_recently(now_s):
             self._warned_s = now_s
             logger.warning(
                 "%s: an fsync took %.1f s; acks wait for it. Is the disk failing, or shared?",
@@ -44,7 +44,7 @@ class DiskMonitor:
             )
 
     def count(self, nbytes: int) -> None:
-        """So much was written, and perhaps synced. To be called on the event loop: all logs count there."""
+        """Record a write's size and fsync time in the shared counters. Event loop only."""
         if nbytes:
             self._counters.group_bytes.add(nbytes)
         if self._took_s is not None:
@@ -52,19 +52,19 @@ class DiskMonitor:
             self._took_s = None
 
     def full(self) -> None:
-        """There was no space for events."""
+        """Log once that the disk is full."""
         if not self._is_full:
             self._is_full = True
             logger.warning(
-                "%s: the disk is full; publishes are refused, the rest goes on in the reserve",
+                "%s: the disk is full; publishes are refused, other writes use the reserve",
                 self._name,
             )
 
     def stored(self) -> None:
-        """There was."""
+        """Log that a full disk accepts events again."""
         if self._is_full:
             self._is_full = False
             logger.info("%s: there is disk space again", self._name)
 
-    def _silent(self, now_s: float) -> bool:
-        return self._warned_s is not None and now_s - self._warned_s < _SILENCE_S
+    def _warned_recently(self, now_s: float) -> bool:
+        return self._warned_s is not None and now_s - self._warned_s < _WARN_INTERVAL_S

@@ -1,4 +1,4 @@
-"""A histogram: how many values were at most each of some bounds, and their sum."""
+"""A histogram with fixed bucket bounds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _FEW: Final = 8
 
 
 class Histogram:
-    """Counts by bound. One writer; who reads meanwhile may see a value in `counts` before `total`."""
+    """Bucket counts and their sum.
+
+    There is one writer. A concurrent reader may see a value in `counts` before `total`.
+    """
 
     __slots__ = ("_edges", "bounds", "counts", "total")
 
@@ -23,7 +26,7 @@ class Histogram:
         assert list(bounds) == sorted(set(bounds))
         self.bounds = bounds
         self._edges = np.array(bounds)
-        #: How many values were in (the bound before, this bound]; last, those above all bounds.
+        #: Counts for (previous bound, bound]. The last bucket holds values above all bounds.
         self.counts = [0] * (len(bounds) + 1)
         #: The sum of all values.
         self.total: float = 0
@@ -45,7 +48,7 @@ class Histogram:
         self.total += int(values.sum())
 
     def merge(self, other: Histogram) -> None:
-        """Count everything that `other` has counted."""
+        """Add the counts of a histogram with the same bounds."""
         assert self.bounds == other.bounds
         self.counts = [mine + its for mine, its in zip(self.counts, other.counts, strict=True)]
         self.total += other.total

@@ -1,4 +1,4 @@
-"""What a topic takes in: how far ahead, and how much at a time."""
+"""Topic limits on scheduling delay and on the number of pending events."""
 
 from __future__ import annotations
 
@@ -19,11 +19,7 @@ class Limits:
     max_pending: int
 
     def check_due(self, due_ms: int, now_ms: int) -> None:
-        """That an event may be due at `due_ms`.
-
-        Raises:
-            InvalidArgument: it is too far ahead.
-        """
+        """Raise InvalidArgument if `due_ms` is more than `max_delay_ms` ahead."""
         if self.max_delay_ms and due_ms - now_ms > self.max_delay_ms:
             raise InvalidArgument(
                 f"schedule_ts {due_ms} is {format_duration(due_ms - now_ms)} ahead; topic"
@@ -32,19 +28,19 @@ class Limits:
             )
 
     def check_pending(self, pending: int, more: int) -> None:
-        """That `more` events may wait besides those that are `pending`.
+        """Check that `more` events can be added to the `pending` ones.
 
         Raises:
-            Overloaded: they would be too many.
-            InvalidArgument: they are too many by themselves.
+            Overloaded: the total would exceed `max_pending`.
+            InvalidArgument: `more` alone exceeds `max_pending`.
         """
         if 0 < self.max_pending < more:
             raise InvalidArgument(
-                f"{more} events that are not due yet in one batch; a partition of topic"
-                f" {self.topic!r} takes {self.max_pending} (max_pending): publish fewer at a time"
+                f"the batch has {more} events that are not due yet, but a partition of topic"
+                f" {self.topic!r} allows {self.max_pending} (max_pending): publish fewer at a time"
             )
         if self.max_pending and pending + more > self.max_pending:
             raise Overloaded(
                 f"{pending} events are pending in this partition of topic {self.topic!r}, which"
-                f" takes {self.max_pending} (max_pending); {more} more have to wait until some fire"
+                f" allows {self.max_pending} (max_pending); {more} more have to wait until some fire"
             )

@@ -1,7 +1,7 @@
-"""The loader: fills the timing wheel from the store when it has room, in a thread beside the committer.
+"""The loader: refills the timing wheel from the store in a worker thread.
 
-It comes long before the wheel is empty: with half of its share still in there. Should it be late all
-the same, the wheel loads what it needs at once, and nothing is late because of it.
+Loading starts when the wheel is half empty. If the loader falls behind, `Timers.expire` loads
+synchronously, so no timer is missed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from chronosdb.node.runtime.environment import Environment
 
 
 class Loader:
-    """Of one partition."""
+    """Refills one partition's timing wheel."""
 
     def __init__(self, env: Environment, timers: Timers, checkpointer: Checkpointer) -> None:
         self._env = env
@@ -24,15 +24,15 @@ class Loader:
         self._wake = Signal()
 
     def changed(self) -> None:
-        """Timers were taken."""
+        """Wake the loader if the wheel is low on timers."""
         if self._timers.has_capacity:
             self._wake.set()
 
     async def run(self) -> None:
-        """Load when there is room, for ever.
+        """Refill the wheel whenever it is low, until cancelled.
 
         Raises:
-            ViewsDamaged: the store cannot be read.
+            ViewsCorrupt: the store cannot be read.
         """
         while True:
             while self._timers.has_capacity:
@@ -40,11 +40,11 @@ class Loader:
             await self._wake.wait()
 
     async def _load(self) -> None:
-        # A checkpoint would let timers that are in memory disappear into rows meanwhile.
+        # A concurrent checkpoint could move in-memory timers into rows that this read misses.
         async with self._checkpointer.saving:
             if self._timers.has_capacity:
                 view = self._timers.missing()
                 for portion in await self._env.threads.run(self._timers.read, view):
-                    self._timers.take_in(portion)
-                    # A slice of millions is long work for a wheel: others go in between.
+                    self._timers.load_portion(portion)
+                    # Yield to other tasks: a slice can hold millions of timers.
                     await trio.lowlevel.checkpoint()

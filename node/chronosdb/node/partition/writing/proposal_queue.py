@@ -1,4 +1,4 @@
-"""What waits to be decided, oldest first; publishes are bounded in bytes."""
+"""The queue of proposals that wait for the committer."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _GROUP_PROPOSALS: Final = 4096
 
 
 class ProposalQueue:
-    """One partition's."""
+    """A partition's FIFO queue of proposals, with a byte limit on publishes."""
 
     def __init__(self, queue_bytes: int, group_bytes: int, *, one_by_one: bool) -> None:
-        """Publishes may wait for `queue_bytes`; a write group takes about `group_bytes`, or one."""
+        """Queue up to `queue_bytes` of publishes, and form write groups of about `group_bytes`."""
         self._queue_bytes = queue_bytes
         self._group_bytes = group_bytes
         self._group_proposals = 1 if one_by_one else _GROUP_PROPOSALS
@@ -28,19 +28,15 @@ class ProposalQueue:
         return bool(self._queue)
 
     def add(self, proposal: Proposal) -> None:
-        """Let it wait.
-
-        Raises:
-            Overloaded: it is a publish, and there are too many.
-        """
+        """Queue a proposal. Raises Overloaded if it is sheddable and the queue is full."""
         if proposal.sheddable:
             if self._nbytes > self._queue_bytes:
-                raise Overloaded(f"{self._nbytes} bytes wait to be written here; slow down")
+                raise Overloaded(f"the write queue is full ({self._nbytes} bytes); slow down")
             self._nbytes += proposal.nbytes
         self._queue.append(proposal)
 
     def take(self) -> list[Proposal]:
-        """The proposals of the next write group; one that is `exclusive` has it for itself."""
+        """Remove and return the next write group. An exclusive proposal forms its own group."""
         group: list[Proposal] = []
         nbytes = 0
         while self._queue and len(group) < self._group_proposals and nbytes < self._group_bytes:
@@ -54,12 +50,12 @@ class ProposalQueue:
         return group
 
     def put_back(self, proposals: Sequence[Proposal]) -> None:
-        """They were taken too early."""
+        """Return taken proposals to the front of the queue."""
         self._queue.extendleft(reversed(proposals))
         self._nbytes += sum(proposal.nbytes for proposal in proposals if proposal.sheddable)
 
     def take_all(self) -> list[Proposal]:
-        """All that wait; nobody will decide them."""
+        """Remove and return all queued proposals."""
         taken = list(self._queue)
         self._queue.clear()
         self._nbytes = 0

@@ -1,7 +1,4 @@
-"""Proposals: what anyone may ask a partition's committer to put into its log.
-
-Publishing and groups; `changes.py` has what changes pending events.
-"""
+"""Proposals (write requests to the committer) for publishes, consumer groups and epochs."""
 
 from __future__ import annotations
 
@@ -25,21 +22,21 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, ids_taken
 
-#: What a record adds to the log besides its body, about.
+#: Approximate bytes of a record besides its body.
 _OVERHEAD: Final = 128
 #: A SETTLE record takes more acks until it has this many runs.
 _JOINED_RUNS: Final = 4096
-#: A refusal names taken ids up to so many bytes; written as text they may be three times as long.
+#: Bytes of conflicting ids listed in an error. As text they may be three times as long.
 _NAMED_BYTES: Final = 16 * 1024
 
-#: Told how it ended: the error, or None when what was asked is on disk.
+#: Receives the error, or None once the write is durable.
 Outcome = Callable[[ChronosError | None], None]
-#: Told where the events are, once they are on disk, or why they are not stored.
+#: Receives the error, or the events' offsets once they are durable.
 PublishOutcome = Callable[["Placement | ChronosError"], None]
 
 
 class Placement(NamedTuple):
-    """Where a publish ended: event i is at `first_offset` + i, unless `offsets` says otherwise."""
+    """The result of a publish. Event i is at `first_offset` + i, unless `offsets` is set."""
 
     first_offset: int
     offsets: Sequence[int] | None = None
@@ -47,7 +44,7 @@ class Placement(NamedTuple):
 
 
 class PublishProposal:
-    """Store a batch, each event once (I5)."""
+    """Stores a batch, skipping duplicate events (I5)."""
 
     sheddable = True
     exclusive = False
@@ -66,10 +63,10 @@ class PublishProposal:
         self.nbytes = len(batch.blob) + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
-        """Decide which records to write.
+        """Build the PUBLISH record, or return None if all events are duplicates.
 
         Raises:
-            Conflict: an id is taken by another content.
+            Conflict: an id belongs to an event with different content.
             InvalidArgument: an event that is due now has expired, or one is due too far ahead.
             Overloaded: too many events would be pending.
         """
@@ -99,22 +96,22 @@ class PublishProposal:
     def _without_duplicates(
         self, staging: Staging, ids: list[bytes], known: list[int | None]
     ) -> tuple[EventBatch, list[bytes]]:
-        """The events to store; every duplicate gets the offset of its original."""
+        """Return the new events and their ids. Each duplicate gets the offset of its original."""
         self._compare(staging, known)
         batch = self._batch
         offsets: list[int] = []
         new: list[int] = []
         first_with: dict[bytes, int] = {}
         for i, (message_id, offset) in enumerate(zip(ids, known, strict=True)):
-            twin = first_with.setdefault(message_id, i)
+            original = first_with.setdefault(message_id, i)
             if offset is not None:
                 if not self._same[i, offset]:
-                    raise ids_taken(self._taken(ids, known, i))
+                    raise ids_taken(self._conflicts(ids, known, i))
                 offsets.append(offset)
-            elif twin != i:
-                if not batch.same_content(i, batch, twin):
+            elif original != i:
+                if not batch.same_content(i, batch, original):
                     raise ids_taken([_text(message_id)])
-                offsets.append(offsets[twin])
+                offsets.append(offsets[original])
             else:
                 offsets.append(staging.next_offset + len(new))
                 new.append(i)
@@ -122,16 +119,16 @@ class PublishProposal:
         self._placement = Placement(offsets[0], offsets, [i not in fresh for i in range(len(ids))])
         return (batch.select(new) if new else batch), [ids[i] for i in new]
 
-    def _taken(self, ids: list[bytes], known: list[int | None], first: int) -> list[str]:
-        """The taken ids from `first` on: whoever sent many of them need not find each by a request."""
+    def _conflicts(self, ids: list[bytes], known: list[int | None], first: int) -> list[str]:
+        """List the conflicting ids from index `first` on, so that one error reports many."""
         names: list[str] = []
-        room = _NAMED_BYTES
+        bytes_left = _NAMED_BYTES
         for i in range(first, len(ids)):
             offset = known[i]
             if offset is not None and not self._same[i, offset]:
                 names.append(_text(ids[i]))
-                room -= len(ids[i])
-                if room <= 0:
+                bytes_left -= len(ids[i])
+                if bytes_left <= 0:
                     break
         return names
 
@@ -159,18 +156,18 @@ class PublishProposal:
 
 
 class SettleProposal:
-    """Settle positions for a group. Acks that arrive before it is decided join it.
+    """Settles positions for a group, collecting further acks until it is decided.
 
-    What was acked before the group was reset or ended means nothing after that.
+    It has no effect if the group is reset or deleted first.
     """
 
     sheddable = False
     exclusive = False
     acks = Acks.QUORUM
 
-    def __init__(self, group: str, of: GroupState, reason: SettleReason) -> None:
+    def __init__(self, group: str, state: GroupState, reason: SettleReason) -> None:
         self._group = group
-        self._of = of
+        self._state = state
         self._reason = reason
         self._runs = RunSet()
         self._outcomes: list[Outcome] = []
@@ -183,11 +180,11 @@ class SettleProposal:
 
     @property
     def open(self) -> bool:
-        """Whether more may join: it is not decided yet, and not too large."""
+        """Whether the proposal accepts more acks: it is neither decided nor full."""
         return not self._decided and self._joined < _JOINED_RUNS
 
     def add(self, runs: Iterable[Run], outcome: Outcome) -> None:
-        """Settle these too, and tell `outcome`; with no runs it is told when the others are."""
+        """Add positions to settle. `outcome` is called on completion even if `runs` is empty."""
         assert not self._decided
         for start, stop in runs:
             self._runs.add(start, stop)
@@ -196,7 +193,7 @@ class SettleProposal:
 
     def decide(self, staging: Staging) -> Draft | None:
         self._decided = True
-        if not self._runs or not staging.goes_on(self._group, self._of):
+        if not self._runs or not staging.is_current(self._group, self._state):
             return None
         return records.settle(self._group, self._reason, self._runs, staging.now_ms, staging.epoch)
 
@@ -211,7 +208,7 @@ class SettleProposal:
 
 @dataclass(frozen=True, slots=True)
 class WriteProposal:
-    """Write one record, or find that there is no need to."""
+    """Writes the record that `draft` returns, if any."""
 
     draft: Callable[[Staging], Draft | None]
     outcome: Outcome
@@ -231,12 +228,12 @@ class WriteProposal:
 
 
 def retry(
-    group: str, of: GroupState, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
+    group: str, state: GroupState, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
 ) -> WriteProposal:
     """Log failed deliveries, so that attempts are counted across restarts."""
 
     def draft(staging: Staging) -> Draft | None:
-        if not staging.goes_on(group, of):
+        if not staging.is_current(group, state):
             return None
         return records.retry(group, rows, staging.now_ms, staging.epoch)
 
@@ -244,7 +241,7 @@ def retry(
 
 
 def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
-    """Let a group begin at position `start`, unless it exists by then: it is where it is."""
+    """Propose creating a group at position `start`, unless it already exists."""
 
     def draft(staging: Staging) -> Draft | None:
         return None if staging.has_group(group) else _group_draft(staging, group, start)
@@ -253,7 +250,7 @@ def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
 
 
 def reset_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
-    """Let a group begin again at position `start`: the only way back for a cursor (I7)."""
+    """Propose resetting a group to `start`: the only way to move a cursor back (I7)."""
 
     def draft(staging: Staging) -> Draft | None:
         return _group_draft(staging, group, start)
@@ -262,7 +259,7 @@ def reset_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
 
 
 def end_group(group: str, outcome: Outcome) -> WriteProposal:
-    """Forget a group, if there is one."""
+    """Propose deleting a group, if it exists."""
 
     def draft(staging: Staging) -> Draft | None:
         return _group_draft(staging, group, records.ENDED) if staging.has_group(group) else None
@@ -271,7 +268,7 @@ def end_group(group: str, outcome: Outcome) -> WriteProposal:
 
 
 def begin_epoch(node_id: str, epoch: int, outcome: Outcome) -> WriteProposal:
-    """A leader's term begins."""
+    """Propose the EPOCH record that starts a leader epoch."""
 
     def draft(staging: Staging) -> Draft:
         staging.epoch = epoch
@@ -285,12 +282,12 @@ def _group_draft(staging: Staging, group: str, start: int) -> Draft:
     if start != records.ENDED:
         start = max(start, staging.state.first_position)
     now_ms, log_ms = staging.now_ms, staging.state.applied_ms
-    # A group's lives are told apart by the time of the log, which stands still while the clock is behind it.
+    # Log time identifies a group's incarnation, so advance it even if the clock is behind.
     return records.group(group, start, now_ms if now_ms >= log_ms else log_ms + 1, staging.epoch)
 
 
 def _stamped(batch: EventBatch, now_ms: int) -> EventBatch:
-    """Events that are due now are due at the time they are stored."""
+    """Replace the due time NOW with `now_ms`."""
     due = np.frombuffer(batch.due, np.int64)
     return batch.with_due(np.where(due == NOW, now_ms, due).tobytes())
 

@@ -1,7 +1,7 @@
-"""A write group while it is being decided, and what may take part in it.
+"""The staging area of a write group, and the interface of proposals.
 
-A proposal decides what to write when its turn comes (`decide`), and is told how it ended: once,
-through `committed` or `refused`. Deciding sees the state with everything before it in the same group.
+A proposal's `decide` sees the state including earlier proposals of the same write group.
+Afterwards, either `committed` or `refused` is called, exactly once.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class ReadNeeded(Exception):
 
 @dataclass(slots=True)
 class Staging:
-    """One write group while it is being decided: the state it will leave behind."""
+    """The partition state plus the changes of the write group that is being built."""
 
     now_ms: int
     state: PartitionState
-    #: The leader's; its first record begins it, and whatever is written with that is of it, too.
+    #: The leader epoch. A staged EPOCH record updates it for the records that follow.
     epoch: int
     events: Fetcher
     #: The offset of the next event.
@@ -46,22 +46,22 @@ class Staging:
     limits: Limits
     #: Published in this group, in offset order, each with its offsets by id.
     published: list[tuple[Stored, Mapping[bytes, int]]] = field(default_factory=list)
-    #: The ids of the first `_merged` of them: most groups have one batch, and nobody asks for its ids.
+    #: The ids of the first `_merged` batches. Built lazily: most groups have only one batch.
     _known: dict[bytes, int] = field(default_factory=dict)
     _merged: int = 0
-    #: Consumer groups that begin, begin again (True) or end (False) in this group of writes.
+    #: Consumer groups that this write group creates or resets (True), or deletes (False).
     groups: dict[str, bool] = field(default_factory=dict)
     #: Published in this group and due already, in offset order: they fire with it.
     due: list[Due] = field(default_factory=list)
     #: Cancelled or rescheduled in this group, though the wheel may say that they are due.
     withdrawn: dict[int, EventState] = field(default_factory=dict)
-    #: When those are due that are rescheduled in this group.
+    #: New due times of the events rescheduled in this group.
     moved: dict[int, int] = field(default_factory=dict)
-    #: By how many this group changes the number of pending events; what only fires is not counted.
+    #: This group's change to the number of pending events, not counting timers that fire.
     waiting: int = 0
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
-        """The offset of each id, in the index or earlier in this group; None: all are new."""
+        """Look up ids in the dedup index and in this write group. Return None if all are new."""
         known = self.state.dedup.find(ids)
         for _, offsets in self.published[self._merged :]:
             self._known.update(offsets)
@@ -74,11 +74,11 @@ class Staging:
         return [e if e is not None else k for e, k in zip(earlier, known, strict=True)]
 
     def has_group(self, name: str) -> bool:
-        """Whether the consumer group will exist."""
+        """Tell whether a consumer group exists, including staged changes."""
         return self.groups.get(name, name in self.state.groups)
 
-    def goes_on(self, name: str, group: GroupState) -> bool:
-        """Whether the consumer group is still the one that it was when it had this state."""
+    def is_current(self, name: str, group: GroupState) -> bool:
+        """Tell whether `group` is still the named consumer group's current incarnation."""
         return name not in self.groups and self.state.groups.get(name) is group
 
     def in_memory(self, offset: int) -> Stored | None:
@@ -86,7 +86,7 @@ class Staging:
         return self._published_with(offset) or self.events.cached.stored(offset)
 
     def event_state(self, offset: int) -> EventState:
-        """Where the event at `offset` will stand when this group is applied, so far."""
+        """Return the state of the event at `offset`, including staged changes."""
         if offset in self.withdrawn:
             return self.withdrawn[offset]
         stored = self._published_with(offset)
@@ -96,36 +96,36 @@ class Staging:
         return event_state(self.state.timers, offset)
 
     def _published_with(self, offset: int) -> Stored | None:
-        """The batch of this group that holds `offset`. Asked for thousands, beside thousands of batches."""
+        """Return the staged batch that holds `offset`, by binary search."""
         i = bisect_right(self.published, offset, key=lambda one: one[0].start) - 1
         return self.published[i][0] if i >= 0 else None
 
     def remaining(self, expired: Due) -> Due:
-        """`expired` without what this group withdraws."""
+        """Return `expired` without the events that this write group cancels or reschedules."""
         if not self.withdrawn:
             return expired
         keep = [offset not in self.withdrawn for offset in expired.offsets.tolist()]
         return expired.where(np.array(keep, dtype=np.bool_))
 
     def move(self, offset: int, due_ms: int) -> None:
-        """This event, which is pending, is due at another time."""
+        """Stage a new due time for a pending event."""
         self.withdrawn[offset] = EventState.PENDING
         self.moved[offset] = due_ms
 
     def moved_to(self, offset: int) -> int | None:
-        """When a pending event is due that was rescheduled; None: it was not."""
+        """Return a pending event's new due time, or None if it was not rescheduled."""
         return self.moved.get(offset, self.state.timers.moved.get(offset))
 
     def cancel(self, offsets: Sequence[int]) -> None:
-        """These events, which are pending, will not fire."""
+        """Stage the cancellation of pending events."""
         self.withdrawn.update(dict.fromkeys(offsets, EventState.CANCELLED))
         self.waiting -= len(offsets)
 
     def add(self, stored: Stored, ids: Mapping[bytes, int]) -> None:
-        """`stored` will be stored next, at `next_offset`, with these offsets by id.
+        """Stage a batch at `next_offset`, given its offsets by id.
 
         Raises:
-            InvalidArgument, Overloaded: the topic's limits do not allow it.
+            InvalidArgument, Overloaded: the batch exceeds the topic's limits.
         """
         assert stored.start == self.next_offset
         due_ms = np.frombuffer(stored.batch.due, np.int64)
@@ -143,30 +143,30 @@ class Staging:
 
 
 class Proposal(Protocol):
-    """Something to write."""
+    """A request to write to a partition's log."""
 
     @property
     def nbytes(self) -> int:
-        """What it adds to the log, about."""
+        """The approximate number of bytes that the proposal adds to the log."""
         ...
 
     @property
     def sheddable(self) -> bool:
-        """Whether it may be refused, to save disk space for what must be written."""
+        """Whether the proposal may be refused when the disk or the queue is full."""
         ...
 
     @property
     def exclusive(self) -> bool:
-        """Whether it is decided, and synced, without others: on exactly what was written before."""
+        """Whether the proposal must be decided and synced in a write group of its own."""
         ...
 
     @property
     def acks(self) -> Acks:
-        """What must have happened before it is told that it is committed."""
+        """The replication level required before `committed` is called."""
         ...
 
     def decide(self, staging: Staging) -> Draft | None:
-        """What to append; None: nothing.
+        """Return the record to append, or None if nothing needs writing.
 
         Raises:
             ChronosError: the proposal is refused.
@@ -175,9 +175,9 @@ class Proposal(Protocol):
         ...
 
     def committed(self) -> None:
-        """What `decide` asked for is on disk."""
+        """Report success: the proposal's record is durable."""
         ...
 
     def refused(self, error: ChronosError) -> None:
-        """It was not written."""
+        """Report that the proposal failed with `error`."""
         ...
