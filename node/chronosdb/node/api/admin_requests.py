@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from chronosdb.node.groups.admin import AnyGroups
+from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.redrive import Redrive
 from chronosdb.node.partition.runs import decode_runs
 from chronosdb.node.partition.stored.records import SettleReason
@@ -19,7 +19,7 @@ class AdminRequests:
     """These requests of one connection; `answer` sends the one reply that each of them has."""
 
     def __init__(
-        self, groups: AnyGroups, redrive: Redrive, answer: Callable[[m.Message], None]
+        self, groups: GroupAdmin, redrive: Redrive, answer: Callable[[m.Message], None]
     ) -> None:
         self._groups = groups
         self._redrive = redrive

@@ -22,7 +22,7 @@ from chronosdb.node.api.schedule_requests import ScheduleRequests
 from chronosdb.node.api.topic_requests import TopicRequests
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.groups.admin import AnyGroups
+from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.redrive import Redrive
 from chronosdb.node.groups.subscription import Subscription
@@ -58,7 +58,7 @@ class Services:
 
     broker: Broker
     consumers: Consumers
-    groups: AnyGroups
+    groups: GroupAdmin
     schedules: Schedules
     stats: Stats
     clock: Clock

@@ -11,8 +11,6 @@ import msgspec
 import trio
 
 from chronosdb.node.api.cluster_requests import Administration
-from chronosdb.node.app.mode import NodeServices
-from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.replicated_partitions import ReplicatedPartitions, assignment_of
 from chronosdb.node.configuration.config import Config
@@ -26,9 +24,7 @@ from chronosdb.node.datadir.bootstrap import bootstrap_record_path, peer_address
 from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
 from chronosdb.node.datadir.worker_identity import is_worker
 from chronosdb.node.groups.assigner import Assigner
-from chronosdb.node.groups.cluster_admin import GroupsEverywhere
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.local import LocalGroups
 from chronosdb.node.groups.owners import ClusterOwners
 from chronosdb.node.groups.reporter import Reporter
 from chronosdb.node.health.overview import LocalStatus, Overview
@@ -52,7 +48,7 @@ from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.replication.rollback import RollbackGuard
 from chronosdb.node.runtime.environment import Environment, address_in_errors, advertised_address
-from chronosdb.node.schedules.schedules import Schedules
+from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.raft import NO_LEADER, AdmitNode, TopicInfo
 from chronosdb.wal.layout import DataDir, join
@@ -134,8 +130,8 @@ class ClusterMode:
             env, directory, opener.defaults, metadata, self.partition_manager, sizes
         )
         self._assigner = Assigner(metadata, calls, self._acts)
-        self._node_services: NodeServices | None = None
-        self._reporter: Reporter | None = None
+        self.owners = ClusterOwners(me, lambda: metadata.view)
+        self.scheduler_leadership = SchedulerLeadership(metadata, self._acts)
         self._nursery: trio.Nursery | None = None
         #: Of the life that was begun.
         self._incarnation = 0
@@ -175,25 +171,6 @@ class ClusterMode:
             bootstrap_record, peers, calls, listeners, named=named, of_workers=of_workers
         )
         return cls(env, config, cluster, opener, directory)
-
-    def create_services(self, broker: Broker) -> NodeServices:
-        env, metadata = self._env, self.metadata
-        assigned = ClusterOwners(self._me, lambda: metadata.view)
-        consumers = Consumers(broker, assigned)
-        self._reporter = Reporter(
-            self._me,
-            metadata,
-            self._cluster.calls,
-            env.random,
-            attached=consumers.attached,
-            here=self._assigner.take,
-        )
-        assigned.on_members = self._reporter.changed
-        here = LocalGroups(broker, consumers, env.clock)
-        groups = GroupsEverywhere(broker, consumers, here, self.fanout, env.clock)
-        schedules = Schedules(env, metadata, broker, self.fanout, self._acts)
-        self._node_services = NodeServices(consumers, groups, schedules)
-        return self._node_services
 
     def administration(self) -> Administration:
         of_workers = self._cluster.of_workers
@@ -271,13 +248,20 @@ class ClusterMode:
     def scrub_targets(self) -> Sequence[ScrubTarget]:
         return self.replica_manager.replicas()
 
-    async def run_services(self) -> None:
-        assert self._node_services is not None
-        assert self._reporter is not None
+    async def run_services(self, consumers: Consumers, /) -> None:
+        reporter = Reporter(
+            self._me,
+            self.metadata,
+            self._cluster.calls,
+            self._env.random,
+            attached=consumers.attached,
+            local=self._assigner.take,
+        )
+        self.owners.on_members = reporter.changed
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._node_services.consumers.run, self.metadata)
+            nursery.start_soon(consumers.run, self.metadata)
             nursery.start_soon(self._assigner.run)
-            nursery.start_soon(self._reporter.run)
+            nursery.start_soon(reporter.run)
             nursery.start_soon(self._room.run)
             nursery.start_soon(self._quarantine.run)
 

@@ -9,13 +9,14 @@ from typing import Protocol
 import trio
 
 from chronosdb.node.api.cluster_requests import Administration
-from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.partition_manager import PartitionManager
-from chronosdb.node.groups.admin import AnyGroups
+from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.owners import Owners
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.targets import ScrubTarget
 
@@ -25,7 +26,7 @@ class NodeServices:
     """What is done for clients with the partitions that are led here."""
 
     consumers: Consumers
-    groups: AnyGroups
+    groups: GroupAdmin
     schedules: Schedules
 
 
@@ -43,12 +44,18 @@ class NodeMode(Protocol):
         ...
 
     @property
-    def fanout(self) -> Fanout | None:
-        """Questions to the other nodes; None: there are none."""
+    def fanout(self) -> Fanout:
+        """Requests to all nodes, including this one."""
         ...
 
-    def create_services(self, broker: Broker) -> NodeServices:
-        """Once, before `run_services`."""
+    @property
+    def owners(self) -> Owners:
+        """The assignment of partitions to the members of ordered groups."""
+        ...
+
+    @property
+    def scheduler_leadership(self) -> SchedulerLeadership:
+        """Whether this node publishes the events of recurring schedules."""
         ...
 
     def administration(self) -> Administration:
@@ -79,8 +86,8 @@ class NodeMode(Protocol):
         """List the partitions stored on this node, by topic id and number."""
         ...
 
-    async def run_services(self) -> None:
-        """Do what the duties share with other nodes, until cancelled."""
+    async def run_services(self, consumers: Consumers, /) -> None:
+        """Run this mode's background tasks until cancelled."""
         ...
 
     async def transfer_leadership(self) -> None:

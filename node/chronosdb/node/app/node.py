@@ -28,6 +28,8 @@ from chronosdb.node.datadir.view_store import open_views
 from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions
 from chronosdb.node.frontends.native.server import Server
+from chronosdb.node.groups.admin import GroupAdmin
+from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
 from chronosdb.node.monitoring.loop_lag import LoopLag
@@ -45,6 +47,7 @@ from chronosdb.node.runtime.environment import (
     bound_address,
 )
 from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import LogOptions
@@ -151,7 +154,12 @@ class Node:
         bound = bound_address(listeners[0], str(config.listen))
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
-        node_services = mode.create_services(broker)
+        consumers = Consumers(broker, mode.owners)
+        node_services = NodeServices(
+            consumers,
+            GroupAdmin(broker, consumers, mode.fanout, self._env.clock),
+            Schedules(self._env, mode.metadata, broker, mode.fanout, mode.scheduler_leadership),
+        )
         scheduler = node_services.schedules.scheduler
         admin = mode.administration()
         server = self._server(identity, mode, broker, node_services, address, admin=admin)
@@ -169,7 +177,7 @@ class Node:
             await nursery.start(_run_broker, broker, drained)
             await mode.start_heartbeats()
             nursery.start_soon(scheduler.run)
-            nursery.start_soon(mode.run_services)
+            nursery.start_soon(mode.run_services, consumers)
             nursery.start_soon(scrubber.run)
             ended = trio.Event()
             nursery.start_soon(_run_server, server, listeners, ended)
@@ -256,7 +264,7 @@ class Node:
                 self._env.clock.now_ms(),
                 MAX_FRAME_BYTES,
                 # A client of a cluster has a choice of nodes.
-                address if mode.fanout is not None else "",
+                "" if mode.fanout.standalone else address,
                 self._env.supported_level,
             )
 

@@ -7,22 +7,20 @@ from collections.abc import Iterator, Sequence
 import trio
 
 from chronosdb.node.api.cluster_requests import Administration
-from chronosdb.node.app.mode import NodeServices
-from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.standalone_partitions import StandalonePartitions
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.datadir.identity import Identity
-from chronosdb.node.groups.admin import Groups
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.local import LocalGroups
+from chronosdb.node.groups.owners import StandaloneOwners
 from chronosdb.node.health.overview import LocalStatus, Overview
 from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.schedules.schedules import Schedules
+from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget, StandaloneTarget
 from chronosdb.raft import BumpEpochs, RegisterNode
 
@@ -38,21 +36,17 @@ class StandaloneMode:
         opener: PartitionOpener,
         directory: str,
     ) -> None:
-        self._env = env
         self._node_id = identity.node_id
         self.cluster_id = identity.cluster_id
         self.metadata = Metadata(env, directory, identity.node_id)
         self.partition_manager = StandalonePartitions(env, identity.node_id, self.metadata, opener)
-        self.fanout = None
+        self.fanout = Fanout(identity.node_id, lambda: self.metadata.view, None)
+        self.owners = StandaloneOwners()
+        self.scheduler_leadership = SchedulerLeadership(self.metadata)
         self._storage = StorageCheck(
             env, directory, opener.defaults, self.metadata, self.partition_manager, self._log_sizes
         )
         self._finalizer = Finalizer(env, config, self.metadata)
-
-    def create_services(self, broker: Broker) -> NodeServices:
-        consumers = Consumers(broker)
-        groups = Groups(broker, consumers, LocalGroups(broker, consumers, self._env.clock))
-        return NodeServices(consumers, groups, Schedules(self._env, self.metadata, broker))
 
     def administration(self) -> Administration:
         overview = Overview(
@@ -60,7 +54,7 @@ class StandaloneMode:
             self._node_id,
             metadata=self.metadata,
             readings=LocalStatus(),
-            fanout=None,
+            fanout=self.fanout,
             one_machine=True,
         )
         overview.add_check(self._storage)
@@ -91,7 +85,7 @@ class StandaloneMode:
             StandaloneTarget(partition) for partition in self.partition_manager.open_partitions()
         ]
 
-    async def run_services(self) -> None:
+    async def run_services(self, _consumers: Consumers, /) -> None:
         await self._finalizer.run()
 
     async def transfer_leadership(self) -> None:

@@ -51,11 +51,11 @@ class Broker:
         metadata: Metadata,
         partition_manager: PartitionManager,
         opener: PartitionOpener,
-        fanout: Fanout | None = None,
+        fanout: Fanout,
     ) -> None:
         self._metadata = metadata
         self._partition_manager = partition_manager
-        self._fanout = fanout
+        self._standalone = fanout.standalone
         self._defaults = opener.defaults
         #: What this node has counted since it started.
         self.node_counters = opener.node_counters
@@ -110,7 +110,7 @@ class Broker:
         """
         with suppress(NotFound):
             return look()
-        if self._fanout is not None:
+        if not self._standalone:
             await self._metadata.read()
         return look()
 
@@ -163,7 +163,7 @@ class Broker:
     @property
     def version(self) -> int:
         """Of two answers about topics, the one with the larger version is the later; alone, 0."""
-        return 0 if self._fanout is None else self._metadata.view.version
+        return 0 if self._standalone else self._metadata.view.version
 
     def led_partitions(self, topic: str) -> list[Partition]:
         """Those partitions of a topic that this node leads.
@@ -199,7 +199,7 @@ class Broker:
             return self.topic(name)
         except NotFound:
             source = self._metadata.view.topics.get(name.removesuffix(SUFFIX))
-            of_source = {} if source is None or self._fanout is None else source.settings
+            of_source = {} if source is None or self._standalone else source.settings
             settings = {key: of_source[key] for key in DURABILITY if key in of_source}
             # Not as a setting: with a node down it would be refused, and the letters with it.
             copies = settings.pop("replication", 0)
@@ -223,7 +223,7 @@ class Broker:
 
         def validate(settings: Mapping[str, int]) -> None:
             check_settings(name, settings, self._defaults)
-            if self._fanout is None:
+            if self._standalone:
                 check_standalone(settings)
             if "max_delay_ms" in {*changes, *reset}:
                 check_max_delay(name, options_for(self._defaults.commit, settings).max_delay_ms)
@@ -309,7 +309,7 @@ class Broker:
 
     def _led(self, info: TopicInfo, index: int) -> Partition | None:
         partition = self._partition_manager.leading(info, index)
-        if partition is None and self._fanout is None:
+        if partition is None and self._standalone:
             raise self._partition_manager.not_leader_error(info, index)
         return partition
 
@@ -317,7 +317,7 @@ class Broker:
         """`copies` is how many it should have if its settings do not say; 0: this node's default."""
         check_topic(command, self._defaults)
         async with self._changing.exclusive(command.name):
-            if self._fanout is None:
+            if self._standalone:
                 check_standalone(command.settings)
             else:
                 view = await self._metadata.read()

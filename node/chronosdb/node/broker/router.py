@@ -47,15 +47,14 @@ class Topics(Protocol):
 
 
 class Router:
-    """The way to each partition's leader. Without a fanout all of them are here."""
+    """Sends each request to the leader of its partition, on this node or another."""
 
-    def __init__(self, topics: Topics, fanout: Fanout | None = None) -> None:
+    def __init__(self, topics: Topics, fanout: Fanout) -> None:
         self._topics = topics
         self._fanout = fanout
         self._asking = trio.CapacityLimiter(_ASKED_AT_ONCE)
-        if fanout is not None:
-            fanout.serve(m.Publish, self._serve_publish)
-            fanout.serve(m.Change, self._serve_change)
+        fanout.serve(m.Publish, self._serve_publish)
+        fanout.serve(m.Change, self._serve_change)
 
     def here(self, topic: str, index: int) -> Partition | None:
         """The partition if this node leads it; None: another does.
@@ -67,8 +66,6 @@ class Router:
         try:
             return self._topics.partition(topic, index)
         except NotLeader:
-            if self._fanout is None:
-                raise
             return None
 
     async def publish(self, topic: str, index: int, batch: EventBatch) -> None:
@@ -112,7 +109,6 @@ class Router:
 
     async def request(self, topic: str, index: int, message: m.Message, answer: type[A]) -> A:
         """What the leader of a partition, another node, answers; raises ChronosError."""
-        assert self._fanout is not None
         leader = self._topics.topic(topic).leaders[index]
         if leader in {"", self._fanout.me}:
             raise Overloaded(f"partition {index} of topic {topic!r} has no leader now; try again")

@@ -1,148 +1,329 @@
-"""Groups as an operator sees them: how far they are and who is in them; reset, and deleted.
+"""Group administration: list, describe, reset and delete groups, and delete consumed topics.
 
-Resetting and deleting write one GROUP record per partition, which replaces everything that was known
-of the group there. The metadata forgets a deleted group only after all partitions have: a crash in
-between leaves a group that is still listed, and that can be deleted again.
+Any node accepts a request. It asks every node about the partitions that it leads and merges the
+responses; a standalone node asks only itself.
+
+A reset or deletion first locks the group against joins. The leaders then write one GROUP record per
+partition, which replaces the group's state there. The metadata changes last, so a half-deleted
+group is still listed and can be deleted again. Every step is idempotent.
+
+In a cluster the lock is held on every node and expires; competing requests get `Overloaded`. On a
+standalone node it is a local mutex: competing requests wait, and nothing times out.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import Protocol
+from typing import Final, TypeVar
 
+import trio
 from msgspec.structs import replace
-from typing_extensions import override
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.groups import merge
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.local import LocalGroups
-from chronosdb.wire.errors import Conflict
-from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary
+from chronosdb.node.groups.reports import GroupKey
+from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.raft import NO_LEADER, GroupInfo
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
 
 logger = logging.getLogger(__name__)
 
-OR_FORCE = "or say force: they will be sent events again"
+#: A group lock expires after this time, because a node may miss the unlock request. It outlasts
+#: one round of requests to the leaders plus the renewal that follows.
+_LOCK_TTL_MS: Final = 6_000
+_RENEW_TIMEOUT_MS: Final = 1_000
+_UNLOCK_TIMEOUT_MS: Final = 1_000
+#: Time allowed for changing all partitions, including failovers.
+_CHANGE_TIMEOUT_S: Final = 8.0
+_RETRY_S: Final = 0.2
+_FORCE_HINT: Final = ", or use force to redeliver events to them"
+
+R = TypeVar("R", bound=m.Message)
 
 
-class AnyGroups(Protocol):
-    """The groups of a node, alone or in a cluster, as an operator handles them."""
+class GroupAdmin:
+    """Administrative operations on consumer groups, standalone or across a cluster."""
 
-    async def summaries(self, topic: str) -> list[GroupSummary]:
-        """The groups of a topic, by name; raises NotFound."""
-        ...
+    def __init__(self, broker: Broker, consumers: Consumers, fanout: Fanout, clock: Clock) -> None:
+        self._broker = broker
+        self._consumers = consumers
+        self._local = LocalGroups(broker, consumers, clock)
+        self._fanout = fanout
+        self._clock = clock
+        self._locks_taken = 0
+        fanout.serve(f.ListGroupParts, self._serve_parts)
+        fanout.serve(m.DescribeGroup, self._serve_describe)
+        fanout.serve(f.LockGroup, self._serve_lock)
+        fanout.serve(f.UnlockGroup, self._serve_unlock)
+        fanout.serve(f.ResetCursors, self._serve_reset)
+        fanout.serve(f.EndGroup, self._serve_end)
 
-    async def describe(self, topic: str, name: str) -> GroupInfo:
-        """One group.
-
-        Raises:
-            NotFound: no such topic or group.
-            DamagedRecord: an event's bytes on disk are not what was written.
-        """
-        ...
-
-    async def reset(
-        self, topic: str, name: str, to: str | int, *, dry_run: bool, force: bool
-    ) -> Sequence[GroupMove]:
-        """Let a group begin again, at "earliest", "latest", or with what fired at a time or later.
-
-        Raises:
-            NotFound: no such topic or group.
-            Conflict: it has members, and `force` was not said.
-            Overloaded: a partition has no leader, or somebody else changes the group now.
-        """
-        ...
-
-    async def delete(self, topic: str, name: str) -> None:
-        """Forget a group: one of that name that is made later begins anew.
-
-        Raises:
-            NotFound: no such topic or group.
-            Conflict: it has members.
-            Overloaded: as `reset`.
-        """
-        ...
-
-    async def delete_topic(self, topic: str) -> None:
-        """Delete a topic, its groups, its events.
+    async def summaries(self, topic: str) -> list[m.GroupSummary]:
+        """List a topic's groups by name. Partitions with no reachable leader count as unknown.
 
         Raises:
             NotFound: no such topic.
-            Conflict: it has consumers.
         """
-        ...
+        await self._broker.lookup(lambda: self._broker.topic(topic))
+        parts = await self._collect(f.ListGroupParts(topic), f.GroupParts)
+        partitions = self._broker.topic(topic).partitions
+        return merge.summaries(self._broker.groups(topic), partitions, parts.values())
 
+    async def describe(self, topic: str, name: str) -> m.GroupInfo:
+        """Describe a group. Partitions with no reachable leader are listed as unknown.
 
-class Groups(AnyGroups):
-    """Implements `AnyGroups` for a node that is alone."""
+        Raises:
+            NotFound: no such topic or group.
+            ChronosError: no node could describe it, for example because of a corrupt record.
+        """
+        info = await self._lookup(topic, name)
+        replies = await self._collect(m.DescribeGroup(f.NO_REQUEST, topic, name), m.GroupReply)
+        parts = {node: reply.group for node, reply in replies.items()}
+        if self._fanout.standalone:  # Keep the member ids, which merging would renumber.
+            return replace(parts[self._fanout.me], mode=info.mode, created_ms=info.created_ms)
+        return merge.group(info, self._broker.topic(topic).partitions, parts)
 
-    def __init__(self, broker: Broker, consumers: Consumers, here: LocalGroups) -> None:
-        self._broker = broker
-        self._consumers = consumers
-        self._here = here
-
-    @override
-    async def summaries(self, topic: str) -> list[GroupSummary]:
-        parts = {part.name: part for part in self._here.parts(topic).groups}
-        return [
-            GroupSummary(
-                info.group,
-                info.mode,
-                info.created_ms,
-                len(parts[info.group].members),
-                parts[info.group].lag,
-            )
-            for info in self._broker.groups(topic)
-        ]
-
-    @override
-    async def describe(self, topic: str, name: str) -> GroupInfo:
-        info = self._broker.group(topic, name)
-        return replace(self._here.describe(topic, name), mode=info.mode, created_ms=info.created_ms)
-
-    @override
     async def reset(
         self, topic: str, name: str, to: str | int, *, dry_run: bool, force: bool
-    ) -> Sequence[GroupMove]:
-        self._broker.group(topic, name)
+    ) -> Sequence[m.GroupMove]:
+        """Reset a group's cursors to "earliest", "latest" or the first event fired since a time.
+
+        Raises:
+            NotFound: no such topic or group.
+            Conflict: the group has members and `force` is false.
+            Overloaded: a partition has no leader, or another request has locked the group.
+        """
+        await self._lookup(topic, name)
         if dry_run:
-            return [move for _, move in self._here.moves(topic, name, to)]
+            return await self._reset_cursors(topic, name, to, None)
         return await self._broker.run_shielded(partial(self._reset, topic, name, to, force=force))
 
-    @override
     async def delete(self, topic: str, name: str) -> None:
+        """Delete a group and its progress.
+
+        Raises:
+            NotFound: no such topic or group.
+            Conflict: the group has members.
+            Overloaded: a partition has no leader, or another request has locked the group.
+        """
+        await self._lookup(topic, name)
         await self._broker.run_shielded(partial(self._delete, topic, name))
 
-    @override
     async def delete_topic(self, topic: str) -> None:
-        await self._broker.run_shielded(partial(self._delete_topic, topic))
+        """Delete a topic with its groups and events.
 
-    async def _reset(self, topic: str, name: str, to: str | int, *, force: bool) -> list[GroupMove]:
-        async with self._consumers.exclusive(topic, name):
-            self._broker.group(topic, name)
-            if not force:
-                self._here.refuse_members(topic, name, OR_FORCE)
-            moves = await self._here.reset(topic, name, to)
-        logger.info("group %s of topic %s begins again at %s", name, topic, to)
-        return moves
+        Raises:
+            NotFound: no such topic.
+            Conflict: the topic has consumers on a reachable node.
+        """
+        if self._fanout.standalone:
+            await self._broker.run_shielded(partial(self._delete_topic_blocking_joins, topic))
+            return
+        # Resolve the id first: another node may delete and recreate the topic during the requests.
+        info = await self._broker.lookup(lambda: self._broker.topic(topic))
+        parts = await self._collect(f.ListGroupParts(topic), f.GroupParts)
+        _check_no_consumers(topic, merge.consumed(parts.values()))
+        await self._broker.delete_topic(info)
+        self._consumers.forget(topic)
 
-    async def _delete(self, topic: str, name: str) -> None:
-        async with self._consumers.exclusive(topic, name):
-            self._broker.group(topic, name)
-            self._here.refuse_members(topic, name, "")
-            await self._here.end(topic, name)
-            await self._broker.delete_group(topic, name)
-        logger.info("group %s of topic %s was deleted", name, topic)
-
-    async def _delete_topic(self, topic: str) -> None:
-        refuse_consumers(topic, self._consumers.groups_with_members(topic))
+    async def _delete_topic_blocking_joins(self, topic: str) -> None:
+        _check_no_consumers(topic, self._consumers.groups_with_members(topic))
         with self._consumers.closed(topic):
             await self._broker.delete_topic(self._broker.topic(topic))
 
+    async def _reset(
+        self, topic: str, name: str, to: str | int, *, force: bool
+    ) -> list[m.GroupMove]:
+        async with self._locked(topic, name, force=force, hint=_FORCE_HINT) as lock:
+            moves = await self._reset_cursors(topic, name, to, lock)
+        logger.info("group %s of topic %s was reset to %s", name, topic, to)
+        return moves
 
-def refuse_consumers(topic: str, groups: Sequence[str]) -> None:
-    """Raises Conflict when there are `groups` that consume a topic."""
+    async def _delete(self, topic: str, name: str) -> None:
+        async with self._locked(topic, name, force=False) as lock:
+            await self._request_leaders(
+                topic,
+                lambda left: f.EndGroup(topic, name, lock.token, left),
+                f.GroupEnded,
+                lambda reply: reply.partitions,
+                lock=lock,
+            )
+            if not self._fanout.standalone:
+                await self._lock_nodes(lock)  # Renew: the metadata commit may be slow too.
+            await self._broker.delete_group(topic, name)
+        logger.info("group %s of topic %s was deleted", name, topic)
+
+    async def _reset_cursors(
+        self, topic: str, name: str, to: str | int, lock: f.LockGroup | None
+    ) -> list[m.GroupMove]:
+        """Reset the group's cursor in every partition. Without `lock`, do a dry run."""
+        token, dry_run = ("none", True) if lock is None else (lock.token, False)
+        replies = await self._request_leaders(
+            topic,
+            lambda left: f.ResetCursors(topic, name, token, left, to, dry_run),
+            m.GroupMoved,
+            lambda reply: [move.partition for move in reply.moves],
+            lock=lock,
+        )
+        moves = {move.partition: move for reply in replies for move in reply.moves}
+        return [move for _, move in sorted(moves.items())]
+
+    @asynccontextmanager
+    async def _locked(
+        self, topic: str, name: str, *, force: bool, hint: str = ""
+    ) -> AsyncIterator[f.LockGroup]:
+        """Lock a group against joins and other changes on every node.
+
+        Raises:
+            Conflict: the group has members and `force` is false; `hint` ends the message.
+            ChronosError: another request holds the lock, or a partition leader is unreachable.
+        """
+        self._locks_taken += 1
+        token = f"{self._fanout.me}/{self._clock.now_ms()}/{self._locks_taken}"
+        lock = f.LockGroup(topic, name, token, _LOCK_TTL_MS, force)
+        if self._fanout.standalone:
+            async with self._consumers.changing.exclusive((topic, name)):
+                self._broker.group(topic, name)  # The previous holder may have deleted the group.
+                _check_no_members(lock, len(self._consumers.members(topic, name)), hint)
+                yield lock
+            return
+        locked_nodes = self._fanout.nodes()
+        try:
+            await self._lock_nodes(lock, hint)
+            yield lock
+        finally:
+            # Include nodes fenced meanwhile: they may lead again before the lock expires.
+            nodes = sorted({*locked_nodes, *self._fanout.nodes()})
+            unlock = f.UnlockGroup(topic, name, token)
+            with trio.CancelScope(shield=True):
+                await self._fanout.each(nodes, unlock, m.Done, within_ms=_UNLOCK_TIMEOUT_MS)
+
+    async def _lock_nodes(self, lock: f.LockGroup, hint: str = "") -> None:
+        leaders = self._broker.topic(lock.topic).leaders
+        members: set[str] = set()
+        for node, reply in (await self._fanout.request_all(lock, f.GroupLocked)).items():
+            if not isinstance(reply, ChronosError):
+                members.update(reply.members)
+            elif isinstance(reply, Overloaded) or node in leaders:
+                raise reply
+        _check_no_members(lock, len(members), hint)
+
+    @asynccontextmanager
+    async def _under_lock(self, key: GroupKey, token: str) -> AsyncIterator[None]:
+        """Block local joins during a change; raise Overloaded if the requester's lock expired."""
+        if self._fanout.standalone:  # `_locked` already holds the mutex.
+            yield
+            return
+        async with self._consumers.changing.exclusive(key):
+            self._consumers.locks.check_held(key, token)
+            yield
+
+    async def _request_leaders(
+        self,
+        topic: str,
+        request: Callable[[list[int]], m.Message],
+        response: type[R],
+        done: Callable[[R], Iterable[int]],
+        *,
+        lock: f.LockGroup | None,
+    ) -> list[R]:
+        """Send a request to a topic's leaders, following failovers until every partition is done.
+
+        Raises:
+            ChronosError: a non-retryable error, or the last error before the timeout.
+        """
+        left = set(range(self._broker.topic(topic).partitions))
+        if self._fanout.standalone:  # There is no failover to wait for.
+            return [await self._fanout.request(self._fanout.me, request(sorted(left)), response)]
+        replies: list[R] = []
+        error: ChronosError = Overloaded(
+            f"topic {topic!r} has partitions without a leader; try again"
+        )
+        deadline_s = trio.current_time() + _CHANGE_TIMEOUT_S
+        while True:
+            leaders = self._broker.topic(topic).leaders
+            nodes = sorted({leaders[p] for p in left} - {NO_LEADER})
+            for reply in (await self._fanout.each(nodes, request(sorted(left)), response)).values():
+                if not isinstance(reply, ChronosError):
+                    left.difference_update(done(reply))
+                    replies.append(reply)
+                elif reply.retryable:
+                    error = reply
+                else:
+                    raise reply
+            if not left:
+                return replies
+            if trio.current_time() >= deadline_s:
+                raise error
+            await trio.sleep(_RETRY_S)
+            if lock is not None:
+                await self._fanout.request_all(lock, f.GroupLocked, within_ms=_RENEW_TIMEOUT_MS)
+
+    async def _collect(self, request: m.Message, response: type[R]) -> dict[str, R]:
+        """Send a request to all nodes and return the responses; raise only if all of them fail."""
+        replies = await self._fanout.request_all(request, response)
+        found = {node: r for node, r in replies.items() if not isinstance(r, ChronosError)}
+        if not found:
+            raise next(
+                (r for r in replies.values() if isinstance(r, ChronosError)),
+                Overloaded("no node is available; try again"),
+            )
+        return found
+
+    async def _lookup(self, topic: str, name: str) -> GroupInfo:
+        return await self._broker.lookup(lambda: self._broker.group(topic, name))
+
+    async def _serve_parts(self, _peer: str, message: f.ListGroupParts) -> f.GroupParts:
+        await trio.lowlevel.checkpoint()
+        return self._local.parts(message.topic)
+
+    async def _serve_describe(self, _peer: str, message: m.DescribeGroup) -> m.GroupReply:
+        await trio.lowlevel.checkpoint()
+        return m.GroupReply(f.NO_REQUEST, self._local.describe(message.topic, message.group))
+
+    async def _serve_lock(self, peer: str, message: f.LockGroup) -> f.GroupLocked:
+        key = (message.topic, message.group)
+        async with self._consumers.changing.exclusive(key):  # Wait for joins in progress.
+            members = list(self._consumers.members(*key))
+            if message.force or not members:
+                owner_exists = partial(self._fanout.has_node, peer)
+                self._consumers.locks.put(key, message.token, message.for_ms / 1000, owner_exists)
+        return f.GroupLocked(members)
+
+    async def _serve_unlock(self, _peer: str, message: f.UnlockGroup) -> m.Done:
+        await trio.lowlevel.checkpoint()
+        self._consumers.locks.release((message.topic, message.group), message.token)
+        return m.Done(f.NO_REQUEST)
+
+    async def _serve_reset(self, _peer: str, message: f.ResetCursors) -> m.GroupMoved:
+        key = (message.topic, message.group)
+        if message.dry_run:
+            moves = [move for _, move in self._local.moves(*key, message.to, message.partitions)]
+        else:
+            async with self._under_lock(key, message.token):
+                moves = await self._local.reset(*key, message.to, message.partitions)
+        return m.GroupMoved(f.NO_REQUEST, moves)
+
+    async def _serve_end(self, _peer: str, message: f.EndGroup) -> f.GroupEnded:
+        key = (message.topic, message.group)
+        async with self._under_lock(key, message.token):
+            return f.GroupEnded(await self._local.end(*key, message.partitions))
+
+
+def _check_no_members(lock: f.LockGroup, count: int, hint: str) -> None:
+    if count and not lock.force:
+        raise Conflict(f"group {lock.group!r} has members now ({count}): stop them first{hint}")
+
+
+def _check_no_consumers(topic: str, groups: Sequence[str]) -> None:
     if groups:
         raise Conflict(
             f"topic {topic!r} is being consumed by group {', '.join(groups[:5])}: stop the"

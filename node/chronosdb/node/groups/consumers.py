@@ -8,8 +8,8 @@ partitions that are led here: they come and go.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -17,13 +17,14 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.locks import GroupLocks
-from chronosdb.node.groups.owners import Owners, StandaloneOwners
-from chronosdb.node.groups.reports import AttachedMembers
+from chronosdb.node.groups.owners import Owners
+from chronosdb.node.groups.reports import AttachedMembers, GroupKey
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.raft import ClusterView
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
@@ -35,9 +36,6 @@ _PATIENCE_S: Final = 2.0
 
 #: A group that is to begin with the latest events has missed no more than these, where it begins late.
 _MISSED_MS: Final = 60_000
-
-#: (topic, group).
-Key = tuple[str, str]
 
 
 @dataclass(slots=True)
@@ -60,17 +58,17 @@ class _Group:
 class Consumers:
     """The groups with members on this node."""
 
-    def __init__(self, broker: Broker, owners: Owners | None = None) -> None:
+    def __init__(self, broker: Broker, owners: Owners) -> None:
         self._broker = broker
-        self._owners: Owners = owners or StandaloneOwners()
+        self._owners = owners
         #: Invariant: each has members.
-        self._groups: dict[Key, _Group] = {}
+        self._groups: dict[GroupKey, _Group] = {}
         #: By topic id and index. Also while there is no lease: then they are led, and send nothing.
         self._led: dict[tuple[int, int], Partition] = {}
         self._last_member = 0
         self._last_generation = 0
-        #: Held while a group is begun, reset or ended. Invariant: each is held or waited for.
-        self._locks: dict[Key, trio.Lock] = {}
+        #: Held while a group is joined, created, reset or deleted on this node.
+        self.changing = KeyedLock[GroupKey]()
         #: Groups that are being changed in the whole cluster: nobody joins them here.
         self.locks = GroupLocks()
         #: Topics that are being deleted: who joined now would never be told.
@@ -98,7 +96,7 @@ class Consumers:
                 self._broker.topic(member.topic.removesuffix(SUFFIX))
                 await self._broker.dead_letter_topic(member.topic)
         key = (member.topic, member.group)
-        async with self.exclusive(*key):
+        async with self.changing.exclusive(key):
             self.locks.check(key)
             opened = await self.open(*key, member.mode, member.start)
             if member.gone:
@@ -160,17 +158,6 @@ class Consumers:
             partition.dispatcher.open_group(group, policy)
         return opened
 
-    @asynccontextmanager
-    async def exclusive(self, topic: str, group: str) -> AsyncIterator[None]:
-        """While the block runs, nobody else begins, resets, ends or joins this group here."""
-        lock = self._locks.setdefault((topic, group), trio.Lock())
-        try:
-            async with lock:
-                yield
-        finally:
-            if not lock.locked() and self._locks.get((topic, group)) is lock:
-                del self._locks[topic, group]
-
     @contextmanager
     def closed(self, topic: str) -> Iterator[None]:
         """While the block runs, nobody joins a group of this topic here."""
@@ -213,7 +200,7 @@ class Consumers:
         for name in self.groups_with_members(topic):
             self._drop((topic, name))
 
-    def _drop(self, key: Key) -> None:
+    def _drop(self, key: GroupKey) -> None:
         """The topic of a group is gone; who was attached all the same is told."""
         group = self._groups.pop(key, None)
         for member in [] if group is None else group.members.values():
@@ -258,11 +245,11 @@ class Consumers:
             for key, mode, start in self._follow(metadata.view):
                 logger.warning("group %s of topic %s has members: it is made again", key[1], key[0])
                 with suppress(ChronosError):
-                    async with self.exclusive(*key):
+                    async with self.changing.exclusive(key):
                         await self.open(*key, mode, start)
             await changed.wait()
 
-    def _follow(self, view: ClusterView) -> list[tuple[Key, str, str | int]]:
+    def _follow(self, view: ClusterView) -> list[tuple[GroupKey, str, str | int]]:
         """The metadata have changed: let go what is gone, and send to whom they say.
 
         Returns the groups that have members here and were deleted all the same, with mode and start:
@@ -282,7 +269,7 @@ class Consumers:
                 self._spread(key, group)
         return orphans
 
-    def _replaced(self, key: Key, group: _Group) -> None:
+    def _replaced(self, key: GroupKey, group: _Group) -> None:
         """A group was deleted and made anew with the other mode: members of the old one have to go.
 
         Else those of the new one would join them here, in the old mode.
@@ -300,7 +287,7 @@ class Consumers:
         found = (self._led.get((info.id, index)) for index in range(info.partitions))
         return [partition for partition in found if partition is not None]
 
-    def _begin(self, key: Key, group: _Group, partition: Partition) -> None:
+    def _begin(self, key: GroupKey, group: _Group, partition: Partition) -> None:
         """Serve a group in a partition; where nobody created it before its leader was lost, do so."""
 
         def begun(error: ChronosError | None) -> None:
@@ -329,13 +316,13 @@ class Consumers:
                 return max(created_ms, partition.committer.last_ts_ms - _MISSED_MS)
         return start
 
-    def _members_changed(self, key: Key, group: _Group) -> None:
+    def _members_changed(self, key: GroupKey, group: _Group) -> None:
         group.generation = self._next_generation()
         self._spread(key, group)
         if group.mode == "ordered":
             self._owners.members_changed()
 
-    def _spread(self, key: Key, group: _Group) -> None:
+    def _spread(self, key: GroupKey, group: _Group) -> None:
         """Let every partition know to whom it sends this group's deliveries."""
         for member in group.members.values():
             member.partitions = []

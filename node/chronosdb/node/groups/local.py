@@ -13,7 +13,6 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import GroupPart, GroupParts
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.future import await_callback
-from chronosdb.wire.errors import Conflict
 from chronosdb.wire.messages import GroupInfo, GroupMember, GroupMove, GroupPartition
 
 
@@ -59,12 +58,8 @@ class LocalGroups:
             unknown=[p for p in range(self._broker.topic(topic).partitions) if p not in known],
         )
 
-    def refuse_members(self, topic: str, name: str, otherwise: str) -> None:
-        """Raises Conflict when the group has members here; `otherwise` is what could be done."""
-        refuse_members(name, len(self._consumers.members(topic, name)), otherwise)
-
     def moves(
-        self, topic: str, name: str, to: str | int, partitions: Collection[int] | None = None
+        self, topic: str, name: str, to: str | int, partitions: Collection[int]
     ) -> list[tuple[Partition, GroupMove]]:
         """What a reset would do in those of `partitions` that are led here, None: in all of them."""
         moves = []
@@ -78,7 +73,7 @@ class LocalGroups:
         return moves
 
     async def reset(
-        self, topic: str, name: str, to: str | int, partitions: Collection[int] | None = None
+        self, topic: str, name: str, to: str | int, partitions: Collection[int]
     ) -> list[GroupMove]:
         """Do it; returns when it is on disk. The caller sees to it that nobody joins meanwhile."""
         moves = self.moves(topic, name, to, partitions)
@@ -87,27 +82,16 @@ class LocalGroups:
         self._consumers.renewed(topic, name)
         return [move for _, move in moves]
 
-    async def end(
-        self, topic: str, name: str, partitions: Collection[int] | None = None
-    ) -> list[int]:
+    async def end(self, topic: str, name: str, partitions: Collection[int]) -> list[int]:
         """Forget a group there, on disk; returns where. The caller sees to it that nobody joins."""
         led = self._led(topic, partitions)
         for partition in led:
             await await_callback(partial(partition.end_group, name))
         return [partition.id.partition for partition in led]
 
-    def _led(self, topic: str, partitions: Collection[int] | None) -> list[Partition]:
+    def _led(self, topic: str, partitions: Collection[int]) -> list[Partition]:
         led = self._broker.led_partitions(topic)
-        return [p for p in led if partitions is None or p.id.partition in partitions]
-
-
-def refuse_members(name: str, count: int, otherwise: str) -> None:
-    """Raises Conflict when a group has `count` members; `otherwise` is what could be done."""
-    if count:
-        raise Conflict(
-            f"group {name!r} has members now ({count}): stop them first"
-            + (f", {otherwise}" if otherwise else "")
-        )
+        return [p for p in led if p.id.partition in partitions]
 
 
 def _progress(partitions: Sequence[Partition], name: str) -> list[tuple[Partition, Progress]]:

@@ -79,7 +79,7 @@ class Redrive:
             Overloaded: the redrive group is being reset or deleted.
         """
         self._broker.partition(topic, partition)
-        async with self._consumers.exclusive(topic, REDRIVE_GROUP):
+        async with self._consumers.changing.exclusive((topic, REDRIVE_GROUP)):
             self._consumers.locks.check((topic, REDRIVE_GROUP))
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
             reply = Future[ChronosError | None]()

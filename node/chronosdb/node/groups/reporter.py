@@ -53,14 +53,14 @@ class Reporter:
         random: RandomSource,
         *,
         attached: Callable[[], list[AttachedMembers]],
-        here: Callable[[str, Report], ReportStatus],
+        local: Callable[[str, Report], ReportStatus],
     ) -> None:
         """`attached` says who is; `here` takes the report where this node itself leads."""
         self._me = me
         self._metadata = metadata
         self._calls = calls
         self._attached = attached
-        self._here = here
+        self._local = local
         self._incarnation = random.getrandbits(62)
         self._number = 0
         self._said: list[AttachedMembers] | None = None
@@ -108,7 +108,7 @@ class Reporter:
     async def _tell(self, leader: str, attached: list[AttachedMembers] | None) -> ReportStatus:
         report = Report(self._incarnation, self._number, attached)
         if leader == self._me:
-            return self._here(self._me, report)
+            return self._local(self._me, report)
         body = encode_report(report)
         with trio.move_on_after(_ANSWER_S):
             try:

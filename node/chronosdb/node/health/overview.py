@@ -60,7 +60,7 @@ class Overview:
         *,
         metadata: Metadata,
         readings: LocalStatus,
-        fanout: Fanout | None,
+        fanout: Fanout,
         one_machine: bool,
     ) -> None:
         self._cluster_id = cluster_id
@@ -74,8 +74,7 @@ class Overview:
         # Read at the start: an upgrade may replace the files under a running node.
         self._version = _version("chronosdb")
         self._calendar = f"tzdata {TZDATA_RELEASE}, cronsim {_version('cronsim')}"
-        if fanout is not None:
-            fanout.serve(f.ReadNode, self._serve)
+        fanout.serve(f.ReadNode, self._serve)
 
     def add_check(self, check: Check) -> None:
         """Report what `check` finds as problems of this node, in status, metrics and alerts."""
@@ -105,7 +104,7 @@ class Overview:
     async def _ask_all(self, topic: str | None) -> _Said:
         """What the nodes say; of one that does not answer there is nothing."""
         answers: Mapping[str, f.NodeReading | ChronosError]
-        if self._fanout is None:
+        if self._fanout.standalone:  # It may not be registered in the metadata yet.
             answers = {self._node_id: await self._read(topic)}
         else:
             nodes = self._metadata.view.nodes.values()

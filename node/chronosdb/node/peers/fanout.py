@@ -44,15 +44,20 @@ Handler = Callable[[str, Any], Awaitable[m.Message]]
 class Fanout:
     """One node's questions to the others, and its answers to theirs."""
 
-    def __init__(self, me: str, view: Callable[[], ClusterView], calls: RpcEndpoint) -> None:
+    def __init__(self, me: str, view: Callable[[], ClusterView], calls: RpcEndpoint | None) -> None:
         self.me = me
+        #: True if the node has no peers: all requests are local, and none times out.
+        self.standalone = calls is None
         self._view = view
         self._calls = calls
         self._handlers: dict[type, Handler] = {}
-        calls.serve("request", self._serve)
+        if calls is not None:
+            calls.serve("request", self._serve)
 
     def nodes(self) -> list[str]:
         """All nodes that may lead something, by name: those that are neither fenced nor gone."""
+        if self.standalone:
+            return [self.me]
         may = {NodeState.ALIVE, NodeState.DRAINING, NodeState.LOST}
         return sorted({name for name, node in self._view().nodes.items() if node.state in may})
 
@@ -81,6 +86,9 @@ class Fanout:
             Timeout: it did not answer, or cannot be reached.
             InvalidArgument: the message is larger than what nodes send each other.
         """
+        if self._calls is None:
+            assert node == self.me, node
+            return _expected(node, answer, await self._answer(self.me, message))
         with trio.move_on_after(within_ms / 1000):
             if node == self.me:
                 return _expected(node, answer, await self._answer(self.me, message))

@@ -58,7 +58,7 @@ class Scheduler:
         metadata: Metadata,
         broker: Broker,
         turn: SchedulerLeadership,
-        fanout: Fanout | None = None,
+        fanout: Fanout,
     ) -> None:
         self._env = env
         self._metadata = metadata
@@ -88,8 +88,7 @@ class Scheduler:
         self._was_mine = False
         self._wake = Signal()
         self._stopping = False
-        if fanout is not None:
-            fanout.serve(PublishOccurrence, self._serve)
+        fanout.serve(PublishOccurrence, self._serve)
 
     async def run(self) -> None:
         """Make events until stopped, whenever it is this node's turn."""

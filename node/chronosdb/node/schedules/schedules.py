@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
@@ -63,10 +62,9 @@ class Schedules:
         env: Environment,
         metadata: Metadata,
         broker: Broker,
-        fanout: Fanout | None = None,
-        acts: Callable[[], bool] | None = None,
+        fanout: Fanout,
+        leadership: SchedulerLeadership,
     ) -> None:
-        """In a cluster `acts` says whether this node leads the metadata, and has a lease."""
         self._env = env
         self._metadata = metadata
         self._broker = broker
@@ -77,15 +75,12 @@ class Schedules:
         #: Replaced generations of which jitter may still delay events: a pause or deletion cancels them, too.
         self._delayed = deque[tuple[ScheduleInfo, int]](maxlen=_REPLACED_MAX)
         #: Carries them out; run by whoever runs the broker.
-        self.scheduler = Scheduler(
-            env, metadata, broker, SchedulerLeadership(metadata, acts), fanout
-        )
+        self.scheduler = Scheduler(env, metadata, broker, leadership, fanout)
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
         self.scheduler.on_turn = self._finish_changes
-        if fanout is not None:
-            fanout.serve(m.PutSchedule, self._serve_put)
-            fanout.serve(m.PauseSchedule, self._serve_pause)
-            fanout.serve(m.DeleteSchedule, self._serve_delete)
+        fanout.serve(m.PutSchedule, self._serve_put)
+        fanout.serve(m.PauseSchedule, self._serve_pause)
+        fanout.serve(m.DeleteSchedule, self._serve_delete)
 
     async def put(
         self, name: str, spec: m.ScheduleSpec, *, paused: bool
@@ -310,7 +305,7 @@ class Schedules:
             Overloaded: there is none now.
             ChronosError: what it answers.
         """
-        if self._fanout is None:
+        if self._fanout.standalone:
             return None
         leader = self._metadata.leader
         if leader is None:
