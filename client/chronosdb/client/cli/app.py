@@ -1,4 +1,4 @@
-"""`chronos`: finds the command, runs it, and turns whatever ends it into one line and an exit code."""
+"""The `chronos` entry point: command lookup, dispatch and error reporting."""
 
 from __future__ import annotations
 
@@ -38,43 +38,43 @@ _BUILT_IN: Final = (
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are imported when they are asked for, from here or from a plug-in.
+    """A command group that imports built-in and plug-in commands on demand.
 
-    Packages above this one (the node) register theirs in the entry point group `chronosdb.commands`.
+    The node package registers its commands in the entry point group `chronosdb.commands`.
     """
 
     def list_commands(self, _ctx: click.Context) -> list[str]:
-        """Built-in commands first, then plug-ins by name."""
-        return list(_found())
+        """List the built-in commands, then the plug-ins in name order."""
+        return list(_entry_points())
 
     def get_command(self, _ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command; one that cannot be imported says so when it is called, and spoils no other."""
-        entry = _found().get(cmd_name)
+        """Load a command by name. An import error is reported only when that command runs."""
+        entry = _entry_points().get(cmd_name)
         return None if entry is None else load_command(entry)
 
 
 def main() -> NoReturn:
-    """Entry point of the `chronos` script."""
+    """Run the `chronos` script and exit the process."""
     open_closed_streams()
     for stream in (sys.stdout, sys.stderr):
-        # A locale that lacks a character must not end a command half-way.
+        # Escape characters that the locale cannot encode instead of failing mid-command.
         stream.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
     code = run(sys.argv[1:])
     if code in {Exit.BROKEN_PIPE, Exit.INTERRUPTED}:
-        # The interpreter would complain: it flushes a stdout that nobody reads any more, and wants the
-        # lock of a stdin that a thread still waits for.
+        # Skip interpreter shutdown, which would flush a closed stdout pipe and try to lock stdin
+        # while a thread is still reading it.
         os._exit(code)
     sys.exit(code)
 
 
 def run(argv: Sequence[str], **overrides: Any) -> int:
-    """Run `chronos` with these arguments. `overrides` replace fields of `App` (for tests)."""
+    """Run `chronos` and return the exit code. Tests replace `App` fields through `overrides`."""
     try:
         _invoke(argv, overrides)
         sys.stdout.flush()
     except click.exceptions.Exit as done:
         return done.exit_code
-    except (Exception, KeyboardInterrupt, BaseExceptionGroup) as error:  # noqa: BLE001 - the border
+    except (Exception, KeyboardInterrupt, BaseExceptionGroup) as error:  # noqa: BLE001 - top level
         code, message = outcome(error)
         if message:
             sys.stderr.write(f"error: {printable(message)}\n")
@@ -90,7 +90,7 @@ def run(argv: Sequence[str], **overrides: Any) -> int:
 @click.version_option(package_name="chronosdb")
 @click.pass_context
 def chronos(context: click.Context) -> None:
-    """Publish events that fire at their time, and consume them.
+    """Publish events that fire at a scheduled time, and consume them.
 
     --server, --timeout and --json may also be written after the command.
     """
@@ -99,7 +99,7 @@ def chronos(context: click.Context) -> None:
 
 
 def _invoke(argv: Sequence[str], overrides: dict[str, Any]) -> None:
-    """What `chronos.main` does, except that it would turn errors and exit codes into its own."""
+    """Dispatch like `chronos.main`, but without click's own error handling and exit codes."""
     if asked := os.environ.get(COMPLETION_VARIABLE):
         shell_complete(chronos, {}, "chronos", COMPLETION_VARIABLE, asked)
         return
@@ -107,7 +107,7 @@ def _invoke(argv: Sequence[str], overrides: dict[str, Any]) -> None:
         chronos.invoke(context)
 
 
-def _found() -> Mapping[str, EntryPoint]:
+def _entry_points() -> Mapping[str, EntryPoint]:
     plugins = sorted(entry_points(group=_PLUGINS), key=lambda entry: entry.name)
     built_in = {entry.name: entry for entry in _BUILT_IN}
     return built_in | {entry.name: entry for entry in plugins if entry.name not in built_in}

@@ -1,6 +1,6 @@
-"""`chronos bench`: how fast, and how punctual, is the node that runs?
+"""`chronos bench`: measure the throughput and lateness of a running node.
 
-A topic of its own is made, filled and emptied through the public client, as an application would.
+The benchmark publishes to a temporary topic and consumes it through the public client.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from chronosdb.wire import Event
 from chronosdb.wire.limits import MAX_BATCH_EVENTS, MAX_PAYLOAD_BYTES
 from chronosdb.wire.units import format_duration, parse_duration_ms
 
-#: Batches on their way at one time.
+#: Number of concurrent publish requests.
 _CALLERS: Final = 8
 _CREDITS: Final = 20_000
 _BATCH_EVENTS: Final = 1000
 _GROUP: Final = "bench"
-#: Beyond the delay: an event that has not come by then does not come.
-_PATIENCE_S: Final = 30
+#: An event counts as missing if it has not arrived this long after its delay.
+_DELIVERY_TIMEOUT_S: Final = 30
 _CLEAN_UP_S: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What to do, and how often."""
+    """The workload parameters of a benchmark."""
 
     events: int
     payload: bytes
@@ -52,21 +52,21 @@ class Load:
     type=click.IntRange(1, 10_000_000),
     default=100_000,
     show_default=True,
-    help="Events of a round.",
+    help="Number of events per round.",
 )
 @click.option(
     "--size",
     type=click.IntRange(0, MAX_PAYLOAD_BYTES),
     default=256,
     show_default=True,
-    help="Bytes of a payload.",
+    help="Payload size in bytes.",
 )
 @click.option(
     "--batch",
     type=click.IntRange(1, MAX_BATCH_EVENTS),
     default=1000,
     show_default=True,
-    help=f"Events of a publish; {_CALLERS} are on their way at a time.",
+    help=f"Events per publish request; {_CALLERS} requests run concurrently.",
 )
 @click.option(
     "--delay",
@@ -75,14 +75,16 @@ class Load:
     default="0s",
     show_default=True,
     callback=parsed_by(parse_duration_ms),
-    help="From publishing an event to its due time. Longer than a round's publishing takes, it keeps"
-    " publishing and delivering apart.",
+    help="Time from publishing an event until it is due. To measure publishing and delivery"
+    " separately, make it longer than one round takes to publish.",
 )
 @click.option(
-    "--rounds", type=click.IntRange(1, 1000), default=3, show_default=True, help="How often."
+    "--rounds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Number of rounds."
 )
-@click.option("--topic", "name", help="The topic to make; it must not exist.  [bench-…]")
-@click.option("--keep", is_flag=True, help="Leave the topic and its events there.")
+@click.option(
+    "--topic", "name", help="Topic to create; it must not exist.  [default: bench-RANDOM]"
+)
+@click.option("--keep", is_flag=True, help="Keep the topic and its events afterwards.")
 @pass_app
 def bench(
     app: App,
@@ -95,17 +97,19 @@ def bench(
     name: str | None,
     keep: bool,
 ) -> None:
-    """Publish to a topic made for this, consume it meanwhile, and say how fast that was.
+    """Measure throughput and lateness on a temporary topic.
 
-    Published: acked, so on disk. Delivered: received and acked, from when the first event could be
-    due. Late: by the node's clock, until it sent the event. Client, network and other load take part.
+    The publish rate counts events acknowledged as durable. The delivery rate counts events received
+    and acked, starting at the first due time. Lateness is the time from an event's due time until
+    the node sends it, on the node's clock. This client, the network and other load affect the
+    results.
     """
     seams = Seams()
     topic = name or f"bench-{seams.random_bytes(4).hex()}"
     load = Load(events, seams.random_bytes(size), batch, delay_ms, rounds)
 
     async def measure(db: Client) -> list[Round]:
-        async with _own_topic(db, topic, keep=keep):
+        async with _temporary_topic(db, topic, keep=keep):
             with app.output.progress(f"bench {topic}", rounds * events * max(size, 1)) as advance:
                 return await Bench(db, topic, load, advance).run()
 
@@ -114,23 +118,23 @@ def bench(
 
 @dataclass(slots=True)
 class Bench:
-    """Rounds in a topic of one partition, one after the other, with one consumer throughout."""
+    """A benchmark of consecutive rounds on a single-partition topic with one consumer."""
 
     db: Client
     topic: str
     load: Load
     advance: Advance
-    #: The one that is under way.
+    #: The current round.
     _round: Round = field(init=False)
 
     async def run(self) -> list[Round]:
-        """The rounds, complete.
+        """Run all rounds and return their results.
 
         Raises:
-            Failure: an event did not come, or came early.
+            Failure: an event was missing or delivered early.
         """
         done: list[Round] = []
-        # Joined before anything is published: nothing is late because nobody was there.
+        # Subscribe before publishing, so that joining the group does not count as lateness.
         async with self.db.consume(self.topic, group=_GROUP, credits=_CREDITS) as events:
             batches = events.batches(_BATCH_EVENTS)
             for number in range(self.load.rounds):
@@ -167,27 +171,30 @@ class Bench:
         one, size = self._round, max(len(self.load.payload), 1)
         while one.missing:
             batch = None
-            with anyio.move_on_after(self.load.delay_ms / 1000 + _PATIENCE_S):
+            with anyio.move_on_after(self.load.delay_ms / 1000 + _DELIVERY_TIMEOUT_S):
                 batch = await anext(batches)
             if batch is None:
-                raise Failure(f"{counted(one.missing, 'event')} did not come; is a node down?")
+                raise Failure(
+                    f"{counted(one.missing, 'event')} did not arrive; check `chronos cluster"
+                    " status`"
+                )
             for event in batch:
                 one.received(event.offset, event.lateness_ms)
             await batch.ack()
             self.advance(len(batch) * size, counted(one.events - one.missing, "event"))
         if one.early:
-            raise Failure(f"{counted(one.early, 'event')} came early: please report it")
+            raise Failure(f"{counted(one.early, 'event')} arrived early; please report this bug")
 
 
 @asynccontextmanager
-async def _own_topic(db: Client, name: str, *, keep: bool) -> AsyncIterator[None]:
-    """A topic that was not there before, and is not afterwards, whatever happens meanwhile."""
+async def _temporary_topic(db: Client, name: str, *, keep: bool) -> AsyncIterator[None]:
+    """Create a new topic and, unless `keep` is set, delete it on exit, even after an error."""
     try:
         await db.topic(name)
     except NotFound:
         await db.create_topic(name)
     else:
-        raise Failure(f'topic "{name}" exists; name one that does not, or none', Exit.CONFLICT)
+        raise Failure(f'topic "{name}" already exists; choose another --topic', Exit.CONFLICT)
     try:
         yield
     finally:
@@ -214,12 +221,12 @@ def _report(app: App, topic: str, load: Load, rounds: list[Round]) -> None:
         }
         app.output.json(facts)
         return
-    due = f"due {format_duration(load.delay_ms)} later" if load.delay_ms else "due at once"
+    due = f"due {format_duration(load.delay_ms)} later" if load.delay_ms else "due immediately"
     size = format_bytes(len(load.payload))
-    events = f"{counted(load.events, 'event')} of {size}, {load.batch:,} to a publish"
+    events = f"{counted(load.events, 'event')} of {size}, {load.batch:,} per request"
     app.output.text([f"{counted(len(rounds), 'round')}: {events}, {due}; none early"])
     if repeated:
-        app.output.text([f"{counted(repeated, 'event')} came more than once"])
+        app.output.text([f"{counted(repeated, 'event')} delivered more than once"])
     rows = [(name.replace("_", " "), *map(_shown, spread)) for name, spread in over_all.items()]
     app.output.table(("figure", *Spread._fields), rows)
 

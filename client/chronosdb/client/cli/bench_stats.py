@@ -1,4 +1,4 @@
-"""What `chronos bench` has seen, as figures. Pure: told of every event, it reads no clock."""
+"""Statistics for `chronos bench`. This module performs no I/O and reads no clock."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final, NamedTuple
 
-#: The figures of a round, in the order in which they are shown.
-SHARES: Final[Mapping[str, float]] = {
+#: The lateness quantiles to report, in display order.
+_QUANTILES: Final[Mapping[str, float]] = {
     "lateness_p50_ms": 0.5,
     "lateness_p99_ms": 0.99,
     "lateness_p99.9_ms": 0.999,
@@ -18,7 +18,7 @@ SHARES: Final[Mapping[str, float]] = {
 
 
 class Spread(NamedTuple):
-    """One figure over all rounds."""
+    """The median and range of one measurement across all rounds."""
 
     median: float
     lowest: float
@@ -27,17 +27,17 @@ class Spread(NamedTuple):
 
 @dataclass(slots=True)
 class Round:
-    """One round: `events` published at offsets from `first_offset` on of one partition, and received."""
+    """The measurements of one round: `events` consecutive offsets starting at `first_offset`."""
 
     events: int
     first_offset: int
-    #: Seconds from the first publish to the last answer.
+    #: Seconds from the first publish request to the last response.
     publish_s: float = 0.0
-    #: Seconds from when the first event could be due to the last one received.
+    #: Seconds from the first due time until the last event was received.
     deliver_s: float = 0.0
-    #: How often an event was so many ms late.
+    #: Histogram of lateness: milliseconds → number of events.
     lateness_ms: Counter[int] = field(default_factory=Counter)
-    #: Deliveries of events that had come before.
+    #: Number of redeliveries.
     repeated: int = 0
     _seen: bytearray = field(init=False)
 
@@ -46,44 +46,44 @@ class Round:
 
     @property
     def missing(self) -> int:
-        """Events that have not come yet."""
+        """The number of events not yet received."""
         return self.events - self.lateness_ms.total()
 
     @property
     def early(self) -> int:
-        """Events that came before they were due."""
+        """The number of events delivered before their due time."""
         return sum(count for ms, count in self.lateness_ms.items() if ms < 0)
 
     def received(self, offset: int, lateness_ms: int) -> None:
-        """An event has come; one of another round, delivered again, is a repetition too."""
-        place = offset - self.first_offset
-        if not 0 <= place < self.events or self._seen[place]:
+        """Record a delivery. An event from another round counts as a redelivery."""
+        index = offset - self.first_offset
+        if not 0 <= index < self.events or self._seen[index]:
             self.repeated += 1
             return
-        self._seen[place] = 1
+        self._seen[index] = 1
         self.lateness_ms[lateness_ms] += 1
 
     def figures(self) -> dict[str, float]:
-        """The round in numbers; every event has come."""
+        """Return the rates and lateness quantiles of a completed round."""
         assert not self.missing
         return {
             "published_per_s": round(self.events / self.publish_s, 1),
             "delivered_per_s": round(self.events / self.deliver_s, 1),
-            **{name: _quantile(self.lateness_ms, share) for name, share in SHARES.items()},
+            **{name: _quantile(self.lateness_ms, share) for name, share in _QUANTILES.items()},
         }
 
 
 def spreads(rounds: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
-    """Median, lowest and highest of each figure."""
+    """Return the median, minimum and maximum of each measurement."""
     columns = {name: [one[name] for one in rounds] for name in rounds[0]}
     return {name: Spread(median(c), min(c), max(c)) for name, c in columns.items()}
 
 
 def _quantile(counts: Counter[int], share: float) -> int:
-    """The least value that at least `share` of what was counted do not exceed."""
+    """Return the nearest-rank quantile of a histogram; `share` is between 0 and 1."""
     wanted, reached = share * counts.total(), 0
     for value, count in sorted(counts.items()):
         reached += count
         if reached >= wanted:
             return value
-    raise AssertionError("a quantile of nothing")
+    raise AssertionError("cannot compute a quantile of an empty histogram")

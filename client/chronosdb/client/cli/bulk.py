@@ -1,4 +1,4 @@
-"""Publishing a stream of JSON lines: batches, a tally, and what happens to a line that is refused."""
+"""Batched publishing of a JSON Lines stream, with handling of rejected lines."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire.errors import Conflict, InvalidArgument
 from chronosdb.wire.event import Event
 
-#: Read at a time; the lines in it are published together.
+#: Bytes per read. The lines of one read are published as one batch.
 _CHUNK_BYTES: Final = 1024 * 1024
 
 NumberedEvent = tuple[int, Event]
@@ -27,7 +27,7 @@ NumberedEvent = tuple[int, Event]
 
 @dataclass(slots=True)
 class BulkCounters:
-    """How many events were stored or found stored already, and how many lines were skipped."""
+    """Counts of published events, the duplicates among them, and skipped lines."""
 
     published: int = 0
     duplicates: int = 0
@@ -35,10 +35,10 @@ class BulkCounters:
 
 
 class BulkPublisher:
-    """Publishes lines in order.
+    """A publisher that sends JSON lines in input order.
 
-    `on_bad_line` is told of each line that is refused and skipped; without it the first such line
-    ends the work with a `Failure` that names it.
+    If `on_bad_line` is set, each rejected line is reported to it and skipped. Otherwise the first
+    rejected line raises a `Failure` with its line number.
     """
 
     def __init__(
@@ -49,28 +49,28 @@ class BulkPublisher:
         *,
         partitions: int,
     ) -> None:
-        self.tally = BulkCounters()
+        self.counters = BulkCounters()
         self._publish = publish
         self._on_bad_line = on_bad_line
         self._seams = seams
         self._partitions = partitions
         self._ids = IdGenerator(seams)
-        #: Lines that were skipped and not told of yet: they are found in any order.
+        #: Skipped lines by number, buffered so that they can be reported in input order.
         self._skipped: dict[int, Exception] = {}
 
     async def publish(self, source: BufferedIOBase, advance: Advance) -> None:
-        """Publish every line of `source`. A pipe is published as it comes, not when it ends.
+        """Publish every line of `source` as it arrives, without waiting for the end of input.
 
         Raises:
-            Failure: a line was refused, and lines are not to be skipped.
-            ChronosError: the node cannot be had.
+            Failure: a line was rejected and skipping is off.
+            ChronosError: the node is unavailable.
         """
         splitter = LineSplitter()
         while chunk := await anyio.to_thread.run_sync(
             source.read1, _CHUNK_BYTES, abandon_on_cancel=True
         ):
             await self._publish_lines(_feed(splitter, chunk))
-            advance(len(chunk), counted(self.tally.published, "event"))
+            advance(len(chunk), counted(self.counters.published, "event"))
         await self._publish_lines(splitter.rest())
 
     async def _publish_lines(self, lines: Sequence[NumberedLine]) -> None:
@@ -92,20 +92,20 @@ class BulkPublisher:
             except ValueError as error:
                 if self._on_bad_line is None:
                     await self._send(batch)
-                self._refuse(number, error)
+                self._reject(number, error)
         await self._send(batch)
 
     def _event(self, line: bytes) -> Event:
         event = parse_line(line, self._seams.now_ms)
-        # With an id of its own an event can be sent again: see `_send`.
+        # Assign an id now, so that `_send` can resend the event without storing it twice.
         return event if event.message_id else event.named(self._ids.take(1)[0])
 
     async def _send(self, batch: Sequence[NumberedEvent], *, again: bool = False) -> None:
-        """Publish `batch`. When the node refuses it, halve it until the refused lines are alone.
+        """Publish `batch`, bisecting it after a rejection to isolate the rejected lines.
 
-        Lines that the node names are skipped at once: there may be thousands.
-        Events of a refused batch may be stored all the same (other frames), and sending those
-        `again` finds them: only the first answer can tell a duplicate.
+        Lines whose ids the error names are skipped without bisecting, as there may be thousands. A
+        rejected batch of several frames may be partly stored. `again` marks a resend of such a
+        batch; its duplicates are not counted because the first attempt may have stored them.
         """
         if not batch:
             return
@@ -114,32 +114,32 @@ class BulkPublisher:
             results = await self._publish(events)
         except (Conflict, InvalidArgument) as error:
             if len(batch) == 1:
-                self._refuse(batch[0][0], error)
+                self._reject(batch[0][0], error)
                 return
-            # Without skipping, the first refused line is wanted, and nothing behind it.
+            # Without skipping, bisect to stop exactly at the first rejected line.
             taken = taken_ids(error, events) if self._on_bad_line else {}
             for number, event in batch:
                 if event.message_id in taken:
-                    self._refuse(number, taken[event.message_id])
+                    self._reject(number, taken[event.message_id])
             rest = [(number, event) for number, event in batch if event.message_id not in taken]
             middle = len(rest) // 2
             again = again or self._frames(events) > 1
             await self._send(rest[:middle], again=again)
             await self._send(rest[middle:], again=again)
             return
-        self.tally.published += len(results)
-        self.tally.duplicates += 0 if again else sum(result.duplicate for result in results)
+        self.counters.published += len(results)
+        self.counters.duplicates += 0 if again else sum(result.duplicate for result in results)
 
     def _frames(self, events: Sequence[Event]) -> int:
-        """In how many frames these travel; each is stored whole or not at all."""
+        """Count the frames needed to send `events`. Each frame is stored atomically."""
         columns = columns_of(events, self._ids)
         groups = columns.by_partition(self._partitions).values()
         return sum(1 for group in groups for _ in columns.cut(group))
 
-    def _refuse(self, number: int, error: Exception) -> None:
+    def _reject(self, number: int, error: Exception) -> None:
         if self._on_bad_line is None:
             raise _bad_line(f"line {number}: {error}", error)
-        self.tally.skipped += 1
+        self.counters.skipped += 1
         self._skipped[number] = error
 
 
@@ -152,4 +152,6 @@ def _feed(splitter: LineSplitter, chunk: bytes) -> list[NumberedLine]:
 
 def _bad_line(message: str, error: Exception) -> Failure:
     code = outcome(error)[0] if isinstance(error, Conflict) else Exit.ERROR
-    return Failure(f"{message}; mend it and run again: a line with an id is stored once", code)
+    return Failure(
+        f"{message}; fix the line and rerun (lines with an id are not stored twice)", code
+    )

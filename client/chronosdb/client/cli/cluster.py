@@ -1,4 +1,4 @@
-"""`chronos cluster`: begin one, look at it, let nodes come and go, move what they hold."""
+"""`chronos cluster`: set up and inspect a cluster, change its nodes and reassign replicas."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from chronosdb.client.cli.cluster_view import (
     show_cluster,
     show_problems,
 )
-from chronosdb.client.cli.confirm import confirm
+from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, pass_app
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.cli.plugins import ExtensibleGroup
@@ -42,8 +42,8 @@ from chronosdb.client.cli.values import (
 from chronosdb.wire.messages import ClusterState, PartitionState
 from chronosdb.wire.problems import ProblemKind
 
-#: How often a move that is waited for is looked at.
-_LOOK_S: Final = 0.5
+#: Polling interval while waiting for a reassignment.
+_POLL_S: Final = 0.5
 
 
 def _wait_option() -> Callable[[Any], Any]:
@@ -51,13 +51,16 @@ def _wait_option() -> Callable[[Any], Any]:
         "--wait/--no-wait",
         default=True,
         show_default=True,
-        help="Stay until it is done. Ctrl-C ends the waiting, not the work.",
+        help="Wait for completion. After Ctrl-C the operation continues in the cluster.",
     )
 
 
 @click.group(cls=ExtensibleGroup)
 def cluster() -> None:
-    """Begin a cluster, look at it, change it. Any node may be asked."""
+    """Set up, inspect and change a cluster.
+
+    --server can name any node of the cluster.
+    """
 
 
 cluster.add_command(upgrade)
@@ -65,7 +68,9 @@ cluster.add_command(upgrade)
 
 @cluster.command()
 @click.argument("nodes", metavar="NODES", callback=parsed_by(parse_nodes))
-@click.option("--out", type=click.Path(path_type=Path), required=True, help="Folder to write to.")
+@click.option(
+    "--out", type=click.Path(path_type=Path), required=True, help="Directory to write the files to."
+)
 @click.option(
     "--name",
     default="chronosdb",
@@ -73,8 +78,14 @@ cluster.add_command(upgrade)
     show_default=True,
     help="The cluster's name.",
 )
-@click.option("--config-dir", default="", help="Where the files will lie on the nodes  [--out]")
-@click.option("--data-dir", default="", help="Where nodes keep data  [data in --config-dir]")
+@click.option(
+    "--config-dir",
+    default="",
+    help="Directory that will hold the files on each node.  [default: --out]",
+)
+@click.option(
+    "--data-dir", default="", help="Data directory on each node.  [default: CONFIG_DIR/data]"
+)
 @pass_app
 def init(
     app: App,
@@ -85,10 +96,11 @@ def init(
     config_dir: str,
     data_dir: str,
 ) -> None:
-    """Write a configuration file for each of a new cluster's NODES, and their secret.
+    """Write config files and a secret for a new cluster.
 
-    NODES are names and the addresses at which nodes reach each other, such as
-    n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. Nothing is contacted, nothing is started.
+    NODES lists each node's name and peer address, such as
+    n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. This command does not contact or start any
+    node.
     """
     where = config_dir or str(out.resolve())
     plan = Plan(name, nodes, where, data_dir or f"{where}/data")
@@ -99,14 +111,13 @@ def init(
         return
     app.output.text(map(str, files))
     app.output.note(
-        f"copy the secret and NODE.toml to {where} on each node, start it there with"
-        f" chronos-node --config {where}/NODE.toml, then: chronos --server {plan.servers}"
-        " cluster status"
+        f"on each node, copy the secret and NODE.toml to {where} and run chronos-node --config"
+        f" {where}/NODE.toml; then check with: chronos --server {plan.servers} cluster status"
     )
 
 
 @cluster.command()
-@click.option("--topic", help="Show where this topic's copies are, too.")
+@click.option("--topic", help="Also show the leaders and replicas of this topic.")
 @click.option("--check", is_flag=True, help="Exit with code 7 if there is any problem.")
 @click.option(
     "--ignore",
@@ -117,11 +128,14 @@ def init(
 )
 @pass_app
 def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) -> None:
-    """Show the nodes, and every problem with its remedy. Works on a standalone node too."""
+    """Show the nodes, and every problem with its remedy.
+
+    This also works on a standalone node.
+    """
     if ignore and not check:
         raise click.UsageError("--ignore needs --check.")
 
-    async def look(
+    async def poll(
         db: Client,
     ) -> tuple[ClusterState, list[PartitionState] | None, NodeStats | None]:
         cluster = await db.cluster.status()
@@ -129,11 +143,11 @@ def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) ->
             return cluster, None, await db.stats()
         return cluster, None if topic is None else await db.cluster.topic(topic), None
 
-    state, partitions, alone = app.run(look)
-    if alone is None:
+    state, partitions, standalone = app.run(poll)
+    if standalone is None:
         show_cluster(app, state, partitions)
     else:
-        _show_alone(app, alone, state)
+        _show_standalone(app, standalone, state)
     show_problems(app, state)
     if check:
         require_healthy(state, ignore)
@@ -141,13 +155,15 @@ def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) ->
 
 @cluster.command()
 @click.argument("node", metavar="NAME=HOST:PORT", callback=parsed_by(parse_node))
-@click.option("--rack", default="", help="What it shares power and network with.")
+@click.option(
+    "--rack", default="", help="The node's rack or zone. Replicas are spread across racks."
+)
 @pass_app
 def add(app: App, node: PlannedNode, rack: str) -> None:
-    """Admit a node, and show what to start it with.
+    """Add a node and print the settings to start it with.
 
-    HOST:PORT is where other nodes will reach it. It may get partitions as soon as it runs;
-    `chronos cluster rebalance` moves some of the present ones to it.
+    HOST:PORT is the new node's peer address. Once running, the node can be assigned new partitions.
+    Run `chronos cluster rebalance` to move existing partitions to it.
     """
 
     async def admit(db: Client) -> ClusterState:
@@ -164,75 +180,88 @@ def add(app: App, node: PlannedNode, rack: str) -> None:
     if app.json:
         app.output.json({"node": node.name, "settings": settings})
         return
-    # TOML writes these values as JSON does.
+    # Strings and booleans have the same syntax in TOML and JSON.
     app.output.text([f"{key} = {json_line(value)}" for key, value in settings.items()])
     app.output.note(
-        f"node {node.name} is admitted: put these lines into its configuration, with data_dir of its"
-        " own and the cluster_secret_file of the others, and start it"
+        f"added node {node.name}: put these lines in its configuration file, set its data_dir,"
+        " point cluster_secret_file to the cluster's secret, and start it"
     )
 
 
 @cluster.command()
 @click.argument("node")
-@click.option("--undo", is_flag=True, help="Let it have partitions again.")
+@click.option("--undo", is_flag=True, help="Allow partitions to be assigned to NODE again.")
 @_wait_option()
 @pass_app
 def drain(app: App, node: str, undo: bool, wait: bool) -> None:
-    """Move everything away from NODE, which stays in the cluster: before it is worked at."""
+    """Move all replicas off NODE, for maintenance.
+
+    The node remains a member of the cluster.
+    """
 
     async def work(db: Client) -> int:
         return await _until_done(
             app, f"draining {node}", partial(db.cluster.drain, node, undo=undo), wait=wait
         )
 
-    _tell(app, app.run(work), node=node)
+    _report(app, app.run(work), node=node)
 
 
 @cluster.command()
 @click.argument("node")
 @click.option(
-    "--force", is_flag=True, help="It is dead for good: give up what nobody else has a copy of."
+    "--force",
+    is_flag=True,
+    help="Remove a permanently failed node. Data with no other replica is lost.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @_wait_option()
 @pass_app
 def remove(app: App, node: str, force: bool, yes: bool, wait: bool) -> None:
-    """Move everything away from NODE, and take it out of the cluster for good.
+    """Drain NODE and remove it permanently.
 
-    Its name is never accepted again.
+    The node's name cannot be reused.
     """
-    loss = ", giving up what only it has," if force else ""
-    confirm(f"Remove node {node}{loss} for good?", yes=yes)
+    loss = " and lose all data that has no other replica" if force else ""
+    confirm(f"Permanently remove node {node}{loss}?", yes=yes)
 
     async def work(db: Client) -> int:
         return await _until_done(
             app, f"removing {node}", partial(db.cluster.remove, node, force=force), wait=wait
         )
 
-    _tell(app, app.run(work), node=node)
+    _report(app, app.run(work), node=node)
 
 
 @cluster.command()
 @click.argument("node")
-@click.option("--topic", help="Of this topic  [the metadata]")
-@click.option("--partition", type=click.IntRange(min=0), default=0, show_default=True)
+@click.option("--topic", help="Topic of the partition. Omit it to transfer Raft leadership.")
 @click.option(
-    "--unclean", is_flag=True, help="Although it is not in sync: what it lacks is lost for good."
+    "--partition",
+    type=click.IntRange(min=0),
+    default=0,
+    show_default=True,
+    help="Partition of --topic.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option(
+    "--unclean",
+    is_flag=True,
+    help="Transfer even if NODE is out of sync. Records that it lacks are permanently lost.",
+)
+@yes_option
 @pass_app
 def transfer(
     app: App, *, node: str, topic: str | None, partition: int, unclean: bool, yes: bool
 ) -> None:
-    """Have NODE lead a partition, or the metadata."""
+    """Transfer partition or Raft leadership to NODE."""
     if unclean and topic is None:
-        raise click.UsageError("--unclean is about a partition: say which with --topic.")
+        raise click.UsageError("--unclean applies only to a partition and requires --topic.")
     if unclean:
-        confirm(f"Lose what {node} lacks of {topic}/{partition} for good?", yes=yes)
+        confirm(f"Permanently lose the records of {topic}/{partition} that {node} lacks?", yes=yes)
 
     async def work(db: Client) -> None:
         if topic is None:
-            _check_vote(await db.cluster.status(), node)
+            _require_voter(await db.cluster.status(), node)
         await db.cluster.transfer(node, topic=topic, partition=partition, unclean=unclean)
 
     app.run(work)
@@ -240,80 +269,83 @@ def transfer(
     if app.json:
         app.output.json({"node": node, "topic": topic, "partition": partition})
     else:
-        app.output.text([f"{node} is to lead {what}"])
+        app.output.text([f"transferring leadership of {what} to {node}"])
 
 
-def _check_vote(state: ClusterState, node: str) -> None:
-    """Who has no vote will never lead the metadata, and would be waited for in vain."""
+def _require_voter(state: ClusterState, node: str) -> None:
+    """Reject a non-voter, which can never become the Raft leader."""
     voters = [one.name for one in state.nodes if one.votes]
     if node not in voters:
-        raise InvalidArgument(f"{node} does not vote on the metadata; {', '.join(voters)} do")
+        raise InvalidArgument(f"{node} is not a Raft voter; choose one of {', '.join(voters)}")
 
 
 @cluster.command()
-@click.option("--cancel", is_flag=True, help="Leave what is on the move where it is.")
+@click.option("--cancel", is_flag=True, help="Cancel the reassignments in progress.")
 @_wait_option()
 @pass_app
 def rebalance(app: App, cancel: bool, wait: bool) -> None:
-    """Spread copies and leaders evenly over the nodes and racks."""
+    """Spread replicas and leaders evenly over nodes and racks."""
 
     async def work(db: Client) -> int:
         left = await db.cluster.rebalance(cancel=cancel)
 
-        async def look() -> int:
+        async def poll() -> int:
             return (await db.cluster.status()).moving
 
-        return await _until_done(app, "moving", look, wait=wait and left > 0) if left else 0
+        return await _until_done(app, "moving", poll, wait=wait and left > 0) if left else 0
 
-    _tell(app, app.run(work))
+    _report(app, app.run(work))
 
 
 @cluster.command()
 @click.argument("topic")
-@click.argument("copies", type=click.IntRange(min=1, max=7))
+@click.argument("copies", metavar="REPLICAS", type=click.IntRange(min=1, max=7))
 @_wait_option()
 @pass_app
 def set_replication(app: App, topic: str, copies: int, wait: bool) -> None:
-    """Let TOPIC and its dead-letter topic have COPIES copies of each partition."""
+    """Set the number of replicas of each partition of TOPIC.
+
+    The change also applies to the topic's dead-letter topic.
+    """
 
     async def work(db: Client) -> int:
         await db.cluster.set_replication(topic, copies)
 
-        async def look() -> int:
+        async def poll() -> int:
             partitions = await db.cluster.topic(topic)
-            return sum(not _has(partition, copies) for partition in partitions)
+            return sum(not _is_replicated(partition, copies) for partition in partitions)
 
-        return await _until_done(app, f"copying {topic}", look, wait=wait)
+        return await _until_done(app, f"replicating {topic}", poll, wait=wait)
 
-    _tell(app, app.run(work), topic=topic, copies=copies)
+    _report(app, app.run(work), topic=topic, copies=copies)
 
 
 async def _until_done(
-    app: App, title: str, look: Callable[[], Awaitable[int]], *, wait: bool
+    app: App, title: str, poll: Callable[[], Awaitable[int]], *, wait: bool
 ) -> int:
-    """How many partitions are left to move, by `look`: 0 in the end, if it is to be waited for."""
-    left = await look()
+    """Return the number of partitions left to move. With `wait`, poll until it is 0."""
+    left = await poll()
     if not left or not wait:
         return left
-    most = left
-    with app.output.steps(title, most) as show:
+    total = left
+    with app.output.steps(title, total) as show:
         while left:
-            show(max(most - left, 0))
-            await anyio.sleep(_LOOK_S)
-            left = await look()
+            show(max(total - left, 0))
+            await anyio.sleep(_POLL_S)
+            left = await poll()
     return 0
 
 
-def _has(partition: PartitionState, copies: int) -> bool:
+def _is_replicated(partition: PartitionState, copies: int) -> bool:
     in_sync = sum(copy.in_sync for copy in partition.copies)
     return in_sync == len(partition.copies) == copies
 
 
-def _tell(app: App, left: int, **facts: object) -> None:
+def _report(app: App, left: int, **facts: object) -> None:
     if app.json:
         app.output.json({**facts, "left": left})
     elif left:
-        app.output.text([f"{moves(left)}; `chronos cluster status` shows how it goes on"])
+        app.output.text([f"{moves(left)}; follow the progress with `chronos cluster status`"])
     else:
         app.output.text(["done"])
 
@@ -322,7 +354,7 @@ def _is_standalone(state: ClusterState) -> bool:
     return all(not node.peer_address for node in state.nodes)
 
 
-def _show_alone(app: App, node: NodeStats, state: ClusterState) -> None:
+def _show_standalone(app: App, node: NodeStats, state: ClusterState) -> None:
     if app.json:
         facts = struct_json(node)
         del facts["topics"], facts["lateness_bounds_ms"]
@@ -348,5 +380,5 @@ def _show_alone(app: App, node: NodeStats, state: ClusterState) -> None:
 
 
 def partitions(node: NodeStats) -> int:
-    """How many partitions a node serves."""
+    """Count the partitions that a node serves."""
     return sum(topic.partitions for topic in node.topics)

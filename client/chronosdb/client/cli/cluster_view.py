@@ -1,4 +1,4 @@
-"""A cluster for people: its nodes, what is not as it should be, and a topic's copies."""
+"""The output of `chronos cluster status`: nodes, problems and a topic's replicas."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from chronosdb.wire.messages import ClusterState, CopyState, NodeState, Partitio
 
 
 def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | None) -> None:
-    """Print all of it."""
+    """Print the cluster summary, its nodes and, if given, the partitions of a topic."""
     if app.json:
         app.output.json(_as_json(cluster, topic))
         return
@@ -21,21 +21,31 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
     leader = f"led by {cluster.leader}" if cluster.leader else "without a leader"
     app.output.facts(
         [
-            ("cluster", f"{cluster.cluster_id}, as {cluster.answered_by} knows it"),
+            ("cluster", f"{cluster.cluster_id}, as reported by {cluster.answered_by}"),
             ("metadata", f"{leader}; voters {voters}"),
             ("partitions", f"{cluster.partitions:,}: {_health(cluster)}"),
         ]
     )
     app.output.write("\n")
-    columns = ("node", "state", "heard", "clock", "leads", "holds", "rack", "clients", "peers")
+    columns = (
+        "node",
+        "state",
+        "heartbeat",
+        "clock",
+        "leads",
+        "replicas",
+        "rack",
+        "clients",
+        "peers",
+    )
     app.output.table(columns, [_node(node, cluster.leader) for node in cluster.nodes])
     if topic is not None:
         app.output.write("\n")
         rows = [
-            (one.partition, one.leader or "nobody", one.epoch, ", ".join(map(_copy, one.copies)))
+            (one.partition, one.leader or "none", one.epoch, ", ".join(map(_replica, one.copies)))
             for one in topic
         ]
-        app.output.table(("partition", "leader", "epoch", "copies"), rows)
+        app.output.table(("partition", "leader", "epoch", "replicas"), rows)
 
 
 def show_problems(app: App, cluster: ClusterState) -> None:
@@ -68,7 +78,7 @@ def _as_json(cluster: ClusterState, topic: list[PartitionState] | None) -> dict[
     facts["problems"] = problems_json(cluster)
     if topic is not None:
         facts["topic"] = [
-            {**struct_json(one), "copies": [struct_json(copy) for copy in one.copies]}
+            {**struct_json(one), "copies": [struct_json(replica) for replica in one.copies]}
             for one in topic
         ]
     return facts
@@ -79,7 +89,7 @@ def _health(cluster: ClusterState) -> str:
         f"{count:,} {what}"
         for count, what in (
             (cluster.leaderless, "without a leader"),
-            (cluster.behind, "with too few copies in sync"),
+            (cluster.behind, "with too few replicas in sync"),
             (cluster.moving, "on the move"),
         )
         if count
@@ -94,11 +104,11 @@ def _health(cluster: ClusterState) -> str:
 def _node(node: NodeState, leader: str) -> tuple[object, ...]:
     words = [node.state]
     if not node.reached:
-        words.append("silent")
+        words.append("unreachable")
     if node.name == leader:
-        words.append("leads the metadata")
+        words.append("Raft leader")
     elif node.votes:
-        words.append("votes")
+        words.append("voter")
     return (
         node.name,
         ", ".join(words),
@@ -112,15 +122,15 @@ def _node(node: NodeState, leader: str) -> tuple[object, ...]:
     )
 
 
-def _copy(copy: CopyState) -> str:
-    notes = [] if copy.in_sync else ["not in sync"]
-    if copy.leaving:
+def _replica(replica: CopyState) -> str:
+    notes = [] if replica.in_sync else ["not in sync"]
+    if replica.leaving:
         notes.append("leaving")
-    if copy.lag_bytes:
-        notes.append(f"{format_bytes(copy.lag_bytes)} behind")
-    return f"{copy.node} ({', '.join(notes)})" if notes else copy.node
+    if replica.lag_bytes:
+        notes.append(f"{format_bytes(replica.lag_bytes)} behind")
+    return f"{replica.node} ({', '.join(notes)})" if notes else replica.node
 
 
 def moves(left: int) -> str:
-    """How much is still to be moved, in words."""
+    """Format the number of partitions left to move."""
     return counted(left, "partition") + " to move"

@@ -12,9 +12,9 @@ from chronosdb.client.cli.output import Output
 COMPLETION_VARIABLE: Final = "_CHRONOS_COMPLETE"
 
 
-#: The control character tells click to keep the lines of a paragraph.
+#: The \b marker stops click from rewrapping the paragraph after it.
 _HELP: Final = """\
-Print what makes SHELL complete commands and options.
+Print the tab-completion script for a shell.
 
 \b
 bash, zsh:  eval "$(chronos completion bash)"        in ~/.bashrc or ~/.zshrc
@@ -26,7 +26,7 @@ fish:       chronos completion fish | source         in config.fish
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(context: click.Context, shell: str) -> None:
-    """The script itself; `_HELP` is for users."""
+    """Print the completion script for `shell`."""
     script = get_completion_class(shell)
     assert script is not None
     root = context.find_root().command

@@ -1,4 +1,4 @@
-"""Asking before something is gone for good."""
+"""Confirmation prompts for destructive commands."""
 
 from __future__ import annotations
 
@@ -6,16 +6,20 @@ import sys
 
 import click
 
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Go on only if `yes` was said, on the command line or now.
+    """Prompt for confirmation unless `yes` is set.
 
     Raises:
-        UsageError: nobody can be asked here.
-        Abort: the answer is no.
+        UsageError: stdin is not a terminal.
+        Abort: the user declined.
     """
     if yes:
         return
     if not sys.stdin.isatty():
-        raise click.UsageError(f"{question} Nobody can be asked here: say --yes.")
+        raise click.UsageError(
+            f"{question} Cannot prompt: stdin is not a terminal. Pass --yes to confirm."
+        )
     click.confirm(question, abort=True, err=True)

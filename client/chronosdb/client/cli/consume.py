@@ -1,4 +1,4 @@
-"""`chronos consume`: print events as they come, and ack what was printed."""
+"""`chronos consume`: print events as they are delivered, then ack them."""
 
 from __future__ import annotations
 
@@ -29,31 +29,36 @@ Start: TypeAlias = str | int
 
 @click.command(cls=Command)
 @click.argument("topic")
-@click.option("--group", required=True, help="The consumer group; it is made if it is new.")
-@click.option("--count", type=click.IntRange(1, MAX_CREDITS), help="Stop after so many events.")
-@click.option("--follow", is_flag=True, help="Go on until interrupted (the default).")
+@click.option(
+    "--group", required=True, help="Consumer group to join; created if it does not exist."
+)
+@click.option("--count", type=click.IntRange(1, MAX_CREDITS), help="Stop after this many events.")
+@click.option("--follow", is_flag=True, help="Keep consuming until interrupted (the default).")
 @click.option(
     "--until-idle",
     "idle_s",
     type=click.FloatRange(min=0, min_open=True),
     metavar="SECONDS",
-    help="Stop when no event came for so long.",
+    help="Stop after this many seconds without an event.",
 )
 @click.option(
     "--mode",
     type=click.Choice(["ordered", "shared"]),
     default="ordered",
-    help="A partition has one member at a time, or any member gets the next event.  [ordered]",
+    help="ordered: each partition is delivered to one group member at a time. shared: any member"
+    " can receive any event.  [default: ordered]",
 )
 @click.option(
     "--start",
     metavar="earliest|latest|TIME",
     default="earliest",
     callback=parsed_by(parse_start),
-    help="Where a new group begins.  [earliest]",
+    help="Starting position if the group is new.  [default: earliest]",
 )
 @click.option(
-    "--ack/--no-ack", default=True, help="Ack what was printed (the default), or only look."
+    "--ack/--no-ack",
+    default=True,
+    help="Ack printed events (the default), or leave them for redelivery.",
 )
 @pass_app
 def consume(
@@ -68,16 +73,18 @@ def consume(
     start: Start,
     ack: bool,
 ) -> None:
-    """Print the events of TOPIC that are due, one on a line.
+    """Print the events of TOPIC as they fire, one per line.
 
-    An event is acked after its line was written: what stdout did not take comes again. With --no-ack
-    every event comes again, to this group's next member.
+    Each event is acked after its line is written, so events that could not be written are
+    redelivered. With --no-ack, all events are redelivered to the group's next member.
     """
     if follow and idle_s is not None:
-        raise click.UsageError("--follow and --until-idle exclude each other")
+        raise click.UsageError("--follow and --until-idle cannot be combined.")
     if not ack and count is None:
-        raise click.UsageError("--no-ack needs --count: without acks a member's credits run out")
-    # Without acks no credit comes back: all of them have to be there at the start.
+        raise click.UsageError(
+            "--no-ack needs --count, because the number of unacked events is limited."
+        )
+    # Only acks return credits, so --no-ack must request all of them up front.
     allowed = min(_CREDITS, count or _CREDITS) if ack or count is None else count
 
     async def body(db: Client) -> None:
@@ -107,7 +114,7 @@ async def _print(
             lines = [json_line(_as_json(topic, event)) for event in batch]
         else:
             lines = [_as_text(event) for event in batch]
-        # In a thread: while the reader of stdout takes its time, the connection stays alive.
+        # Write in a thread, so that the connection stays alive while stdout blocks.
         await anyio.to_thread.run_sync(app.output.text, lines, abandon_on_cancel=True)
         if ack:
             await batch.ack()
@@ -117,7 +124,7 @@ async def _print(
 async def _next_batch(
     events: Subscription, max_events: int, idle_s: float | None
 ) -> DeliveryBatch | None:
-    """The next events, or None: none came for `idle_s`."""
+    """Return the next batch, or None after `idle_s` seconds without an event."""
     with anyio.move_on_after(idle_s):
         return await anext(events.batches(max_events), None)
     return None

@@ -1,4 +1,4 @@
-"""What every command is given: the shared options, a way to the node, and a way to print."""
+"""State shared by all commands: global options, the connection and the output."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _META: Final = "chronosdb.client.cli."
 
 DEFAULT_SERVER: Final = "127.0.0.1:9000"
 DEFAULT_TIMEOUT_S: Final = 10.0
-_SERVER_HELP: Final = f"Node, or some nodes of a cluster, with commas  [{DEFAULT_SERVER}]"
+_SERVER_HELP: Final = f"Node address, or several separated by commas.  [default: {DEFAULT_SERVER}]"
 
 
 class Connect(Protocol):
-    """How a client is had: `chronosdb.client.connect`, or a test's."""
+    """A client factory: `chronosdb.client.connect`, or a replacement in tests."""
 
     def __call__(
         self, addresses: str, *, timeout: float
@@ -43,7 +43,7 @@ class App:
     output: Output = field(default_factory=Output)
 
     def run(self, task: Callable[[Client], Awaitable[T]]) -> T:
-        """The result of `task`, given a client of the chosen node."""
+        """Connect to the server, run `task` with the client and return its result."""
 
         async def body() -> T:
             async with self.connect(self.server, timeout=self.timeout_s) as client:
@@ -53,7 +53,7 @@ class App:
 
 
 def pass_app(command: Callable[Concatenate[App, P], T]) -> Callable[P, T]:
-    """Give a command's function the `App` of its invocation as first argument."""
+    """Decorate a command function to receive the current `App` as its first argument."""
 
     @functools.wraps(command)
     def with_app(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -71,7 +71,7 @@ class Command(click.Command):
 
 
 class Group(click.Group):
-    """A group that takes the shared options, and whose commands do."""
+    """A command group that accepts the shared options, as do its subcommands."""
 
     command_class = Command
 
@@ -81,10 +81,10 @@ class Group(click.Group):
 
 
 def shared_options(*, environment: bool) -> list[click.Parameter]:
-    """`--server`, `--timeout`, `--json`.
+    """Build the `--server`, `--timeout` and `--json` options.
 
-    Only the root command looks at the environment: otherwise a variable would overrule a flag that
-    was given before the command's name.
+    Only the root command reads environment variables. Otherwise a variable would override a flag
+    given before the subcommand's name.
     """
     return [
         _shared(["--server"], environment, metavar="HOST:PORT", help=_SERVER_HELP),
@@ -93,7 +93,7 @@ def shared_options(*, environment: bool) -> list[click.Parameter]:
             environment,
             type=click.FloatRange(min=0, min_open=True),
             metavar="SECONDS",
-            help=f"Deadline of each request  [{DEFAULT_TIMEOUT_S:g}]",
+            help=f"Timeout of each request.  [default: {DEFAULT_TIMEOUT_S:g}]",
         ),
         _shared(["--json"], environment, is_flag=True, default=None, help="Print JSON."),
     ]

@@ -1,4 +1,4 @@
-"""`chronos dlq`: events that used up their attempts; look at them, redrive them, give them up."""
+"""`chronos dlq`: inspect, redrive and purge dead letters."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from chronosdb.client import Client, DeadLetter
-from chronosdb.client.cli.confirm import confirm
+from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted
@@ -26,14 +26,17 @@ F = TypeVar("F", bound=Callable[..., object])
 
 @click.group(cls=Group)
 def dlq() -> None:
-    """Deal with dead letters: events of a topic that used up their attempts."""
+    """Inspect, redrive and purge dead letters.
+
+    A dead letter is an event for which a consumer group has used up all delivery attempts.
+    """
 
 
-def _chosen(command: F) -> F:
-    """The arguments that choose letters."""
+def _selection_options(command: F) -> F:
+    """Add the arguments and options that select dead letters."""
     for choice in (
-        click.option("--all", "everything", is_flag=True, help="Every letter."),
-        click.option("--group", help="Only letters of this group."),
+        click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
+        click.option("--group", help="Select only this consumer group's dead letters."),
         click.argument("ids", metavar="[ID]...", nargs=-1),
         click.argument("topic"),
     ):
@@ -43,8 +46,8 @@ def _chosen(command: F) -> F:
 
 @dlq.command("list")
 @click.argument("topic")
-@click.option("--group", help="Only letters of this group.")
-@click.option("--limit", type=click.IntRange(min=1), help="At most so many.")
+@click.option("--group", help="List only this consumer group's dead letters.")
+@click.option("--limit", type=click.IntRange(min=1), help="List at most this many dead letters.")
 @pass_app
 def list_letters(app: App, topic: str, group: str | None, limit: int | None) -> None:
     """List the dead letters of TOPIC."""
@@ -66,7 +69,10 @@ def list_letters(app: App, topic: str, group: str | None, limit: int | None) -> 
 @click.argument("message_id", metavar="ID")
 @pass_app
 def show(app: App, topic: str, message_id: str) -> None:
-    """Show the dead letter ID of TOPIC: its own id, or that of its event."""
+    """Show one dead letter of TOPIC.
+
+    ID is the id of the dead letter or of the original event.
+    """
     letter = app.run(lambda db: db.dlq.inspect(topic, message_id))
     if letter is None:
         raise _not_found(topic, [message_id])
@@ -77,8 +83,10 @@ def show(app: App, topic: str, message_id: str) -> None:
 
 
 @dlq.command()
-@_chosen
-@click.option("--rate", type=click.FloatRange(min=0, min_open=True), help="Events a second.")
+@_selection_options
+@click.option(
+    "--rate", type=click.FloatRange(min=0, min_open=True), help="Maximum events per second."
+)
 @pass_app
 def redrive(
     app: App,
@@ -89,22 +97,27 @@ def redrive(
     everything: bool,
     rate: float | None,
 ) -> None:
-    """Publish the events once more, due now: the letters ID, those of --group, or --all.
+    """Republish dead letters to TOPIC, due immediately.
 
-    Every group of TOPIC gets them, under new ids.
+    Select them by ID, --group or --all. The events get new ids and are delivered to every consumer
+    group of TOPIC.
     """
-    _check_choice(ids, group, everything)
+    _require_selection(ids, group, everything)
     chosen = ids or None
     count = app.run(lambda db: db.dlq.redrive(topic, ids=chosen, group=group, rate=rate))
     _report(app, topic, ids, "redriven", count)
 
 
 @dlq.command()
-@_chosen
+@_selection_options
 @click.option(
-    "--before", "before_ms", callback=parsed_by(parse_time_ms), help="Given up before this time."
+    "--before",
+    "before_ms",
+    metavar="TIME",
+    callback=parsed_by(parse_time_ms),
+    help="Select only events that were dead-lettered before this time.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @pass_app
 def purge(
     app: App,
@@ -116,17 +129,20 @@ def purge(
     before_ms: int | None,
     yes: bool,
 ) -> None:
-    """Give letters up: the letters ID, those of --group, those --before a time, or --all."""
-    _check_choice(ids, group, everything or before_ms is not None)
-    confirm(f'Give up dead letters of topic "{topic}"?', yes=yes)
+    """Discard dead letters of TOPIC.
+
+    Select them by ID, --group, --before or --all.
+    """
+    _require_selection(ids, group, everything or before_ms is not None)
+    confirm(f'Discard the selected dead letters of topic "{topic}"?', yes=yes)
     chosen = ids or None
     count = app.run(lambda db: db.dlq.purge(topic, ids=chosen, group=group, before=before_ms))
     _report(app, topic, ids, "purged", count)
 
 
-def _check_choice(ids: tuple[str, ...], group: str | None, everything: bool) -> None:
+def _require_selection(ids: tuple[str, ...], group: str | None, everything: bool) -> None:
     if not ids and group is None and not everything:
-        raise click.UsageError("say which letters: IDs, --group, or --all")
+        raise click.UsageError("No dead letters selected: pass IDs, --group or --all.")
 
 
 def _report(app: App, topic: str, ids: tuple[str, ...], outcome: str, count: int) -> None:
@@ -171,11 +187,11 @@ def _as_json(letter: DeadLetter) -> dict[str, Any]:
 
 def _as_rows(letter: DeadLetter) -> list[tuple[str, object]]:
     return [
-        ("letter", letter.id),
+        ("dead letter", letter.id),
         ("message id", letter.message_id),
         ("topic", f"{letter.topic}  partition {letter.partition}  offset {letter.offset}"),
         ("due", format_time(letter.schedule_ts)),
-        ("given up", f"{format_time(letter.failed_ts)} by group {letter.group}"),
+        ("failed", f"{format_time(letter.failed_ts)} in group {letter.group}"),
         ("attempts", letter.attempts),
         ("reason", letter.reason),
         *([] if letter.key is None else [("key", bytes_text(letter.key))]),

@@ -1,4 +1,4 @@
-"""Exit codes, and what the user can do about each error."""
+"""Exit codes, and the mapping from exceptions to error messages with remedies."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from chronosdb.wire.errors import ChronosError
 
 
 class Exit(IntEnum):
-    """What `chronos` tells the shell."""
+    """The exit codes of `chronos`."""
 
     OK = 0
     ERROR = 1
@@ -27,14 +27,14 @@ class Exit(IntEnum):
 
 
 class Failure(click.ClickException):
-    """The command cannot do what was asked; the message says why and what to do."""
+    """A command failure with a user-facing message and an exit code."""
 
     def __init__(self, message: str, code: Exit = Exit.ERROR) -> None:
         super().__init__(message)
         self.code = code
 
 
-#: By `ChronosError.code`: the exit code, and advice that the error itself cannot give.
+#: `ChronosError.code` → exit code and a remedy specific to the command line.
 _ADVICE: Final[dict[str, tuple[Exit, str]]] = {
     "invalid_argument": (Exit.USAGE, ""),
     "not_found": (Exit.NOT_FOUND, ""),
@@ -50,7 +50,7 @@ _ADVICE: Final[dict[str, tuple[Exit, str]]] = {
 
 
 def outcome(error: BaseException) -> tuple[Exit, str]:
-    """The exit code for what ended a command, and the line to print (empty: nothing)."""
+    """Map an exception to an exit code and a message; an empty message is not printed."""
     causes = list(_leaves(error))
     for cause in causes:
         if isinstance(cause, (KeyboardInterrupt, click.Abort)):
@@ -64,7 +64,9 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
     match error:
         case click.UsageError(ctx=context):
             path = context.command_path if context else "chronos"
-            return Exit.USAGE, f'{error.format_message()} "{path} --help" tells more.'
+            problem = error.format_message()
+            stop = "" if problem.endswith((".", "?", "?)")) else "."
+            return Exit.USAGE, f'{problem}{stop} See "{path} --help".'
         case Failure(code=code):
             return code, error.message
         case click.ClickException():
@@ -79,7 +81,7 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:
-    """The errors that a task group may have wrapped, in groups of groups."""
+    """Yield the individual exceptions inside nested exception groups."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
             yield from _leaves(inner)

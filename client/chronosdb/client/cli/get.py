@@ -1,4 +1,4 @@
-"""`chronos get`: one event by its id."""
+"""`chronos get`: look up an event by its id."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time, j
 @click.command(cls=Command)
 @click.argument("topic")
 @click.argument("message_id", metavar="ID")
-@click.option("--key", help="The key it was published with: asks one partition instead of all.")
+@click.option("--key", help="The event's key, to search one partition instead of all.")
 @pass_app
 def get(app: App, topic: str, message_id: str, key: str | None) -> None:
-    """Show the event ID of TOPIC: where it stands, when it is due, what it holds."""
+    """Show the state, due time and contents of an event."""
     raw_key = None if key is None else os.fsencode(key)
     event = app.run(lambda db: db.get(topic, message_id, key=raw_key))
     if event is None:
@@ -31,7 +31,7 @@ def get(app: App, topic: str, message_id: str, key: str | None) -> None:
 
 
 def event_as_json(topic: str, event: StoredEvent) -> dict[str, Any]:
-    """The event as `--json` shows it."""
+    """Convert a stored event to its `--json` form."""
     return {
         "topic": topic,
         "message_id": event.message_id,

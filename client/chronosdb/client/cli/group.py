@@ -1,4 +1,4 @@
-"""`chronos group`: how far the groups of a topic are, and who is in them; reset, delete."""
+"""`chronos group`: inspect, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from chronosdb.client import GroupInfo, GroupMove, GroupSummary
-from chronosdb.client.cli.confirm import confirm
+from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.values import format_age, format_time, parse_start, parsed_by, struct_json
@@ -15,14 +15,14 @@ from chronosdb.client.cli.values import format_age, format_time, parse_start, pa
 
 @click.group(cls=Group)
 def group() -> None:
-    """Look at the groups of a topic; reset and delete them."""
+    """Inspect, reset and delete consumer groups."""
 
 
 @group.command("list")
 @click.argument("topic")
 @pass_app
 def list_groups(app: App, topic: str) -> None:
-    """List the groups of TOPIC."""
+    """List the consumer groups of TOPIC."""
     groups = app.run(lambda db: db.groups(topic))
     if app.json:
         for summary in groups:
@@ -31,7 +31,9 @@ def list_groups(app: App, topic: str) -> None:
     rows = [(g.name, g.mode, g.members, g.lag, format_time(g.created_ms)) for g in groups]
     app.output.table(("group", "mode", "members", "lag", "created"), rows)
     if groups and groups[0].unknown:
-        app.output.note(f"without {counted(groups[0].unknown, 'partition')} that did not answer")
+        app.output.note(
+            f"totals exclude {counted(groups[0].unknown, 'partition')} that did not respond"
+        )
 
 
 @group.command()
@@ -39,7 +41,7 @@ def list_groups(app: App, topic: str) -> None:
 @click.argument("name", metavar="GROUP")
 @pass_app
 def show(app: App, topic: str, name: str) -> None:
-    """Show the GROUP of TOPIC: its progress in each partition, and its members."""
+    """Show a group's members and its progress in each partition."""
     info = app.run(lambda db: db.group(topic, name))
     if app.json:
         app.output.json(_as_json(info))
@@ -49,12 +51,12 @@ def show(app: App, topic: str, name: str) -> None:
         ("mode", info.mode),
         ("created", format_time(info.created_ms)),
         ("generation", info.generation),
-        ("lag", f"{counted(info.lag, 'event')}, the first due {format_age(info.lag_ms)} ago")
+        ("lag", f"{counted(info.lag, 'event')}, the oldest due {format_age(info.lag_ms)} ago")
         if info.lag
         else ("lag", "none"),
     ]
     if info.unknown:
-        facts.append(("unknown", f"partitions {', '.join(map(str, info.unknown))}: no answer"))
+        facts.append(("unknown", f"partitions {', '.join(map(str, info.unknown))}: no response"))
     app.output.facts(facts)
     app.output.text([""])
     app.output.table(
@@ -81,15 +83,17 @@ def show(app: App, topic: str, name: str) -> None:
     "--to",
     required=True,
     callback=parsed_by(parse_start),
-    help='"earliest", "latest", or a time: what fired then or later.',
+    metavar="earliest|latest|TIME",
+    help="New position. A time selects the first event that fired at or after it.",
 )
-@click.option("--dry-run", is_flag=True, help="Only say what it would do.")
-@click.option("--force", is_flag=True, help="Also while members are connected.")
+@click.option("--dry-run", is_flag=True, help="Show the new positions without changing anything.")
+@click.option("--force", is_flag=True, help="Reset even if the group has connected members.")
 @pass_app
 def reset(app: App, topic: str, name: str, *, to: str | int, dry_run: bool, force: bool) -> None:
-    """Let the GROUP of TOPIC begin again somewhere else.
+    """Move a consumer group to another position in TOPIC.
 
-    What it has settled after that place is delivered once more; attempts are counted anew.
+    All events from that position on are delivered, including those already acked. Attempt counts
+    start over.
     """
     moves = app.run(lambda db: db.reset_group(topic, name, to=to, dry_run=dry_run, force=force))
     if app.json:
@@ -105,11 +109,14 @@ def reset(app: App, topic: str, name: str, *, to: str | int, dry_run: bool, forc
 @group.command()
 @click.argument("topic")
 @click.argument("name", metavar="GROUP")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @pass_app
 def delete(app: App, topic: str, name: str, yes: bool) -> None:
-    """Forget the GROUP of TOPIC; one of that name that comes later begins anew."""
-    confirm(f'Forget all progress of group "{name}" of topic "{topic}"?', yes=yes)
+    """Delete a consumer group and its progress.
+
+    A group created later with the same name starts from scratch.
+    """
+    confirm(f'Delete group "{name}" of topic "{topic}" and all its progress?', yes=yes)
     app.run(lambda db: db.delete_group(topic, name))
     if app.json:
         app.output.json({"topic": topic, "group": name, "deleted": True})

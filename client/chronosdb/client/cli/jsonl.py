@@ -1,4 +1,4 @@
-"""JSON lines → events: what one line may hold, and where a stream of bytes divides into lines. No I/O."""
+"""Splitting a byte stream into JSON lines and parsing them into events, without I/O."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from chronosdb.wire.event import Event, MetaValue, check_time
 from chronosdb.wire.limits import MAX_PAYLOAD_BYTES
 from chronosdb.wire.units import parse_duration_ms
 
-#: A payload of the largest size, every byte of it written as a six-character escape, fits.
+#: Fits the largest payload even if every byte is written as a six-character escape.
 MAX_LINE_BYTES: Final = 8 * MAX_PAYLOAD_BYTES
 
 NumberedLine = tuple[int, bytes]
 
 
 class _Bytes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A header's value that is not text."""
+    """A binary header value."""
 
     b64: bytes
 
@@ -29,7 +29,7 @@ _Meta: TypeAlias = Mapping[str, str | int | float | bool | _Bytes | None]
 
 
 class _Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One line. `*_b64` are for bytes that are not text; a time is ISO-8601 with a zone or epoch ms."""
+    """An input line. `*_b64` fields are binary; times are ISO-8601 with a zone, or epoch ms."""
 
     payload: str | None = None
     payload_b64: bytes | None = None
@@ -44,7 +44,7 @@ class _Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Stored(msgspec.Struct, frozen=True):
-    """What `--json` writes of a stored event. Where it lay, and what became of it, is left behind."""
+    """A stored event as `--json` prints it. Its location and state fields are ignored."""
 
     message_id: str
     schedule_ts: int
@@ -56,7 +56,7 @@ class _Stored(msgspec.Struct, frozen=True):
     meta: _Meta | None = None
 
     def line(self) -> _Line:
-        """The line that publishes it again, under its id."""
+        """Return the input line that republishes this event under the same id."""
         return _Line(
             payload=self.payload,
             payload_b64=self.payload_b64,
@@ -74,12 +74,12 @@ _decode_stored: Final = msgspec.json.Decoder(_Stored).decode
 
 
 def parse_line(line: bytes, now_ms: Callable[[], int]) -> Event:
-    """The event that `line` describes; `after` counts from `now_ms()`, an expiry from the due time.
+    """Parse an input line, or a stored event as `--json` prints it, into an event.
 
-    A stored event as `--json` shows it is such a line too.
+    `after` is relative to `now_ms()`; `expires_after` is relative to the due time.
 
     Raises:
-        ValueError: not JSON, not these fields, or a value beyond its limit.
+        ValueError: the JSON or its fields are invalid, or a value exceeds its limit.
     """
     try:
         fields = _fields(line)
@@ -102,7 +102,7 @@ def parse_line(line: bytes, now_ms: Callable[[], int]) -> Event:
 
 
 class LineSplitter:
-    """Cuts a stream into numbered lines, holding back the last one until its end has come."""
+    """A splitter that turns chunks into numbered lines and buffers the incomplete last line."""
 
     def __init__(self) -> None:
         self._held: list[bytes] = []
@@ -110,10 +110,10 @@ class LineSplitter:
         self._number = 0
 
     def feed(self, chunk: bytes) -> list[NumberedLine]:
-        """The lines that `chunk` completes.
+        """Return the lines that `chunk` completes.
 
         Raises:
-            ValueError: a line is longer than any event can be.
+            ValueError: a line exceeds `MAX_LINE_BYTES`.
         """
         *whole, rest = chunk.split(b"\n")
         if whole:
@@ -124,12 +124,12 @@ class LineSplitter:
         if self._held_bytes > MAX_LINE_BYTES:
             raise ValueError(
                 f"line {self._number + len(whole) + 1}: longer than {MAX_LINE_BYTES} bytes;"
-                " is this JSON lines, one object on each?"
+                " the input must have one JSON object per line"
             )
         return [self._numbered(line) for line in whole]
 
     def rest(self) -> list[NumberedLine]:
-        """The last line, if the stream ended without a line break."""
+        """Return the last line if the stream ended without a line break."""
         line = b"".join(self._held)
         return [self._numbered(line)] if line else []
 

@@ -1,4 +1,4 @@
-"""A screen that is redrawn in place; with output.py the only import of rich."""
+"""A full-screen terminal table that is redrawn in place."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from rich.text import Text
 
 from chronosdb.client.cli.output import printable
 
-#: Spaces between two columns, as rich sets them.
+#: Number of spaces that rich puts between columns.
 _GAP: Final = 2
 
 
 class Screen:
-    """The terminal, while `screen` has it."""
+    """The full-screen display that `screen()` yields."""
 
     def __init__(self, live: Live) -> None:
         self._live = live
@@ -32,14 +32,14 @@ class Screen:
         expendable: Sequence[str],
         note: str,
     ) -> None:
-        """Show a table under a title. The first column and the last are text, the others numbers.
+        """Draw a titled table. The first and last columns hold text, the others numbers.
 
-        Where the terminal is narrow, `expendable` columns are left out, the first of them first.
+        On a narrow terminal, `expendable` columns are dropped in the order given.
         """
         table = Table(box=None, pad_edge=False, header_style="bold")
         columns, rows = fitting(columns, rows, expendable, self._live.console.width)
-        for place, column in enumerate(columns):
-            number = 0 < place < len(columns) - 1
+        for index, column in enumerate(columns):
+            number = 0 < index < len(columns) - 1
             table.add_column(column, justify="right" if number else "left", no_wrap=True)
         for row in rows:
             table.add_row(*(Text(printable(cell)) for cell in row))
@@ -50,18 +50,18 @@ class Screen:
 def fitting(
     columns: Sequence[str], rows: Sequence[Sequence[str]], expendable: Sequence[str], width: int
 ) -> tuple[Sequence[str], Sequence[Sequence[str]]]:
-    """The columns that fit into `width` characters, and their cells."""
+    """Drop expendable columns until the table fits `width`; return the columns and rows."""
     widths = [max(map(len, cells)) for cells in zip(columns, *rows, strict=True)]
     kept = [*range(len(columns))]
     for name in expendable:
-        if sum(widths[place] + _GAP for place in kept) - _GAP <= width:
+        if sum(widths[index] + _GAP for index in kept) - _GAP <= width:
             break
         kept.remove(columns.index(name))
-    return [columns[place] for place in kept], [[row[place] for place in kept] for row in rows]
+    return [columns[index] for index in kept], [[row[index] for index in kept] for row in rows]
 
 
 @contextmanager
 def screen() -> Iterator[Screen]:
-    """The whole terminal, which is as it was afterwards."""
+    """Switch to the terminal's alternate screen, and restore the original on exit."""
     with Live(screen=True, auto_refresh=False) as live:
         yield Screen(live)

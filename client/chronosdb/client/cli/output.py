@@ -1,4 +1,4 @@
-"""Printing: tables and progress for people, JSON lines for programs. With live.py the only import of rich."""
+"""Command output: text, tables, progress bars and JSON lines."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-#: Called with the bytes done since the last call, and a word about how far things are.
+#: Progress callback: takes the bytes processed since the last call and a status text.
 Advance = Callable[[int, str], None]
-#: Of the names in a list of facts, where none is longer.
+#: Minimum width of the name column in `Output.facts`.
 _NAME_CHARS: Final = 14
 
 
@@ -31,25 +31,25 @@ class Output:
     """The terminal, or the pipe, that a command writes to."""
 
     def text(self, lines: Iterable[str]) -> None:
-        """Write these lines, made `printable`, and see to it that the reader has them."""
+        """Write lines to stdout with control characters escaped, and flush."""
         self.write("".join(f"{printable(line)}\n" for line in lines))
 
     def write(self, text: str) -> None:
-        """Write `text` as it is."""
+        """Write `text` to stdout unescaped, and flush."""
         sys.stdout.write(text)
         sys.stdout.flush()
 
     def json(self, value: Any) -> None:
-        """One JSON object on one line."""
+        """Print `value` as one line of JSON."""
         self.text([json_line(value)])
 
     def facts(self, rows: Sequence[tuple[str, object]]) -> None:
-        """Names and values, one to a line, the values below each other."""
+        """Print one name and value per line, with the values aligned."""
         width = max(_NAME_CHARS, *(len(name) + 2 for name, _ in rows))
         self.text([f"{name:<{width}}{value}" for name, value in rows])
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-        """A table on a terminal; elsewhere tab-separated, so that nothing is cut off."""
+        """Print a table: aligned on a terminal, otherwise tab-separated."""
         cells = [[printable(str(cell)) for cell in row] for row in rows]
         if not sys.stdout.isatty():
             self.write("".join("\t".join(row) + "\n" for row in (columns, *cells)))
@@ -62,13 +62,13 @@ class Output:
         Console().print(table)
 
     def note(self, text: str) -> None:
-        """A remark beside the result: stderr."""
+        """Print an informational line to stderr."""
         sys.stderr.write(f"{printable(text)}\n")
         sys.stderr.flush()
 
     @contextmanager
     def progress(self, title: str, total: int | None) -> Iterator[Advance]:
-        """A bar on stderr over `total` bytes (None: unknown); nothing when that is no terminal."""
+        """Show a progress bar for `total` bytes (None if unknown) if stderr is a terminal."""
         if not sys.stderr.isatty():
             yield lambda _nbytes, _word: None
             return
@@ -86,7 +86,7 @@ class Output:
 
     @contextmanager
     def steps(self, title: str, total: int) -> Iterator[Callable[[int], None]]:
-        """A bar on stderr over `total` steps, told how many are done; nothing if that is no terminal."""
+        """Show a progress bar on a terminal; yield a callback that sets the completed steps."""
         if not sys.stderr.isatty():
             yield lambda _done: None
             return
@@ -103,17 +103,17 @@ class Output:
 
 
 def json_line(value: Any) -> str:
-    """`value` as JSON without line breaks, in ASCII: every terminal and locale can carry it."""
+    """Encode `value` as one line of ASCII JSON, which is safe in every locale."""
     return json.dumps(value, allow_nan=False)
 
 
 def counted(count: int, noun: str) -> str:
-    """`count` in words: 1 event, 2,000 events."""
+    """Format a count with its noun, such as "1 event" or "2,000 events"."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def printable(text: str) -> str:
-    """`text` with control characters escaped: what others published must not drive the terminal."""
+    """Escape control characters, so that published data cannot control the terminal."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

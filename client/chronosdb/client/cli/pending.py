@@ -1,4 +1,4 @@
-"""`chronos pending`: what will fire, as rows that can be listed, counted, cancelled and moved."""
+"""`chronos pending`: list, count, cancel and reschedule events that have not fired."""
 
 from __future__ import annotations
 
@@ -21,16 +21,28 @@ F = TypeVar("F", bound=Callable[..., object])
 
 @click.group(cls=Group)
 def pending() -> None:
-    """List, count, cancel and move events that have not fired."""
+    """List, count, cancel and reschedule unfired events."""
 
 
-def _in_range(command: F) -> F:
-    """The options that choose pending events."""
+def _filter_options(command: F) -> F:
+    """Add the options that select pending events."""
     time = parsed_by(parse_time_ms)
     for option in (
         click.option("--key", help="Only events published with this key."),
-        click.option("--end", "end_ms", callback=time, help="Due before this time."),
-        click.option("--start", "start_ms", callback=time, help="Due at this time or later."),
+        click.option(
+            "--end",
+            "end_ms",
+            callback=time,
+            metavar="TIME",
+            help="Only events due before this time.",
+        ),
+        click.option(
+            "--start",
+            "start_ms",
+            callback=time,
+            metavar="TIME",
+            help="Only events due at or after this time.",
+        ),
     ):
         command = option(command)
     return command
@@ -38,8 +50,8 @@ def _in_range(command: F) -> F:
 
 @pending.command("list")
 @click.argument("topic")
-@_in_range
-@click.option("--limit", type=click.IntRange(min=1), help="At most so many.")
+@_filter_options
+@click.option("--limit", type=click.IntRange(min=1), help="List at most this many events.")
 @pass_app
 def list_pending(
     app: App,
@@ -50,7 +62,7 @@ def list_pending(
     key: str | None,
     limit: int | None,
 ) -> None:
-    """List the pending events of TOPIC, the next to fire first."""
+    """List the pending events of TOPIC, earliest due time first."""
 
     async def show(db: Client) -> int:
         shown = 0
@@ -69,7 +81,7 @@ def list_pending(
 
 @pending.command()
 @click.argument("topic")
-@_in_range
+@_filter_options
 @pass_app
 def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: str | None) -> None:
     """Count the pending events of TOPIC."""
@@ -83,9 +95,9 @@ def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: s
 @pending.command()
 @click.argument("topic")
 @click.argument("message_id", metavar="[ID]", required=False)
-@_in_range
-@click.option("--all", "everything", is_flag=True, help="Every pending event of the topic.")
-@click.option("--dry-run", is_flag=True, help="Only say how many it would be.")
+@_filter_options
+@click.option("--all", "everything", is_flag=True, help="Cancel every pending event of TOPIC.")
+@click.option("--dry-run", is_flag=True, help="Count the matching events without cancelling them.")
 @pass_app
 def cancel(
     app: App,
@@ -98,15 +110,20 @@ def cancel(
     everything: bool,
     dry_run: bool,
 ) -> None:
-    """Cancel the event ID of TOPIC, or without ID those that --start, --end, --key or --all choose."""
+    """Cancel pending events of TOPIC.
+
+    Select one event by ID, or many with --start, --end, --key or --all.
+    """
     if message_id is not None:
         if start_ms is not None or end_ms is not None or everything or dry_run:
-            raise click.UsageError("with an ID, only --key may be given")
+            raise click.UsageError(
+                "An ID cannot be combined with --start, --end, --all or --dry-run."
+            )
         result = app.run(lambda db: db.cancel(topic, message_id, key=_key(key)))
         _report(app, topic, result, asked="cancelled")
         return
     if start_ms is None and end_ms is None and key is None and not everything:
-        raise click.UsageError("say what to cancel: an ID, --start, --end, --key, or --all")
+        raise click.UsageError("No events selected: pass an ID, --start, --end, --key or --all.")
     number = app.run(
         lambda db: db.cancel_where(
             topic, start=start_ms, end=end_ms, key=_key(key), dry_run=dry_run
@@ -121,12 +138,22 @@ def cancel(
 @pending.command()
 @click.argument("topic")
 @click.argument("message_id", metavar="ID")
-@click.option("--at", "at_ms", callback=parsed_by(parse_time_ms), help="ISO-8601 or epoch ms.")
 @click.option(
-    "--after", "after_ms", callback=parsed_by(parse_duration_ms), help="30s, 5m, 2h, 1d …"
+    "--at",
+    "at_ms",
+    callback=parsed_by(parse_time_ms),
+    metavar="TIME",
+    help="New due time: ISO-8601 with a zone, or epoch ms.",
 )
-@click.option("--now", is_flag=True, help="Due at once.")
-@click.option("--key", help="The key it was published with.")
+@click.option(
+    "--after",
+    "after_ms",
+    callback=parsed_by(parse_duration_ms),
+    metavar="DURATION",
+    help="New delay from now, such as 30s, 5m, 2h or 1d.",
+)
+@click.option("--now", is_flag=True, help="Make the event due immediately.")
+@click.option("--key", help="The event's key, to search one partition instead of all.")
 @pass_app
 def move(
     app: App,
@@ -138,9 +165,9 @@ def move(
     now: bool,
     key: str | None,
 ) -> None:
-    """Let the event ID of TOPIC be due at another time."""
+    """Reschedule the pending event ID of TOPIC."""
     if [at_ms is not None, after_ms is not None, now].count(True) != 1:
-        raise click.UsageError("give one of --at, --after and --now")
+        raise click.UsageError("Pass exactly one of --at, --after and --now.")
     after = None if after_ms is None else after_ms / 1000
     result = app.run(
         lambda db: db.reschedule(topic, message_id, at=at_ms, after=after, key=_key(key))
@@ -158,7 +185,7 @@ def _show(app: App, topic: str, event: StoredEvent) -> None:
 
 
 def _report(app: App, topic: str, result: ChangeResult, *, asked: str) -> None:
-    """One line; the exit code says whether the outcome is what was `asked`."""
+    """Print the outcome, and exit with an error code if it differs from `asked`."""
     facts: dict[str, Any] = {
         "topic": topic,
         "message_id": result.message_id,

@@ -1,4 +1,4 @@
-"""Commands that are imported on use, so that the client never depends on the packages above it."""
+"""Lazy loading of plug-in commands, which keeps the client independent of the node package."""
 
 from __future__ import annotations
 

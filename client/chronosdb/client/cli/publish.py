@@ -1,4 +1,4 @@
-"""`chronos publish`: one event from the command line, or many from JSON lines."""
+"""`chronos publish`: publish one event from arguments, or many from JSON lines."""
 
 from __future__ import annotations
 
@@ -20,22 +20,24 @@ from chronosdb.client.cli.values import parse_header, parse_time_ms, parsed_by, 
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire.units import parse_duration_ms
 
-_OF_ONE_EVENT: Final = (
+_EVENT_OPTIONS: Final = (
     *("payload", "at_ms", "after_ms", "expires_at_ms", "expires_after_ms"),
     *("message_id", "key", "meta"),
 )
 
 
-#: The control character tells click to keep the lines of a paragraph.
+#: The \b marker stops click from rewrapping the paragraph after it.
 _HELP: Final = """\
-Publish PAYLOAD to TOPIC, or one event for each JSON line of a file. Without a time: due now.
+Publish one event, or a file of events, to TOPIC.
+
+Without --at or --after, the event is due immediately. With --file, each line is a JSON object:
 
 \b
-A line:  {"payload": "text", "id": "pay-42", "key": "u7",
-          "at": "2030-01-31T08:00:00Z", "meta": {"k": "v"}}
+{"payload": "text", "id": "pay-42", "key": "u7",
+ "at": "2030-01-31T08:00:00Z", "meta": {"k": "v"}}
 
-Bytes that are not text go in "payload_b64" and "key_b64"; "at" may also be epoch ms; "after": "30s"
-may stand instead of "at"; "expires_at" and "expires_after" as the options say.
+Use "payload_b64" and "key_b64" for binary data. "at", "after", "expires_at" and "expires_after"
+take the same values as the options of those names.
 """
 
 
@@ -47,50 +49,60 @@ may stand instead of "at"; "expires_at" and "expires_after" as the options say.
     "at_ms",
     metavar="TIME",
     callback=parsed_by(parse_time_ms),
-    help="Due at this time: ISO-8601 with a zone, or epoch ms.",
+    help="Due time: ISO-8601 with a zone, or epoch ms.",
 )
 @click.option(
     "--after",
     "after_ms",
     metavar="DURATION",
     callback=parsed_by(parse_duration_ms),
-    help="Due after 30s, 5m, 2h, 1d …",
+    help="Delay until the event is due, such as 30s, 5m, 2h or 1d.",
 )
 @click.option(
     "--expires-at",
     "expires_at_ms",
     metavar="TIME",
     callback=parsed_by(parse_time_ms),
-    help="Not delivered from this time on.",
+    help="Expire the event at this time. Expired events are not delivered.",
 )
 @click.option(
     "--expires-after",
     "expires_after_ms",
     metavar="DURATION",
     callback=parsed_by(parse_duration_ms),
-    help="Not delivered from so long after it is due on.",
+    help="Expire the event this long after its due time.",
 )
-@click.option("--id", "message_id", help="Message id; publishing it again stores nothing more.")
-@click.option("--key", help="Events of one key are in one partition.")
+@click.option(
+    "--id",
+    "message_id",
+    help="Message id. Republishing an id within the dedup window does not store a second event.",
+)
+@click.option("--key", help="Partitioning key. Events with the same key go to the same partition.")
 @click.option(
     "--meta",
     metavar="NAME=VALUE",
     multiple=True,
     callback=parsed_by(parse_header),
-    help="A header; may be given again.",
+    help="Add a header to the event. Repeatable.",
 )
 @click.option(
     "--acks",
     type=click.Choice(ACKS),
-    help="Whose disks an event is to be on, instead of what the topic says.",
+    help="Replicas that must store the event before it is acknowledged.  [default: the topic's"
+    " setting]",
 )
-@click.option("--file", "source", type=click.File("rb"), help='JSON lines; "-" is stdin.')
+@click.option(
+    "--file",
+    "source",
+    type=click.File("rb"),
+    help='Publish the events of this JSON Lines file; "-" reads stdin.',
+)
 @click.option(
     "--on-error",
     type=click.Choice(["stop", "skip"]),
     default="stop",
     show_default=True,
-    help="At a line that is refused.",
+    help="Whether to stop at a rejected line of --file or skip it.",
 )
 @pass_app
 def publish(
@@ -100,18 +112,22 @@ def publish(
     source: BufferedIOBase | None,
     on_error: str,
     acks: str | None,
-    **of_one_event: Any,
+    **event_options: Any,
 ) -> None:
-    """One event or a file of them; `_HELP` is for users."""
-    given = [name for name in _OF_ONE_EVENT if of_one_event[name] not in (None, ())]
+    """Publish one event or a file of events."""
+    given = [name for name in _EVENT_OPTIONS if event_options[name] not in (None, ())]
     if source is not None:
         if given:
-            raise click.UsageError("with --file each line says these itself: " + ", ".join(given))
+            params = click.get_current_context().command.params
+            names = ", ".join(param.opts[0] for param in params if param.name in given)
+            raise click.UsageError(f"--file cannot be combined with {names}; use the JSON fields.")
         _publish_file(app, topic, source, acks, skip=on_error == "skip")
     elif "payload" not in given:
-        raise click.UsageError("give a PAYLOAD, or --file FILE (--file - reads stdin)")
+        raise click.UsageError(
+            "Nothing to publish: pass a PAYLOAD or --file FILE (--file - reads stdin)."
+        )
     else:
-        _publish_one(app, topic, acks=acks, **of_one_event)
+        _publish_one(app, topic, acks=acks, **event_options)
 
 
 def _publish_one(
@@ -129,9 +145,9 @@ def _publish_one(
     acks: str | None,
 ) -> None:
     if at_ms is not None and after_ms is not None:
-        raise click.UsageError("--at and --after exclude each other")
+        raise click.UsageError("--at and --after cannot be combined.")
     if expires_at_ms is not None and expires_after_ms is not None:
-        raise click.UsageError("--expires-at and --expires-after exclude each other")
+        raise click.UsageError("--expires-at and --expires-after cannot be combined.")
 
     async def send(db: Client) -> PublishResult:
         return await db.publish(
@@ -151,7 +167,7 @@ def _publish_one(
     if app.json:
         app.output.json(struct_json(result))
         return
-    duplicate = "  (duplicate: it was stored before)" if result.duplicate else ""
+    duplicate = "  (duplicate: already stored)" if result.duplicate else ""
     place = f"partition {result.partition}  offset {result.offset}"
     app.output.text([f"{result.message_id}  {place}{duplicate}"])
 
@@ -162,7 +178,7 @@ def _publish_file(
     on_bad_line = app.output.note if skip else None
 
     async def send(db: Client) -> BulkCounters:
-        # A topic that does not exist is no fault of the first line.
+        # Look the topic up first, so that a missing topic is not blamed on line 1.
         partitions = (await db.topic(topic)).partitions
         store = partial(db.publish_many, topic, acks=acks)
         publisher = BulkPublisher(store, on_bad_line, Seams(), partitions=partitions)
@@ -170,20 +186,20 @@ def _publish_file(
             with app.output.progress(f"publishing to {topic}", _size(source)) as advance:
                 await publisher.publish(source, advance)
         finally:
-            _report(app, topic, publisher.tally)
-        return publisher.tally
+            _report(app, topic, publisher.counters)
+        return publisher.counters
 
     skipped = app.run(send).skipped
     if skipped:
-        raise Failure(f"{counted(skipped, 'line')} refused and skipped, as named above")
+        raise Failure(f"skipped {counted(skipped, 'rejected line')}; see the messages above")
 
 
-def _report(app: App, topic: str, tally: BulkCounters) -> None:
+def _report(app: App, topic: str, counters: BulkCounters) -> None:
     if app.json:
-        app.output.json({"topic": topic, **asdict(tally)})
+        app.output.json({"topic": topic, **asdict(counters)})
         return
-    duplicates = f", {tally.duplicates:,} of them stored before" if tally.duplicates else ""
-    app.output.text([f"published {counted(tally.published, 'event')} to {topic}{duplicates}"])
+    duplicates = f", {counters.duplicates:,} of them already stored" if counters.duplicates else ""
+    app.output.text([f"published {counted(counters.published, 'event')} to {topic}{duplicates}"])
 
 
 def _seconds(ms: int | None) -> float | None:
@@ -191,7 +207,7 @@ def _seconds(ms: int | None) -> float | None:
 
 
 def _size(source: BufferedIOBase) -> int | None:
-    """How many bytes are to come; None for a pipe or a terminal."""
+    """Return the input's size in bytes, or None for a pipe or terminal."""
     try:
         return os.fstat(source.fileno()).st_size or None
     except OSError:

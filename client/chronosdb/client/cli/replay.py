@@ -1,4 +1,4 @@
-"""`chronos replay`: print stored events again, in one of four orders."""
+"""`chronos replay`: print stored events by offset, publish time, due time or fire time."""
 
 from __future__ import annotations
 
@@ -34,20 +34,22 @@ _BATCH_EVENTS: Final = 500
     "--by",
     type=click.Choice(ORDERS),
     default="offset",
-    help="The order, and what --start and --end are about.  [offset]",
+    help="Field to order by; --start and --end refer to it too.  [default: offset]",
 )
-@click.option("--start", metavar="TIME|OFFSET", help="From this time, or offset, on.")
-@click.option("--end", metavar="TIME|OFFSET", help="Before this time, or offset.")
-@click.option("--partition", type=click.IntRange(min=0), help="Only this partition.")
+@click.option("--start", metavar="TIME|OFFSET", help="Start at this time or offset (inclusive).")
+@click.option("--end", metavar="TIME|OFFSET", help="Stop at this time or offset (exclusive).")
+@click.option("--partition", type=click.IntRange(min=0), help="Replay only this partition.")
 @click.option("--key", help="Only events published with this key.")
-@click.option("--follow", is_flag=True, help="Go on with what comes, until interrupted.")
+@click.option("--follow", is_flag=True, help="Keep printing new events until interrupted.")
 @click.option(
     "--speed",
     type=click.FloatRange(min=0, min_open=True),
     metavar="N",
-    help="At the original distances, N times faster.",
+    help="Reproduce the original timing between events, N times faster.",
 )
-@click.option("--limit", type=click.IntRange(1, MAX_CREDITS), help="At most so many events.")
+@click.option(
+    "--limit", type=click.IntRange(1, MAX_CREDITS), help="Print at most this many events."
+)
 @pass_app
 def replay(
     app: App,
@@ -62,7 +64,10 @@ def replay(
     speed: float | None,
     limit: int | None,
 ) -> None:
-    """Print the stored events of TOPIC, one on a line, each once. No group learns of it."""
+    """Print the stored events of TOPIC, one per line.
+
+    Each event is printed once. Consumer groups are not affected.
+    """
     first, stop = _bound(by, "--start", start), _bound(by, "--end", end)
 
     async def body(db: Client) -> None:
@@ -99,20 +104,20 @@ async def _print(
         except ChronosError as error:
             if not follow or not error.retryable:
                 raise
-            # The node is away for longer than a request may take. Who follows waits for it.
+            # The outage outlasted the request timeout. With --follow, resume and keep waiting.
             events = begin(token=None if last is None else last.token)
             continue
         if first is None:
             return
         batch = [first]
-        room = min(_BATCH_EVENTS, left or _BATCH_EVENTS) - 1
-        if room:
-            batch += events.take(room)
+        capacity = min(_BATCH_EVENTS, left or _BATCH_EVENTS) - 1
+        if capacity:
+            batch += events.take(capacity)
         if app.json:
             lines = [json_line(_as_json(topic, event)) for event in batch]
         else:
             lines = [_as_text(by, event) for event in batch]
-        # In a thread: while the reader of stdout takes its time, the connection stays alive.
+        # Write in a thread, so that the connection stays alive while stdout blocks.
         await anyio.to_thread.run_sync(app.output.text, lines, abandon_on_cancel=True)
         last = batch[-1]
         left = None if left is None else left - len(batch)
@@ -124,7 +129,7 @@ def _bound(by: str, option: str, text: str | None) -> int | None:
     try:
         return int(text) if by == "offset" else parse_time_ms(text)
     except ValueError as error:
-        why = "by offset it is a number" if by == "offset" else str(error)
+        why = "must be an integer with --by offset" if by == "offset" else str(error)
         raise click.BadParameter(why, param_hint=f"'{option}'") from None
 
 

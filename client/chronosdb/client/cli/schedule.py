@@ -1,4 +1,4 @@
-"""`chronos schedule`: events that recur."""
+"""`chronos schedule`: manage recurring events."""
 
 from __future__ import annotations
 
@@ -30,33 +30,61 @@ _CATCH_UPS: Final = ("all", "latest", "none")
 
 @click.group(cls=Group)
 def schedule() -> None:
-    """Publish events again and again: by cron, or at an interval."""
+    """Manage recurring events (cron or fixed interval)."""
 
 
-def _when(command: F) -> F:
-    """The options that say when."""
+def _rule_options(command: F) -> F:
+    """Add the options that define a recurrence rule."""
     time = parsed_by(parse_time_ms)
     for option in (
-        click.option("--end", "end", callback=time, help="Nothing from this time on."),
-        click.option("--start", "start", callback=time, help="Nothing before this time."),
+        click.option(
+            "--end",
+            "end",
+            callback=time,
+            metavar="TIME",
+            help="End the schedule at this time (exclusive).",
+        ),
+        click.option(
+            "--start",
+            "start",
+            callback=time,
+            metavar="TIME",
+            help="Start the schedule at this time (inclusive).",
+        ),
         click.option(
             "--fold",
             type=click.Choice(["first", "last", "both"]),
             default="first",
             show_default=True,
-            help="Of a time that clocks show twice.",
+            help="When clocks go back and a local time occurs twice, fire the first time, the last"
+            " time or both.",
         ),
         click.option(
             "--gap",
             type=click.Choice(["skip", "shift"]),
             default="skip",
             show_default=True,
-            help="A time that no clock shows.",
+            help="When clocks go forward and a local time does not exist, skip the occurrence or"
+            " shift it past the gap.",
         ),
-        click.option("--tz", default="UTC", show_default=True, metavar="ZONE", help="For --cron."),
-        click.option("--every", callback=_seconds(), metavar="SPAN", help="30s, 5m, 2h, 1d …"),
         click.option(
-            "--cron", metavar="FIELDS", help='"30 8 * * MON-FRI"; 6 fields: seconds first.'
+            "--tz",
+            default="UTC",
+            show_default=True,
+            metavar="ZONE",
+            help="Time zone of --cron, such as Europe/Berlin.",
+        ),
+        click.option(
+            "--every",
+            callback=_seconds(),
+            metavar="DURATION",
+            help="Fixed interval, such as 30s, 5m, 2h or 1d.",
+        ),
+        click.option(
+            "--cron",
+            metavar="FIELDS",
+            help='Cron expression, such as "30 8 * * MON-FRI". With six fields, the first is'
+            " seconds.",
         ),
     ):
         command = option(command)
@@ -75,19 +103,32 @@ def _catch_up(text: str) -> str | float:
 @click.argument("name")
 @click.argument("topic")
 @click.argument("payload")
-@_when
-@click.option("--key", help="Of every event.")
-@click.option("--meta", multiple=True, callback=parsed_by(parse_header), metavar="NAME=VALUE")
+@_rule_options
+@click.option("--key", help="Partitioning key of the published events.")
+@click.option(
+    "--meta",
+    multiple=True,
+    callback=parsed_by(parse_header),
+    metavar="NAME=VALUE",
+    help="Add a header to each event. Repeatable.",
+)
 @click.option(
     "--catch-up",
     callback=parsed_by(_catch_up),
     default="all",
     show_default=True,
-    metavar="[all|latest|none|SPAN]",
-    help="What was missed; SPAN: not older than that.",
+    metavar="[all|latest|none|DURATION]",
+    help="Which occurrences missed during downtime to publish. A duration selects those no older"
+    " than that.",
 )
-@click.option("--jitter", callback=_seconds(), default="0s", metavar="SPAN", help="Later by up to.")
-@click.option("--paused", is_flag=True, help="Until it is resumed.")
+@click.option(
+    "--jitter",
+    callback=_seconds(),
+    default="0s",
+    metavar="DURATION",
+    help="Delay each occurrence by a pseudorandom amount up to this duration.",
+)
+@click.option("--paused", is_flag=True, help="Create the schedule in the paused state.")
 @pass_app
 def put(
     app: App,
@@ -98,13 +139,16 @@ def put(
     payload: str,
     key: str | None,
     meta: tuple[tuple[str, str], ...],
-    **facts: Any,
+    **options: Any,
 ) -> None:
-    """Publish PAYLOAD to TOPIC by the schedule NAME; replaces an earlier one of that name."""
+    """Create or replace a schedule.
+
+    The schedule NAME publishes PAYLOAD to TOPIC at the times given by --cron or --every.
+    """
     raw_key = None if key is None else os.fsencode(key)
     raw = os.fsencode(payload)
     found = app.run(
-        lambda db: db.schedules.put(name, topic, raw, key=raw_key, meta=dict(meta), **facts)
+        lambda db: db.schedules.put(name, topic, raw, key=raw_key, meta=dict(meta), **options)
     )
     _show(app, found)
 
@@ -138,7 +182,7 @@ def show(app: App, name: str) -> None:
 @click.argument("name")
 @pass_app
 def pause(app: App, name: str) -> None:
-    """Stop the schedule NAME until it is resumed."""
+    """Pause the schedule NAME until it is resumed."""
     _show(app, app.run(lambda db: db.schedules.pause(name)))
 
 
@@ -146,7 +190,7 @@ def pause(app: App, name: str) -> None:
 @click.argument("name")
 @pass_app
 def resume(app: App, name: str) -> None:
-    """Let the paused schedule NAME go on from now."""
+    """Resume the paused schedule NAME from the current time."""
     _show(app, app.run(lambda db: db.schedules.resume(name)))
 
 
@@ -164,28 +208,42 @@ def delete(app: App, name: str) -> None:
 
 @schedule.command()
 @click.argument("name", required=False)
-@_when
-@click.option("--after", callback=parsed_by(parse_time_ms), help="Behind this time, not now.")
-@click.option("--count", type=click.IntRange(min=1), default=10, show_default=True)
+@_rule_options
+@click.option(
+    "--after",
+    callback=parsed_by(parse_time_ms),
+    metavar="TIME",
+    help="Show occurrences after this time.  [default: now]",
+)
+@click.option(
+    "--count",
+    type=click.IntRange(min=1),
+    default=10,
+    show_default=True,
+    help="Number of occurrences to show.",
+)
 @pass_app
-def preview(app: App, /, name: str | None, count: int, **facts: Any) -> None:
-    """Show when the schedule NAME recurs, or one of --cron or --every that need not exist."""
-    if (name is None) == (facts["cron"] is None and facts["every"] is None):
-        raise click.UsageError("give the NAME of a schedule, or --cron or --every")
-    if name is not None and (given := _of_a_rule()):
-        raise click.UsageError(f"the schedule NAME says these itself: {', '.join(given)}")
-    times = app.run(lambda db: db.schedules.preview(name, count=count, **facts))
+def preview(app: App, /, name: str | None, count: int, **options: Any) -> None:
+    """Show the next occurrences of a schedule.
+
+    Pass the NAME of an existing schedule, or try out a rule with --cron or --every.
+    """
+    if (name is None) == (options["cron"] is None and options["every"] is None):
+        raise click.UsageError("Pass either the NAME of a schedule, or --cron or --every.")
+    if name is not None and (given := _given_rule_options()):
+        raise click.UsageError(f"A schedule NAME cannot be combined with {', '.join(given)}.")
+    times = app.run(lambda db: db.schedules.preview(name, count=count, **options))
     if app.json:
         for ms in times:
             app.output.json({"occurrence": ms})
         return
     app.output.text([format_time(ms) for ms in times])
     if len(times) < count:
-        app.output.note(f"no more after {counted(len(times), 'occurrence')}")
+        app.output.note(f"the schedule ends after {counted(len(times), 'occurrence')}")
 
 
-def _of_a_rule() -> list[str]:
-    """The options beside --cron or --every that were given."""
+def _given_rule_options() -> list[str]:
+    """Return the recurrence options given on the command line, except --cron and --every."""
     source = click.get_current_context().get_parameter_source
     options = ("tz", "gap", "fold", "start", "end")
     return [f"--{name}" for name in options if source(name) is ParameterSource.COMMANDLINE]
@@ -210,7 +268,7 @@ def _show(app: App, one: Schedule) -> None:
         *(("meta", f"{name}={value}") for name, value in json_meta(one.meta).items()),
         ("payload", bytes_text(one.payload)),
     ]
-    app.output.facts(rows)
+    app.output.options(rows)
 
 
 def _rule(one: Schedule) -> str:

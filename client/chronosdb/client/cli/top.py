@@ -1,4 +1,4 @@
-"""`chronos top`: what fires next, how punctual it is, who is behind, how much goes through."""
+"""`chronos top`: a live view of upcoming events, lateness, lag and throughput."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from chronosdb.client.cli.trend import TopicTrend, Trend, bars
 from chronosdb.client.cli.values import format_age, format_bytes, struct_json
 from chronosdb.wire.errors import ChronosError
 
-#: Three minutes a bar.
+#: Each bar covers three minutes.
 _BARS: Final = 20
 _MINUTES: Final = 60
 _COLUMNS: Final = (
@@ -24,32 +24,33 @@ _COLUMNS: Final = (
     *("published/s", "fired/s", "delivered/s", "settled/s"),
     *("late p50", "late p99", "overdue", "lag", "leased", "the next hour"),
 )
-#: What a narrow terminal can do without, first to last.
+#: Columns to drop on a narrow terminal, in this order.
 _EXPENDABLE: Final = (
     *("leased", "overdue", "5 min", "late p50"),
     *("delivered/s", "1 min", "settled/s", "published/s"),
 )
 _NOTE: Final = (
-    "late: of the last minute's first deliveries, at most. lag: events fired and not settled, of the"
-    " group furthest behind. Ctrl-C ends this."
+    "late: upper bound on the lateness of first deliveries in the last minute. lag: fired events"
+    " that the slowest group has not settled. Press Ctrl-C to quit."
 )
 
 
 @click.command(cls=Command)
-@click.option("--once", is_flag=True, help="Show one reading, and end.")
+@click.option("--once", is_flag=True, help="Print one sample and exit.")
 @click.option(
     "--interval",
     type=click.FloatRange(min=0.1, max=3600),
     default=2.0,
     show_default=True,
     metavar="SECONDS",
-    help="Time between readings.",
+    help="Time between samples.",
 )
 @pass_app
 def top(app: App, *, once: bool, interval: float) -> None:
-    """Watch the node: what fires next, lateness, lag, throughput.
+    """Watch upcoming events, lateness, lag and throughput.
 
-    With --json every reading is one line. Where there is no terminal, one reading is shown.
+    With --json, print one line per sample. Otherwise, if stdout is not a terminal, print one sample
+    and exit.
     """
     if app.json:
         app.run(lambda db: _print_json(app, db, interval, once=once))
@@ -69,14 +70,14 @@ async def _print_json(app: App, db: Client, interval: float, *, once: bool) -> N
         except ChronosError as error:
             if once or not error.retryable:
                 raise
-            continue  # who watches a node wants to see it come back
+            continue  # Keep polling until the node is back.
         app.output.json(_as_json(node, trend.add(node)))
         if once:
             return
 
 
 async def _print_once(app: App, db: Client, interval: float) -> None:
-    """A rate takes two readings."""
+    """Print one table, using two samples to compute the rates."""
     trend = Trend()
     trend.add(await db.stats())
     await anyio.sleep(interval)
@@ -96,7 +97,7 @@ async def _watch(db: Client, interval: float) -> None:
             except ChronosError as error:
                 if not error.retryable:
                     raise
-                title = f"no answer, trying again; below is the last one  ({error})"
+                title = f"no response, retrying; showing the last sample  ({error})"
             else:
                 title = _title(node)
                 rows = [_row(topic) for topic in sorted(trend.add(node), key=_busiest_first)]
@@ -129,13 +130,13 @@ def _row(topic: TopicTrend) -> Sequence[str]:
         format_age(now.overdue_ms) if now.overdue_ms else "-",
         f"{now.lag:,}",
         f"{now.leased:,}",
-        # A node tells of fewer minutes where it has not all of their timers at hand.
+        # A node reports fewer minutes if it has not loaded all timers of the next hour.
         bars([*now.upcoming, *[0] * (_MINUTES - len(now.upcoming))], _BARS),
     )
 
 
 def _due_within(topic: TopicTrend, minutes: int) -> str:
-    """How many events are due in the next minutes; at least so many, if not all of these are known."""
+    """Format the number of events due within `minutes`, with "≥" if it is a lower bound."""
     count, now = topic.due_within(minutes), topic.now
     unsure = len(now.upcoming) < minutes and count < now.pending
     return f"{'≥ ' if unsure else ''}{count:,}"
@@ -156,7 +157,7 @@ def _as_json(node: NodeStats, topics: Sequence[TopicTrend]) -> dict[str, Any]:
 
 
 def _topic_as_json(topic: TopicTrend) -> dict[str, Any]:
-    """The reading, and what follows from it; a lateness beyond all bounds has no number: -1."""
+    """Convert a topic's sample and rates to JSON. Lateness above the highest bucket is -1."""
     late = {
         name: -1 if value == float("inf") else value
         for name, value in (

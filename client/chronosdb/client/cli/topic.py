@@ -8,12 +8,12 @@ import click
 
 from chronosdb.client import TopicInfo
 from chronosdb.client.arguments import ACKS
-from chronosdb.client.cli.confirm import confirm
+from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.values import format_time, parse_setting, parsed_by
 from chronosdb.wire.limits import MAX_REPLICATION
 
-_COPIES: Final = click.IntRange(1, MAX_REPLICATION)
+_REPLICAS: Final = click.IntRange(1, MAX_REPLICATION)
 _Settings: TypeAlias = tuple[tuple[str, int | str], ...]
 
 
@@ -34,18 +34,28 @@ def topic() -> None:
 
 @topic.command()
 @click.argument("name")
-@click.option("--partitions", type=click.IntRange(min=1), default=1, show_default=True)
-@click.option("--replication", type=_COPIES, help="Copies of each partition, each at another node.")
+@click.option(
+    "--partitions",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    help="Number of partitions. It cannot be changed later.",
+)
+@click.option(
+    "--replication",
+    type=_REPLICAS,
+    help="Number of replicas of each partition, each on a different node.",
+)
 @click.option(
     "--min-insync",
-    type=_COPIES,
-    help="Once so many copies are in sync, no fewer ever count for an ack.",
+    type=_REPLICAS,
+    help="Minimum number of in-sync replicas. Publishing waits rather than using fewer.",
 )
 @click.option(
     "--acks",
     type=click.Choice(ACKS),
-    help="Whose disks an event is to be on when it is acked: the leader's, those of a quorum of the"
-    " copies in sync, or of all of them.",
+    help="Replicas that must store an event before it is acknowledged: the leader, a quorum of the"
+    " in-sync replicas, or all in-sync replicas.",
 )
 @click.option(
     "--set",
@@ -53,13 +63,16 @@ def topic() -> None:
     metavar="NAME=VALUE",
     multiple=True,
     callback=parsed_by(_parse_setting),
-    help="A setting of this topic instead of the node's: max_attempts=3, ack_timeout_ms=5m,"
-    " backoff_ms, backoff_max_ms, dedup_window_ms=3d, retention=7d, retention_bytes=10GB, max_delay_ms=30d,"
-    " max_pending=1000000. May be given again.",
+    help="Override a node default for this topic: max_attempts=3, ack_timeout_ms=5m, backoff_ms,"
+    " backoff_max_ms, dedup_window_ms=3d, retention=7d, retention_bytes=10GB,"
+    " max_delay_ms=30d, max_pending=1000000. Repeatable.",
 )
 @pass_app
 def create(app: App, /, name: str, partitions: int, settings: _Settings, **safety: Any) -> None:
-    """Create the topic NAME, or confirm that it exists with these partitions and settings."""
+    """Create the topic NAME.
+
+    This also succeeds if the topic already exists with the same partitions and settings.
+    """
     given: dict[str, Any] = dict(settings)
     given.update({word: value for word, value in safety.items() if value is not None})
     _show(app, app.run(lambda db: db.create_topic(name, partitions, **given)))
@@ -73,9 +86,9 @@ def create(app: App, /, name: str, partitions: int, settings: _Settings, **safet
     metavar="NAME=VALUE",
     multiple=True,
     callback=parsed_by(_parse_setting),
-    help="A new value: retention=30d, retention_bytes=10GB, max_attempts=3, ack_timeout_ms=5m,"
+    help="Change a setting: retention=30d, retention_bytes=10GB, max_attempts=3, ack_timeout_ms=5m,"
     " backoff_ms, backoff_max_ms, dedup_window_ms, max_delay_ms, max_pending, replication,"
-    " min_insync, acks=all. May be given again.",
+    " min_insync, acks=all. Repeatable.",
 )
 @click.option(
     "--reset", metavar="NAME", multiple=True, help="Return a setting to the node's default."
@@ -109,17 +122,17 @@ def list_topics(app: App) -> None:
 @click.argument("name")
 @pass_app
 def show(app: App, name: str) -> None:
-    """Show the topic NAME: partitions, settings, who leads what."""
+    """Show a topic's partitions, settings and leaders."""
     _show(app, app.run(lambda db: db.topic(name)))
 
 
 @topic.command()
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @pass_app
 def delete(app: App, name: str, yes: bool) -> None:
-    """Delete the topic NAME with its groups, schedules and events, for good."""
-    confirm(f'Delete topic "{name}" with its groups, schedules and events for good?', yes=yes)
+    """Permanently delete a topic with its groups, schedules and events."""
+    confirm(f'Permanently delete topic "{name}" with its groups, schedules and events?', yes=yes)
     app.run(lambda db: db.delete_topic(name))
     if app.json:
         app.output.json({"topic": name, "deleted": True})

@@ -1,4 +1,4 @@
-"""What two or more readings of a node say: rates, lateness of late, and a picture of what is ahead."""
+"""Rates, recent lateness and sparklines, derived from successive samples of node statistics."""
 
 from __future__ import annotations
 
@@ -9,50 +9,49 @@ from typing import Final
 
 from chronosdb.client import NodeStats, TopicStats
 
-#: Lateness is that of the deliveries of this long, as far as readings go back.
+#: Lateness quantiles cover the deliveries within this window.
 _WINDOW_MS: Final = 60_000
 _BARS: Final = " ▁▂▃▄▅▆▇█"
 
 
 @dataclass(frozen=True, slots=True)
 class TopicTrend:
-    """A topic now, and what has changed. Rates are per second; None: nothing to compare with yet."""
+    """A topic's latest sample and per-second rates. Rates are None until the second sample."""
 
     now: TopicStats
     published: float | None
     fired: float | None
     delivered: float | None
     settled: float | None
-    #: Upper bounds in ms, of the deliveries of the last minute; None: there were none.
+    #: Upper bounds on the last minute's lateness; None if nothing was delivered.
     late_p50_ms: float | None
     late_p99_ms: float | None
 
     def due_within(self, minutes: int) -> int:
-        """How many events are due in the next minutes."""
+        """Count the events due within the next `minutes`."""
         return sum(self.now.upcoming[:minutes])
 
 
 class Trend:
-    """Remembers the readings of the last minute.
+    """A sliding window of the last minute's samples.
 
-    A node that was restarted begins to count anew, and so does a topic that was deleted and made again;
-    what was read before is then forgotten.
+    The window is cleared when counters reset, after a node restarts or a topic is recreated.
     """
 
     def __init__(self) -> None:
-        #: Oldest first. Invariant: of one life of one node.
-        self._readings: deque[NodeStats] = deque()
+        #: Oldest first. All samples come from one incarnation of one node.
+        self._samples: deque[NodeStats] = deque()
 
     def add(self, node: NodeStats) -> list[TopicTrend]:
-        """Take in a reading; what it shows of each topic."""
-        readings = self._readings
-        if readings and _begins_anew(readings[-1], node):
-            readings.clear()
-        while len(readings) > 1 and readings[1].now_ms <= node.now_ms - _WINDOW_MS:
-            readings.popleft()
-        readings.append(node)
-        first, last = _by_name(readings[0]), _by_name(readings[max(0, len(readings) - 2)])
-        seconds = (node.now_ms - readings[max(0, len(readings) - 2)].now_ms) / 1000
+        """Add a sample and return the trend of each topic."""
+        samples = self._samples
+        if samples and _counters_reset(samples[-1], node):
+            samples.clear()
+        while len(samples) > 1 and samples[1].now_ms <= node.now_ms - _WINDOW_MS:
+            samples.popleft()
+        samples.append(node)
+        first, last = _by_name(samples[0]), _by_name(samples[max(0, len(samples) - 2)])
+        seconds = (node.now_ms - samples[max(0, len(samples) - 2)].now_ms) / 1000
         bounds = node.lateness_bounds_ms
         return [
             _topic(topic, first.get(topic.name), last.get(topic.name), seconds, bounds)
@@ -61,9 +60,9 @@ class Trend:
 
 
 def quantile(counts: Sequence[int], bounds: Sequence[float], share: float) -> float | None:
-    """The bound that at least `share` of the counted values do not exceed; None: none were counted.
+    """Return the upper bound of the bucket holding the `share` quantile, or None if all are empty.
 
-    `counts` are by bound, and last of what is beyond all: that one is infinite.
+    `counts` has one entry per bound, then an overflow bucket whose bound is infinity.
     """
     wanted = share * sum(counts)
     reached = 0
@@ -75,12 +74,12 @@ def quantile(counts: Sequence[int], bounds: Sequence[float], share: float) -> fl
 
 
 def bars(counts: Sequence[int], width: int) -> str:
-    """`counts` as that many bars, each of equally many of them, the highest of full height."""
+    """Render `counts` as a sparkline of `width` bars, scaled to the highest bar."""
     assert len(counts) % width == 0
     step = len(counts) // width
     sums = [sum(counts[i : i + step]) for i in range(0, len(counts), step)]
     top = max(sums)
-    # Rounded up: a single event among millions is still to be seen.
+    # Round up, so that a single event among millions stays visible.
     return "".join(_BARS[-(-value * (len(_BARS) - 1) // top) if top else 0] for value in sums)
 
 
@@ -110,7 +109,7 @@ def _topic(
     )
 
 
-def _begins_anew(before: NodeStats, node: NodeStats) -> bool:
+def _counters_reset(before: NodeStats, node: NodeStats) -> bool:
     if (before.node_id, before.started_ms) != (node.node_id, node.started_ms):
         return True
     known = _by_name(before)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from chronosdb.client.cli.confirm import confirm
+from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.values import struct_json
 from chronosdb.wire.messages import UpgradeStatus
@@ -28,7 +28,7 @@ def status(app: App) -> None:
 
 
 @upgrade.command()
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @pass_app
 def finalize(app: App, yes: bool) -> None:
     """Enable the new version's formats. Afterwards no node can be rolled back."""

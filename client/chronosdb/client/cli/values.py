@@ -1,4 +1,4 @@
-"""Times, payloads, keys and headers between a shell's text and an event's fields."""
+"""Parsing and formatting of times, payloads, keys and headers for the command line."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _EPOCH_MS: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
-#: Beyond this a payload is only announced in a line for people.
+#: Human-readable output truncates payloads to this length.
 _SHOWN_CHARS: Final = 200
 
 
 def parse_time_ms(text: str) -> int:
-    """Epoch ms of an ISO-8601 time with its zone, or of a number that already is epoch ms.
+    """Parse an ISO-8601 time with a zone, or epoch milliseconds, into epoch milliseconds.
 
     Raises:
-        ValueError: neither of them, without a zone, or out of range.
+        ValueError: the time is malformed, has no zone or is out of range.
     """
     if _EPOCH_MS.fullmatch(text):
         return check_time(int(text))
@@ -33,8 +33,8 @@ def parse_time_ms(text: str) -> int:
         time = dt.datetime.fromisoformat(text)
     except ValueError:
         raise ValueError(
-            f'"{text}" is no time; write ISO-8601 with a zone, such as 2030-01-31T08:00:00Z,'
-            " or epoch milliseconds"
+            f'"{text}" is not a valid time; use ISO-8601 with a zone, such as'
+            " 2030-01-31T08:00:00Z, or epoch milliseconds"
         ) from None
     if time.tzinfo is None:
         raise ValueError(f'"{text}" has no time zone; end it with Z or an offset such as +02:00')
@@ -42,7 +42,7 @@ def parse_time_ms(text: str) -> int:
 
 
 def format_time(ms: int) -> str:
-    """ISO-8601 in UTC with milliseconds; beyond the calendar, the number."""
+    """Format epoch ms as ISO-8601 in UTC, or as a number if the year is out of range."""
     try:
         time = _EPOCH + dt.timedelta(milliseconds=ms)
     except OverflowError:
@@ -51,7 +51,7 @@ def format_time(ms: int) -> str:
 
 
 def format_age(ms: int) -> str:
-    """A duration to look at, such as 850ms, 4.2s, 12m 30s, 3h 20m or 2d 4h."""
+    """Format a duration for display, such as 850ms, 4.2s, 12m 30s, 3h 20m or 2d 4h."""
     seconds, minutes = ms // 1000, ms // 60_000
     if ms < 1000:
         return f"{ms}ms"
@@ -65,12 +65,12 @@ def format_age(ms: int) -> str:
 
 
 def struct_json(value: Any) -> dict[str, Any]:
-    """The fields of a structure of the protocol or of the client, by name."""
+    """Convert a msgspec struct to a dict of its fields."""
     return {name: getattr(value, name) for name in value.__struct_fields__}
 
 
 def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:
-    """`{name: text}`, or `{name_b64: base64}` when the bytes are not UTF-8."""
+    """Return `{name: text}`, or `{name_b64: base64}` if the bytes are not UTF-8."""
     if value is None:
         return {name: None}
     try:
@@ -80,12 +80,12 @@ def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:
 
 
 def json_meta(meta: Mapping[str, MetaValue]) -> dict[str, Any]:
-    """Headers as JSON can hold them: bytes as base64, NaN and the infinities by name."""
+    """Convert headers to JSON values: bytes become base64, NaN and infinities become strings."""
     return {name: _json_value(value) for name, value in meta.items()}
 
 
 def bytes_text(value: bytes) -> str:
-    """Bytes for people: text if that is what they are, cut where a line would get out of hand."""
+    """Format bytes for display as UTF-8 text or base64, truncating long values."""
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -94,12 +94,12 @@ def bytes_text(value: bytes) -> str:
 
 
 def parse_start(text: str) -> str | int:
-    """Where a new group begins: "earliest", "latest", or a time as epoch ms; raises ValueError."""
+    """Parse a group position ("earliest", "latest" or a time), or raise ValueError."""
     return text if text in {"earliest", "latest"} else parse_time_ms(text)
 
 
 def parse_header(text: str) -> tuple[str, str]:
-    """The name and the value in "name=value"; only the first "=" divides.
+    """Split "name=value" at the first "=".
 
     Raises:
         ValueError: there is no name or no "=".
@@ -111,14 +111,14 @@ def parse_header(text: str) -> tuple[str, str]:
 
 
 def parse_setting(text: str) -> tuple[str, int]:
-    """A topic setting "name=value"; times may be written "30s", sizes "10GB".
+    """Parse a topic setting "name=value", accepting durations ("30s") and sizes ("10GB").
 
     Raises:
-        ValueError: no name, no "=", or a value that is none of this name's kind.
+        ValueError: the text is not "name=value", or the value does not suit the setting.
     """
     name, value = parse_header(text)
     if name == "retention":
-        # With a unit in any case: a number alone is seconds in Python, and would be ms here.
+        # Require a unit: a bare number means seconds in the Python API but would mean ms here.
         return "retention_ms", parse_duration_ms(value)
     if re.fullmatch(r"-?[0-9]+", value, re.ASCII):
         return name, int(value)
@@ -130,7 +130,7 @@ def parse_setting(text: str) -> tuple[str, int]:
 
 
 def parsed_by(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, Any], Any]:
-    """A callback for an option whose text `parse` turns into a value; its ValueError is wrong usage."""
+    """Build a click callback that applies `parse` and reports ValueError as a usage error."""
 
     def convert(context: click.Context, option: click.Parameter, value: Any) -> Any:
         try:
@@ -155,5 +155,5 @@ def _json_value(value: object) -> Any:
             return str(value)
         case str() | int() | float() | None:
             return value
-        case _:  # Such as a list, which another client put there although none belongs there.
+        case _:  # An unsupported type, such as a list, written by another client.
             return str(value)

@@ -12,7 +12,7 @@ import click
 
 from chronosdb.client import Client
 from chronosdb.client.backup_source import BackupSource
-from chronosdb.client.cli.confirm import confirm
+from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Command, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted
@@ -46,7 +46,7 @@ _MAY_BE_MISSING: Final = {
 
 @click.group(cls=Group)
 def backup() -> None:
-    """Back up a running node or cluster; list, verify and restore backups."""
+    """Create, list, verify and restore backups."""
 
 
 @backup.command()
@@ -116,7 +116,10 @@ def list_backups(app: App, directory: str) -> None:
 @click.option("--backup", "number", type=_NUMBER, metavar="N", help="Verify only this backup.")
 @pass_app
 def verify(app: App, directory: str, number: int | None) -> None:
-    """Check every byte of the backups in DIR; name damaged files and exit with 1 if there are any."""
+    """Verify every byte of the backups in DIR.
+
+    Lists corrupt files and exits with code 1 if there are any.
+    """
     with _reported(directory):
         results = verify_backups(Repository(OsDisk(), directory), number, app.output.progress)
     for each, problems in results.items():
@@ -144,7 +147,13 @@ def _node_options() -> list[click.Option]:
 @backup.command(params=_node_options())
 @click.argument("directory", metavar="DIR", type=_EXISTING)
 @click.option("--config", metavar="FILE", help="The TOML file that the node will start with.")
-@click.option("--backup", "number", type=_NUMBER, metavar="N", help="Restore this one  [newest]")
+@click.option(
+    "--backup",
+    "number",
+    type=_NUMBER,
+    metavar="N",
+    help="Number of the backup to restore.  [default: newest]",
+)
 @pass_app
 def restore(app: App, /, directory: str, number: int | None, **settings: Any) -> None:
     """Restore a backup from DIR into a new or empty data directory.
@@ -180,15 +189,21 @@ def restore(app: App, /, directory: str, number: int | None, **settings: Any) ->
 
 
 @click.command("recover", cls=Command)
-@click.option("--data-dir", type=_EXISTING, required=True, help="The stopped survivor's directory.")
+@click.option(
+    "--data-dir",
+    type=_EXISTING,
+    required=True,
+    help="Data directory of the surviving node, which must be stopped.",
+)
 @click.option("--dry-run", is_flag=True, help="Only report what may be missing.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @pass_app
 def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> None:
-    """Turn a stopped survivor into a cluster of one.
+    """Turn a surviving node into a single-node cluster.
 
-    Use it only when a majority of the nodes is lost for good. Data that only they had is lost, and they
-    can never rejoin. The command first reports what may be missing, then asks.
+    Use this only when a majority of the nodes is permanently lost. Data that only they held is
+    lost, and they can never rejoin. The command reports what may be missing before it asks for
+    confirmation.
     """
     env = Environment()
     with _reported(data_dir), plan_recovery(env, data_dir) as plan:

@@ -1,4 +1,4 @@
-"""`chronos log`: read a partition's log on disk, with or without a running node. Changes no record."""
+"""`chronos log`: read partition logs on disk without changing them, even while a node runs."""
 
 from __future__ import annotations
 
@@ -38,10 +38,9 @@ from chronosdb.wal import (
     verify,
 )
 
-#: A data directory holds its logs this deep: worker-<n> / partitions / <topic id>-<partition>, the first if
-#: there are workers.
+#: Maximum depth of a log in a data directory: [worker-<n>/]partitions/<topic id>-<partition>.
 _DEPTH_MAX: Final = 3
-#: At the root of a volume; it belongs to the file system, and only root may read it.
+#: Skipped: the file system creates it at a volume's root, and only root can read it.
 _LOST_AND_FOUND: Final = "lost+found"
 
 _DIRECTORY: Final = click.Path(exists=True, file_okay=False)
@@ -49,16 +48,17 @@ _DIRECTORY: Final = click.Path(exists=True, file_okay=False)
 
 @click.group(cls=Group)
 def log() -> None:
-    """Verify, print and republish logs on disk: of one partition, or of a whole data directory."""
+    """Verify, print and republish partition logs on disk."""
 
 
 @log.command("verify")
 @click.argument("directory", metavar="DIR", type=_DIRECTORY)
 @pass_app
 def verify_logs(app: App, directory: str) -> None:
-    """Read every byte of each log under DIR and report all damage; exit with 1 if there is any.
+    """Check every byte of the logs under DIR for corruption.
 
-    Beside a running node the newest bytes may look torn: they are being written.
+    Exits with code 1 if a log is corrupt. If the node is running, a write in progress may be
+    reported as torn bytes.
     """
     disk = OsDisk()
     logs = _logs_or_fail(disk, directory)
@@ -75,23 +75,28 @@ def verify_logs(app: App, directory: str) -> None:
             app.output.json({**asdict(report), "ok": report.ok})
         else:
             app.output.text(str(report).splitlines())
-    damaged = sum(not report.ok for report in reports)
-    if damaged:
+    corrupt = sum(not report.ok for report in reports)
+    if corrupt:
         raise Failure(
-            f"damage in {damaged} of {counted(len(logs), 'log')}; restore what is damaged from a copy"
+            f"corruption in {corrupt} of {counted(len(logs), 'log')}; restore from a replica or"
+            " backup"
         )
 
 
 @log.command()
 @click.argument("directory", metavar="DIR", type=_DIRECTORY)
-@click.option("--from-offset", type=click.IntRange(min=0), help="Begin at the record that adds it.")
-@click.option("--limit", type=click.IntRange(min=1), help="Print at most so many records.")
+@click.option(
+    "--from-offset",
+    type=click.IntRange(min=0),
+    help="Start at the record that contains this event offset.",
+)
+@click.option("--limit", type=click.IntRange(min=1), help="Print at most this many records.")
 @click.option("--payload", is_flag=True, help="Show the payload of each event as well.")
 @pass_app
 def dump(
     app: App, directory: str, from_offset: int | None, limit: int | None, *, payload: bool
 ) -> None:
-    """Print the records of the log in DIR, one on a line."""
+    """Print the records of the log in DIR, one per line."""
     disk = OsDisk()
     path = _one_log(disk, directory)
     as_line = json_line if app.json else _as_text
@@ -99,7 +104,7 @@ def dump(
         for record in islice(_scan(disk, path, from_offset), limit):
             app.output.text([as_line(_described(record, payload=payload, text=not app.json))])
     except WalError as error:
-        raise Failure(f'{error}; "chronos log verify {path}" tells more') from None
+        raise Failure(f'{error}; run "chronos log verify {path}" for details') from None
 
 
 @log.command()
@@ -107,11 +112,12 @@ def dump(
 @click.option("--topic", help="Publish to this topic. Needed for a log that is not quarantined.")
 @pass_app
 def republish(app: App, directory: str, topic: str | None) -> None:
-    """Publish quarantined events to the cluster again, and clear the alert.
+    """Republish quarantined events and clear the alert.
 
-    DIR is a node's data directory, for every log in it that awaits this, or one log. The node may be
-    running. Events keep their ids, keys, headers and due times; lost cancels and reschedules are
-    repeated. An interrupted run can be repeated. Exits with 1 if the cluster rejects anything.
+    DIR is one log, or a node's data directory to process all logs in it that await republishing.
+    The node may be running. Events keep their ids, keys, headers and due times; lost cancellations
+    and reschedules are reapplied. It is safe to rerun after an interruption. Exits with code 1 if
+    the cluster rejects an event.
     """
     disk = OsDisk()
     chosen = _to_republish(disk, directory, topic)
@@ -171,7 +177,7 @@ def _republish(app: App, disk: Disk, path: str, topic: str, from_lsn: int) -> Re
 
 
 def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:
-    """Every directory at or below this one that holds segments, in order of name."""
+    """Return the directories at or below `directory` that hold segments, sorted by name."""
     try:
         names = sorted(set(disk.listdir(directory)) - {_LOST_AND_FOUND})
     except NotADirectoryError:
@@ -185,7 +191,7 @@ def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:
 
 
 def find_live_logs(disk: Disk, directory: str) -> list[str]:
-    """Return the logs of `find_logs` that are neither set aside nor saved tails."""
+    """Return the logs of `find_logs` that are neither quarantined nor saved tails."""
     names = {path: path.rpartition("/")[2] for path in find_logs(disk, directory)}
     return [path for path, name in names.items() if ASIDE not in name and TAIL not in name]
 
@@ -212,7 +218,7 @@ def _log_bytes(disk: Disk, directory: str) -> int:
 
 
 def _verify(disk: Disk, directory: str) -> VerifyReport | None:
-    """None: a running node removes it, or has: what is missing there is not lost."""
+    """Verify one log. Return None if a running node is deleting it or has deleted it."""
     names: list[str] = []
     try:
         names = disk.listdir(directory)
@@ -224,7 +230,7 @@ def _verify(disk: Disk, directory: str) -> VerifyReport | None:
             raise Failure(str(error)) from None
         if disk.listdir(directory) == names:
             raise
-        # A running node has deleted its oldest segments meanwhile: the log begins later now.
+        # A running node deleted old segments during the check; verify the remaining ones.
         return _verify(disk, directory)
     return report if report.ok or not is_being_removed(disk, directory) else None
 
@@ -235,14 +241,14 @@ def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Recor
         start = None if from_offset is None else reader.at_offset(from_offset).lsn
         yield from reader.scan(start)
         if reader.recovery.damage:
-            # Opening found it, and the scan ended before it.
+            # The scan stopped before corruption that was detected when the log was opened.
             raise LogCorrupt(reader.recovery)
     finally:
         reader.close()
 
 
 def _described(record: Record, *, payload: bool, text: bool) -> dict[str, Any]:
-    """What the header and the body say, in the order in which a reader wants it."""
+    """Return a record's header and body fields in display order."""
     body = describe(record)
     if payload and record.kind == records.Kind.PUBLISH:
         batch = records.read_batch(record)

@@ -1,8 +1,8 @@
-"""`chronos demo`: a real node, real records at their real spacing, kill -9 in the middle, and a check.
+"""`chronos demo`: schedule real log records, kill the node midway and check the guarantees.
 
-`sources` finds records that nobody here wrote, `timetable` compresses their times, `scenario` plays
-them against a node in a process of its own (`node_process`) and keeps the `ledger`, `screen` shows it, `audit`
-reads the logs afterwards, and `report` holds all of it against the promises.
+`sources` finds the records and `timetable` compresses their timestamps. `scenario` publishes them
+to a `node_process`, records results in the `ledger` and displays progress on a `screen`. Afterwards
+`audit` reads the partition logs and `report` checks the guarantees.
 """
 
 from chronosdb.node.commands.demo.command import demo

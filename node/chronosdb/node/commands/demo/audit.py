@@ -1,4 +1,4 @@
-"""What the logs themselves say, read record by record: the last word on what was stored and fired."""
+"""An audit of the partition logs that establishes which events were stored and fired."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chronosdb.wal import CorruptRecord, Disk, Log, LogOptions, Record, VerifyRe
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """One event of a log."""
+    """An event read from a partition log."""
 
     message_id: str
     offset: int
@@ -25,22 +25,22 @@ class Stored:
 
 @dataclass(slots=True)
 class History:
-    """Everything that a partition's log tells about its events, and what in it breaks a promise."""
+    """The event history of one partition log, and the guarantee violations found in it."""
 
     report: VerifyReport
     #: In offset order.
     stored: list[Stored] = field(default_factory=list)
-    #: Offset → due time of what is neither fired nor cancelled (I13).
+    #: Offset → due time of each event that is neither fired nor cancelled (I13).
     pending: dict[int, int] = field(default_factory=dict)
     fired: int = 0
-    #: How far each group has settled.
+    #: The cursor of each consumer group.
     cursors: dict[str, Cursor] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
     #: Message id → offset.
     _ids: dict[str, int] = field(default_factory=dict)
 
     def add(self, record: Record) -> None:
-        """Take in the next record."""
+        """Apply the next log record."""
         match record.kind:
             case Kind.PUBLISH:
                 for event in _events(record):
@@ -56,7 +56,7 @@ class History:
                     self.cursors[settled.group].settle(start, stop)
 
     def unsettled(self, group: str) -> int:
-        """How many fired events the group has not settled."""
+        """Count the fired events that the group has not settled."""
         return self.cursors.get(group, Cursor()).lag(self.fired)
 
     def _add_timers(self, record: Record) -> None:
@@ -92,7 +92,7 @@ class History:
             self.violations.append(f"offset {offset} is fired {due_ms - fired_ms} ms early (I3)")
 
     def _take(self, offset: int, what: str) -> int | None:
-        """No longer pending; its due time, if it was."""
+        """Remove a pending event and return its due time; record a violation if it is absent."""
         due_ms = self.pending.pop(offset, None)
         if due_ms is None:
             self.violations.append(f"offset {offset} is {what}, and was not pending (I13)")
@@ -101,22 +101,22 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """What all logs of a topic say together."""
+    """The combined audit results of all partition logs of a topic."""
 
     logs: int
-    #: By message id; the last one, should there be several.
+    #: Events by message id; the last one wins if an id repeats.
     stored: dict[str, Stored]
-    #: Events in the logs, and firings.
+    #: The numbers of stored and fired events.
     events: int
     fired: int
     #: Fired events that the group has not settled.
     unsettled: int
-    #: What contradicts the promises, and what `verify` found damaged.
+    #: Guarantee violations, and corruption found by `verify`.
     violations: list[str]
 
 
 def gather(histories: Sequence[History], group: str) -> Evidence:
-    """The logs as evidence about one group."""
+    """Combine partition histories, counting unsettled events for `group`."""
     return Evidence(
         logs=len(histories),
         stored={event.message_id: event for history in histories for event in history.stored},
@@ -132,7 +132,7 @@ def gather(histories: Sequence[History], group: str) -> Evidence:
 
 
 def read_histories(disk: Disk, directory: str) -> list[History]:
-    """The history of every log at or below `directory`. No node may be running there."""
+    """Read the history of every log under `directory`. The node must be stopped."""
     return [_read(disk, path) for path in find_live_logs(disk, directory)]
 
 
@@ -143,7 +143,7 @@ def _read(disk: Disk, directory: str) -> History:
         for record in log.scan():
             history.add(record)
     except CorruptRecord:
-        # The report has it already; what lies behind cannot be trusted to be all there was.
+        # `verify` has already reported the corruption. Records after it may be incomplete.
         assert not history.report.ok
     finally:
         log.close()

@@ -1,4 +1,4 @@
-"""`chronos demo --cluster`: plays `ClusterScenario` and exits with 1 if any promise was broken."""
+"""`chronos demo --cluster`: run `ClusterScenario` and report the results."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from chronosdb.wire.messages import ClusterState
 
 
 def play_cluster(app: App, directory: Path, act_s: float, *, stay: bool) -> None:
-    """Play it in `directory`.
+    """Run the cluster demo with its files in `directory`.
 
     Raises:
-        Failure: a promise was broken.
-        Abort: it was ended before everything was checked.
+        Failure: a guarantee was violated.
+        Abort: the demo was interrupted before the final check.
     """
     checked: list[Findings] = []
 
@@ -34,22 +34,24 @@ def play_cluster(app: App, directory: Path, act_s: float, *, stay: bool) -> None
         if not app.json:
             show_cluster(app, state, None)
 
-    def tell(findings: Findings) -> None:
+    def on_checked(findings: Findings) -> None:
         checked.append(findings)
-        _tell(app, findings)
+        _report(app, findings)
 
-    trio.run(_play, ClusterScenario(directory, say, show, act_s), tell, stay)
+    trio.run(_play, ClusterScenario(directory, say, show, act_s), on_checked, stay)
     if not checked:
         raise click.Abort
     if not checked[0].kept:
-        raise Failure("a promise was broken")
+        raise Failure("a guarantee was violated: events were lost, stored twice or not consumed")
 
 
-async def _play(story: ClusterScenario, tell: Callable[[Findings], None], stay: bool) -> None:
-    """Until it is over, or until Ctrl-C."""
+async def _play(
+    scenario: ClusterScenario, on_checked: Callable[[Findings], None], stay: bool
+) -> None:
+    """Run the scenario until it finishes or a termination signal arrives."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_end_on_signal, nursery.cancel_scope)
-        await story.play(checked=tell, stay=stay)
+        await scenario.play(checked=on_checked, stay=stay)
         nursery.cancel_scope.cancel()
 
 
@@ -59,17 +61,17 @@ async def _end_on_signal(scope: trio.CancelScope) -> None:
             scope.cancel()
 
 
-def _tell(app: App, findings: Findings) -> None:
+def _report(app: App, findings: Findings) -> None:
     if app.json:
         app.output.json({**asdict(findings), "kept": findings.kept})
         return
     app.output.facts(
         [
-            ("published", f"{findings.published:,}, each acked by a quorum of its copies"),
+            ("published", f"{findings.published:,}, each acked by a quorum of its replicas"),
             ("lost", findings.lost),
             ("stored twice", findings.repeated),
             ("consumed", f"{findings.consumed:,} of {findings.published:,}"),
-            ("longest publish", f"{findings.longest_ms} ms, with a node killed meanwhile"),
-            ("in sync again", f"{findings.healed_ms} ms after its start"),
+            ("longest publish", f"{findings.longest_ms} ms, including the failover"),
+            ("in sync again", f"{findings.healed_ms} ms after the node restarted"),
         ]
     )

@@ -1,6 +1,6 @@
-"""Three nodes and a steady stream of events; one node is killed, and nothing is lost.
+"""The cluster demo: kill one of three nodes under load and check that no event is lost.
 
-The nodes are processes, set up as `chronos cluster init` sets them up, and the client is the public one.
+The nodes are subprocesses configured as by `chronos cluster init`. Only the public client is used.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from chronosdb.wire.messages import ClusterState
 TOPIC: Final = "orders"
 GROUP: Final = "watchers"
 PARTITIONS: Final = 6
-_COPIES: Final = 3
+_REPLICAS: Final = 3
 
 _PEERS: Final = "n1=127.0.0.1:9001,n2=127.0.0.1:9011,n3=127.0.0.1:9021"
 _BATCH: Final = 20
 _PAUSE_S: Final = 0.05
-#: Longer than a cluster needs to choose another leader.
+#: The request timeout, which must outlast a failover.
 _TIMEOUT_S: Final = 30.0
-_LOOK_S: Final = 0.25
-_HEALED_S: Final = 60.0
+_POLL_S: Final = 0.25
+_SYNC_TIMEOUT_S: Final = 60.0
 
 Say = Callable[[str], None]
 Show = Callable[[ClusterState], None]
@@ -37,29 +37,29 @@ Show = Callable[[ClusterState], None]
 
 @dataclass(slots=True)
 class Findings:
-    """What came of it."""
+    """The results of the cluster demo."""
 
     published: int = 0
-    #: Acked, and not in the topic.
+    #: Acknowledged events missing from the topic.
     lost: int = 0
-    #: In the topic more than once.
+    #: Events stored more than once.
     repeated: int = 0
-    #: Acked by the group.
+    #: Events acked by the consumer group.
     consumed: int = 0
-    #: The longest that a publish took.
+    #: The highest publish latency.
     longest_ms: int = 0
-    #: From the node's restart until all copies were in sync.
+    #: Time from the node's restart until all replicas were in sync.
     healed_ms: int = 0
 
     @property
     def kept(self) -> bool:
-        """Whether every promise was kept."""
+        """Whether every guarantee held."""
         return not self.lost and not self.repeated and self.consumed >= self.published
 
 
 @dataclass(slots=True)
 class ClusterScenario:
-    """One performance."""
+    """One run of the cluster demo."""
 
     directory: Path
     say: Say
@@ -70,40 +70,40 @@ class ClusterScenario:
     findings: Findings = field(default_factory=Findings)
     _acked: set[str] = field(default_factory=set)
     _consumed: set[str] = field(default_factory=set)
-    _enough: bool = False
+    _stopping: bool = False
 
     async def play(self, *, checked: Callable[[Findings], None], stay: bool) -> None:
-        """Everything, from the files to the check; then, with `stay`, until cancelled.
+        """Run the demo and call `checked`. With `stay`, keep the cluster up until cancelled.
 
         Raises:
             NodeDied: a node did not start.
-            ChronosError: something was refused.
+            ChronosError: a request failed.
         """
         plan = Plan(
             "demo", parse_nodes(self.peers), str(self.directory), str(self.directory / "data")
         )
         write_files(plan, self.directory)
         async with self._nodes(plan) as nodes, connect(plan.servers, timeout=_TIMEOUT_S) as db:
-            self.say(f"three nodes serve: {plan.servers}")
-            await db.create_topic(TOPIC, partitions=PARTITIONS, replication=_COPIES)
-            self.say(f"topic {TOPIC}: {PARTITIONS} partitions, each on {_COPIES} nodes")
+            self.say(f"three nodes are ready: {plan.servers}")
+            await db.create_topic(TOPIC, partitions=PARTITIONS, replication=_REPLICAS)
+            self.say(f"topic {TOPIC}: {PARTITIONS} partitions, each on {_REPLICAS} nodes")
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._consume, db)
                 await nursery.start(self._publish, db)
-                await self._break_down(db, nodes)
-                self._enough = True
+                await self._kill_and_restart(db, nodes)
+                self._stopping = True
                 await self._settled()
                 nursery.cancel_scope.cancel()
             await self._check(db)
             checked(self.findings)
             if stay:
                 self.say(f"the cluster stays up: chronos --server {plan.servers} cluster status")
-                self.say("Ctrl-C ends it")
+                self.say("press Ctrl-C to stop the cluster")
                 await trio.sleep_forever()
 
     @asynccontextmanager
     async def _nodes(self, plan: Plan) -> AsyncIterator[dict[str, NodeProcess]]:
-        """All nodes of the plan; none outlives the block."""
+        """Start all planned nodes, and kill them on exit."""
         nodes = {node.name: self._process(plan, node) for node in plan.nodes}
         try:
             async with trio.open_nursery() as nursery:
@@ -125,10 +125,10 @@ class ClusterScenario:
         return process
 
     async def _publish(self, db: Client, task_status: trio.TaskStatus[None]) -> None:
-        """Publish until it is enough, batch after batch; note how long each took."""
+        """Publish batches until the scenario ends, tracking the highest latency."""
         task_status.started()
         number = 0
-        while not self._enough:
+        while not self._stopping:
             events = [
                 Event(payload=b"order %d" % n, message_id=f"order-{n}")
                 for n in range(number, number + _BATCH)
@@ -149,46 +149,48 @@ class ClusterScenario:
                 await batch.ack()
                 self._consumed.update(event.message_id for event in batch)
 
-    async def _break_down(self, db: Client, nodes: dict[str, NodeProcess]) -> None:
-        """Kill the node that leads most, let events flow without it, start it again."""
+    async def _kill_and_restart(self, db: Client, nodes: dict[str, NodeProcess]) -> None:
+        """Kill the node that leads the most partitions, wait, and restart it."""
         await trio.sleep(self.act_s)
         state = await db.cluster.status()
         self.show(state)
         victim = max(state.nodes, key=lambda node: node.led).name
-        self.say(f"{len(self._acked)} events are published; kill -9 {victim}, which leads most")
+        self.say(
+            f"{len(self._acked)} events published; kill -9 {victim}, which leads most partitions"
+        )
         self.findings.longest_ms = 0
         await nodes[victim].kill()
         await trio.sleep(self.act_s)
         self.show(await db.cluster.status())
         self.say(
-            f"without {victim}: {len(self._acked)} events are published, the longest publish took"
+            f"without {victim}: {len(self._acked)} events published; the longest publish took"
             f" {self.findings.longest_ms} ms"
         )
         await nodes[victim].start()
         began_s = trio.current_time()
-        await self._healed(db, victim)
+        await self._wait_in_sync(db, victim)
         self.findings.healed_ms = round(1000 * (trio.current_time() - began_s))
         self.show(await db.cluster.status())
         self.say(f"{victim} is back: all in sync after {self.findings.healed_ms} ms")
 
-    async def _healed(self, db: Client, name: str) -> None:
-        """Wait until a node is alive and no partition lacks a copy."""
-        with trio.fail_after(_HEALED_S):
+    async def _wait_in_sync(self, db: Client, name: str) -> None:
+        """Wait until the node is alive and every partition has a leader and is in sync."""
+        with trio.fail_after(_SYNC_TIMEOUT_S):
             while True:
                 state = await db.cluster.status()
                 alive = {node.name for node in state.nodes if node.state == "alive"}
                 if name in alive and not state.behind and not state.leaderless:
                     return
-                await trio.sleep(_LOOK_S)
+                await trio.sleep(_POLL_S)
 
     async def _settled(self) -> None:
-        """Wait until the group has acked all that was published, or long enough."""
+        """Wait until the group has acked every published event, or the timeout expires."""
         with trio.move_on_after(_TIMEOUT_S):
             while not self._acked <= self._consumed:  # noqa: ASYNC110 - two tasks change these
-                await trio.sleep(_LOOK_S)
+                await trio.sleep(_POLL_S)
 
     async def _check(self, db: Client) -> None:
-        """Read the topic back, event by event."""
+        """Replay the topic and count lost and duplicated events."""
         found = [event.message_id async for event in db.replay(TOPIC, by="offset")]
         self.findings.consumed = len(self._acked & self._consumed)
         self.findings.lost = len(self._acked - set(found))

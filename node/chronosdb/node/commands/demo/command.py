@@ -1,4 +1,4 @@
-"""`chronos demo`: finds the records, plays the story, and exits with 1 if any promise was broken."""
+"""The `chronos demo` command: find input records, run the scenario and print the report."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ from chronosdb.wal import DataDir, OsDisk
 
 _LOG_DIR: Final = Path("/var/log")
 _LINE_CHARS: Final = 160
-#: Of the cluster's story: with all nodes, without one, with all again.
-_ACTS: Final = 6
+#: Each phase of the cluster demo lasts --seconds divided by this number.
+_PHASE_DIVISOR: Final = 6
 
 
 @click.command(cls=Command)
@@ -48,41 +48,41 @@ _ACTS: Final = 6
     "--input",
     "path",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Play this log instead: any file whose lines begin with a time.",
+    help="Read records from this file; each line must start with a timestamp.",
 )
 @click.option(
     "--seconds",
     type=click.FloatRange(2, 3600),
     default=30,
     show_default=True,
-    help="Compress the records into so long.",
+    help="Compress the records' time span to this many seconds.",
 )
 @click.option(
     "--limit",
     type=click.IntRange(2, 20_000),
     default=3000,
     show_default=True,
-    help="Play at most so many records.",
+    help="Use at most this many records.",
 )
-@click.option("--keep", is_flag=True, help="Leave the node's data directory for a look at it.")
+@click.option("--keep", is_flag=True, help="Keep the node's data directory afterwards.")
 @click.option(
     "--cluster",
     is_flag=True,
-    help="Three nodes instead, of which one dies; on a terminal they stay up until Ctrl-C.",
+    help="Run three nodes and kill one. On a terminal, the cluster stays up until Ctrl-C.",
 )
 @pass_app
 def demo(
     app: App, *, path: Path | None, seconds: float, limit: int, keep: bool, cluster: bool
 ) -> None:
-    """Watch a real node fire real records on time, die by kill -9, come back, and lose nothing.
+    """Watch a node fire events on time and survive kill -9.
 
-    The records are those of this machine's package manager, or of a git history: real ones, with
-    their real times, compressed into half a minute. Exits with 1 if any promise was broken.
+    The events are records from this machine's package manager log or from a git history, with their
+    original timing compressed. Exits with code 1 if a guarantee is violated.
     """
     if cluster:
         with _directory(keep=keep) as directory:
             stay = sys.stdout.isatty() and not app.json
-            play_cluster(app, directory, seconds / _ACTS, stay=stay)
+            play_cluster(app, directory, seconds / _PHASE_DIVISOR, stay=stay)
         return
     try:
         source = read_file(path) if path else find_source(_LOG_DIR, _repositories())
@@ -96,26 +96,26 @@ def demo(
     with _directory(keep=keep) as directory:
         with _screen(app, console, title, round(seconds * 1000)) as screen:
             report = _play(screen, directory, entries, round(seconds * 1000))
-        _tell(app, console, report)
+        _report(app, console, report)
         if keep:
-            app.output.note(f"the node's data is in {directory}/data, what it said in node.log")
+            app.output.note(f"the node's data is in {directory}/data, its log in node.log")
 
 
 def _play(screen: Screen, directory: Path, entries: Sequence[Entry], span_ms: int) -> Report:
-    """One performance, and what the logs say of it."""
+    """Run the scenario, audit the partition logs and return the report."""
     node = NodeProcess(directory / "data", directory / "node.log", ("--http", "off"))
-    story = Scenario(node, screen, Seams().now_ms)
-    exit_code = trio.run(_until_told, story, entries, span_ms)
+    scenario = Scenario(node, screen, Seams().now_ms)
+    exit_code = trio.run(_run_scenario, scenario, entries, span_ms)
     screen.say("reading the logs")
     logs = DataDir(str(node.data_dir)).partitions
-    return make_report(story.ledger, gather(read_histories(OsDisk(), logs), GROUP), exit_code)
+    return make_report(scenario.ledger, gather(read_histories(OsDisk(), logs), GROUP), exit_code)
 
 
-async def _until_told(story: Scenario, entries: Sequence[Entry], span_ms: int) -> int:
-    """Play; on SIGTERM the node goes down with us instead of staying behind."""
+async def _run_scenario(scenario: Scenario, entries: Sequence[Entry], span_ms: int) -> int:
+    """Run the scenario. On SIGTERM or SIGHUP, kill the node instead of orphaning it."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_raise_on_sigterm)
-        exit_code = await story.play(entries, span_ms)
+        exit_code = await scenario.play(entries, span_ms)
         nursery.cancel_scope.cancel()
     return exit_code
 
@@ -123,17 +123,17 @@ async def _until_told(story: Scenario, entries: Sequence[Entry], span_ms: int) -
 async def _raise_on_sigterm() -> None:
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGHUP) as signals:
         async for received in signals:
-            raise Failure(f"ended by {signal.Signals(received).name}")
+            raise Failure(f"terminated by {signal.Signals(received).name}")
 
 
-def _tell(app: App, console: Console, report: Report) -> None:
+def _report(app: App, console: Console, report: Report) -> None:
     if app.json:
         app.output.json({**asdict(report), "kept": report.kept})
     else:
         print_report(console, report)
     if not report.kept:
         broken = [promise.name for promise in report.promises if not promise.kept]
-        raise Failure(f"broken: {', '.join(broken)}")
+        raise Failure(f"guarantees violated: {', '.join(broken)}")
 
 
 def _screen(app: App, console: Console, title: str, span_ms: int) -> AbstractContextManager[Screen]:
@@ -159,13 +159,13 @@ def _local_time(ms: int) -> str:
 
 
 def _repositories() -> list[Path]:
-    """Where a git history may be: around here, and around this source code."""
+    """Return the directories in which to look for a git history."""
     return [Path.cwd(), Path(__file__).parent]
 
 
 @contextmanager
 def _directory(*, keep: bool) -> Iterator[Path]:
-    """A new directory, removed at the end unless it is to be kept."""
+    """Create a temporary directory, and remove it on exit unless `keep` is set."""
     directory = Path(tempfile.mkdtemp(prefix="chronos-demo-"))
     try:
         yield directory

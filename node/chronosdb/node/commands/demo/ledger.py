@@ -1,4 +1,4 @@
-"""What was published, and what became of each event: the book that is compared with the promises."""
+"""A client-side record of publishes, deliveries and acks, used to check the guarantees."""
 
 from __future__ import annotations
 
@@ -16,51 +16,51 @@ class Receipt:
     """An event's first delivery."""
 
     due_ms: int
-    #: From due until the node sent it, on the node's clock.
+    #: Time from the due time until the node sent the event, on the node's clock.
     sent_late_ms: int
-    #: On the consumer's clock.
+    #: Arrival time on the consumer's clock.
     received_ms: int
 
     @property
     def late_ms(self) -> int:
-        """From due until the consumer had it."""
+        """The time from the due time until the consumer received the event."""
         return self.received_ms - self.due_ms
 
     @property
     def early(self) -> bool:
-        """Whether it was sent or received before it was due (I3)."""
+        """Whether the event was sent or received before it was due (I3)."""
         return self.sent_late_ms < 0 or self.late_ms < 0
 
 
 @dataclass(slots=True)
 class Ledger:
-    """The book. Everything is filed under message ids."""
+    """The observed publishes, deliveries and acks, keyed by message id."""
 
-    #: What is being published.
+    #: The events to publish.
     expected: dict[str, Event] = field(default_factory=dict)
-    #: Where it is stored, once the node has said so.
+    #: The partition and offset of each acknowledged publish.
     published: dict[str, Place] = field(default_factory=dict)
     first: dict[str, Receipt] = field(default_factory=dict)
     #: When the node confirmed the ack. Node and consumer share one machine's clock.
     acked: dict[str, int] = field(default_factory=dict)
-    #: Further deliveries of an event, sent before its ack was durable: allowed.
+    #: Redeliveries sent before the ack was durable, which are allowed.
     again: int = 0
-    #: Deliveries sent after the ack was durable: a broken promise (I8).
+    #: Deliveries sent after the ack was durable, which violate I8.
     after_ack: int = 0
-    #: Deliveries of other bytes than were published, or of what nobody published (I2).
+    #: Deliveries of altered or unknown events, which violate I2.
     altered: int = 0
-    #: Events published a second time, and how many of those were answered with the first offset.
+    #: Events published a second time, and how many of them returned their original offset.
     republished: int = 0
     recognised: int = 0
     killed_ms: int | None = None
-    #: When the node served again.
+    #: When the restarted node became ready.
     serving_ms: int | None = None
-    #: When the first delivery came after that. Invariant: killed_ms ≤ serving_ms ≤ back_ms.
+    #: Time of the first delivery after the restart. Invariant: killed_ms ≤ serving_ms ≤ back_ms.
     back_ms: int | None = None
 
     @property
     def early(self) -> int:
-        """Events that came before they were due."""
+        """The number of events delivered before their due time."""
         return sum(receipt.early for receipt in self.first.values())
 
     @property
@@ -69,7 +69,7 @@ class Ledger:
         return len(self.acked) == len(self.expected)
 
     def deliver(self, event: Delivery, received_ms: int) -> None:
-        """A delivery arrived."""
+        """Record a delivery."""
         message_id = event.message_id
         if self.serving_ms is not None and self.back_ms is None:
             self.back_ms = received_ms
@@ -85,7 +85,7 @@ class Ledger:
             self.first[message_id] = Receipt(event.schedule_ts, event.lateness_ms, received_ms)
 
     def publish(self, result: PublishResult) -> None:
-        """A publish was answered: the first time, or once more."""
+        """Record the result of a first or repeated publish."""
         place = (result.partition, result.offset)
         if result.message_id not in self.published:
             self.published[result.message_id] = place
@@ -94,12 +94,12 @@ class Ledger:
             self.recognised += result.duplicate and self.published[result.message_id] == place
 
     def ack(self, message_ids: Iterable[str], now_ms: int) -> None:
-        """The node has confirmed these acks."""
+        """Record acks that the node has confirmed."""
         for message_id in message_ids:
             self.acked.setdefault(message_id, now_ms)
 
     def outside_the_gap(self) -> list[Receipt]:
-        """First deliveries that the kill cannot have delayed."""
+        """Return the first deliveries that the outage cannot have delayed."""
         return [receipt for receipt in self.first.values() if not self._in_gap(receipt)]
 
     def _in_gap(self, receipt: Receipt) -> bool:
@@ -109,12 +109,12 @@ class Ledger:
 
 
 def same(expected: Event, payload: bytes, due_ms: int) -> bool:
-    """Whether this is what was published; without a time the node sets one."""
+    """Check that the payload and, if one was given, the due time match the published event."""
     return expected.payload == payload and expected.schedule_ts in {None, due_ms}
 
 
 def percentile(values: Sequence[int], percent: float) -> int:
-    """The smallest value that is not exceeded by `percent` of the values (nearest rank)."""
+    """Return the nearest-rank percentile of `values`."""
     assert values
     assert 0 < percent <= 100
     rank = -(-len(values) * percent // 100)

@@ -1,4 +1,4 @@
-"""A real node in a process of its own: started, killed, stopped, started again on the same address."""
+"""A node subprocess that can be stopped, killed and restarted on the same address."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ import trio
 from chronosdb.client.cli.exits import Failure
 
 _NODE: Final = (sys.executable, "-P", "-m", "chronosdb.node")
-#: Ends the line by which a node says that it serves.
+#: Precedes the address in the line that a node prints when it is ready.
 _READY: Final = b" ready on "
 _ANY_PORT: Final = "127.0.0.1:0"
 _READ_BYTES: Final = 4096
 
 
 class NodeDied(Failure):
-    """A node ended before it served; `node_code` is its exit code, the message what it said."""
+    """A node exited before it was ready. `node_code` is its exit code."""
 
-    def __init__(self, code: int, said: str) -> None:
-        super().__init__(f"the node ended with exit code {code}: {said.strip() or 'no word'}")
+    def __init__(self, code: int, stderr: str) -> None:
+        super().__init__(f"the node exited with code {code}: {stderr.strip() or 'no output'}")
         self.node_code = code
 
 
 class NodeStuck(Failure):
-    """A node neither served nor ended in time; it was killed."""
+    """A node did not become ready or exit in time, and was killed."""
 
 
 class NodeProcess:
-    """One node at a time on one data directory. Use `async with`: no process outlives the block.
+    """A restartable node process on one data directory. `async with` kills it on exit.
 
-    What the node writes to standard error is appended to `log`. `wrapper` goes before the command
-    and must put the node in its own place (as `exec` does), so that signals reach the node.
+    The node's stderr is appended to `log`. `wrapper` is a command prefix; it must `exec` the node,
+    so that signals reach the node.
     """
 
     def __init__(
@@ -53,11 +53,11 @@ class NodeProcess:
         self.log = log
         self.options = tuple(options)
         self.wrapper = tuple(wrapper)
-        #: Where clients connect. Once known it stays, so that they find the node again.
+        #: The client address. It is reused after a restart, so that clients can reconnect.
         self.address = _ANY_PORT
         self._process: trio.Process | None = None
-        #: Where in the log the words of the process that was started last begin.
-        self._said_from = 0
+        #: The offset in `log` at which the latest process's output starts.
+        self._log_start = 0
 
     async def __aenter__(self) -> Self:
         return self
@@ -68,38 +68,38 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """Of the process that was started last."""
+        """The id of the most recently started process."""
         assert self._process is not None
         return self._process.pid
 
     @property
     def running(self) -> bool:
-        """Whether there is a process now."""
+        """Whether the node process is running."""
         return self._process is not None and self._process.returncode is None
 
     async def start(self, timeout_s: float = 30.0) -> None:
-        """Start the node; returns when it serves.
+        """Start the node and wait until it is ready.
 
         Raises:
-            NodeDied: it ended instead.
-            NodeStuck: neither within `timeout_s`.
+            NodeDied: the node exited before it was ready.
+            NodeStuck: the node was not ready within `timeout_s`.
         """
         await self.launch()
         with trio.move_on_after(timeout_s):
             await self.serving()
             return
         await self.kill()
-        raise NodeStuck(f"the node did not serve within {timeout_s:g} s: {self.log_text().strip()}")
+        raise NodeStuck(f"the node was not ready within {timeout_s:g} s: {self.log_text().strip()}")
 
     async def launch(self) -> None:
-        """Start the process without waiting for anything it does."""
+        """Start the process without waiting for it to become ready."""
         assert not self.running
         with self.log.open("ab") as log:
-            self._said_from = log.tell()
+            self._log_start = log.tell()
             self._process = await _open(self._command(), log.fileno())
 
     async def serving(self) -> None:
-        """Wait until a launched node serves; raises NodeDied."""
+        """Wait until the launched node is ready. Raise NodeDied if it exits first."""
         assert self._process is not None
         output = self._process.stdout
         assert output is not None
@@ -112,12 +112,12 @@ class NodeProcess:
         self.address = line.partition(_READY)[2].decode().strip()
 
     async def kill(self) -> None:
-        """Kill -9, if there is anything to kill; returns when it is gone."""
+        """Send SIGKILL if the node is running, and wait for it to exit."""
         if self.running:
             assert self._process is not None
             self._process.kill()
             await self._process.wait()
-        await self._forget_output()
+        await self._close_stdout()
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the running node."""
@@ -125,33 +125,33 @@ class NodeProcess:
         self._process.send_signal(number)
 
     async def stop(self, number: signal.Signals = signal.SIGTERM, timeout_s: float = 15.0) -> int:
-        """Ask the node to stop; its exit code. Raises NodeStuck if it goes on."""
+        """Signal the node to stop and return its exit code. Raise NodeStuck on timeout."""
         self.send(number)
         return await self.ended(timeout_s)
 
     async def ended(self, timeout_s: float = 15.0) -> int:
-        """Wait for the node to end by itself; its exit code (minus the signal, if one killed it).
+        """Wait for the node to exit and return its exit code (-N if killed by signal N).
 
         Raises:
-            NodeStuck: it goes on.
+            NodeStuck: the node did not exit within `timeout_s`.
         """
         assert self._process is not None
         with trio.move_on_after(timeout_s):
             code = await self._process.wait()
-            await self._forget_output()
+            await self._close_stdout()
             return code
         await self.kill()
-        raise NodeStuck(f"the node did not end within {timeout_s:g} s: {self.log_text().strip()}")
+        raise NodeStuck(f"the node did not exit within {timeout_s:g} s: {self.log_text().strip()}")
 
     def log_text(self) -> str:
-        """What the process that was started last wrote to standard error."""
-        return self.log.read_bytes()[self._said_from :].decode(errors="replace")
+        """Return the stderr output of the most recently started process."""
+        return self.log.read_bytes()[self._log_start :].decode(errors="replace")
 
     def _command(self) -> list[str]:
         places = ("--data-dir", str(self.data_dir), "--listen", self.address)
         return [*self.wrapper, *_NODE, *places, *self.options]
 
-    async def _forget_output(self) -> None:
+    async def _close_stdout(self) -> None:
         if self._process is not None and self._process.stdout is not None:
             await self._process.stdout.aclose()
 
@@ -162,5 +162,5 @@ async def _open(command: Sequence[str], stderr: int) -> trio.Process:
 
 
 def _environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """This process's environment without settings for a node: those are flags here."""
+    """Return `environ` without CHRONOS_* variables, so that only flags configure the node."""
     return {name: value for name, value in environ.items() if not name.startswith("CHRONOS_")}

@@ -1,4 +1,4 @@
-"""The verdict: the tally and the logs, held against what was promised."""
+"""The demo's report, which checks the ledger and the partition logs against the guarantees."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.node.commands.demo.ledger import Ledger, Receipt, percentile, sam
 
 @dataclass(frozen=True, slots=True)
 class Guarantee:
-    """One promise (design I1 …), whether it was kept, and the figure that shows it."""
+    """A guarantee, whether it held, and the supporting measurement."""
 
     name: str
     kept: bool
@@ -20,7 +20,7 @@ class Guarantee:
 
 @dataclass(frozen=True, slots=True)
 class Lateness:
-    """How late, in ms."""
+    """Lateness percentiles of a set of deliveries, in milliseconds."""
 
     what: str
     events: int
@@ -31,22 +31,22 @@ class Lateness:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Everything that is said at the end."""
+    """The final results of the demo."""
 
     figures: dict[str, int]
     lateness: list[Lateness]
     promises: list[Guarantee]
-    #: What went wrong, one by one; empty when every promise was kept.
+    #: One message per violation; empty if every guarantee held.
     details: list[str]
 
     @property
     def kept(self) -> bool:
-        """Whether all is as promised."""
+        """Whether every guarantee held."""
         return all(promise.kept for promise in self.promises)
 
 
 def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
-    """Compare what happened with what was promised."""
+    """Check the ledger, the log audit and the node's exit code against the guarantees."""
     lost = [
         message_id for message_id in ledger.published if not _in_log(ledger, evidence, message_id)
     ]
@@ -66,8 +66,8 @@ def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
         *(f"{message_id!r} was never delivered" for message_id in undelivered),
     ]
     promises = [
-        *_promises_of_the_log(ledger, evidence, len(lost)),
-        *_promises_of_delivery(ledger),
+        *_storage_guarantees(ledger, evidence, len(lost)),
+        *_delivery_guarantees(ledger),
         Guarantee("clean stop on SIGTERM", exit_code == 0, f"exit code {exit_code}"),
     ]
     return Report(figures, list(_lateness(ledger)), promises, details)
@@ -78,7 +78,7 @@ def _in_log(ledger: Ledger, evidence: Evidence, message_id: str) -> bool:
     return stored is not None and same(expected, stored.payload, stored.due_ms)
 
 
-def _promises_of_the_log(ledger: Ledger, evidence: Evidence, lost: int) -> Iterator[Guarantee]:
+def _storage_guarantees(ledger: Ledger, evidence: Evidence, lost: int) -> Iterator[Guarantee]:
     total = len(ledger.expected)
     yield Guarantee("in the log, every byte", lost == 0, f"{total - lost:,} of {total:,}")
     yield Guarantee(
@@ -95,7 +95,7 @@ def _promises_of_the_log(ledger: Ledger, evidence: Evidence, lost: int) -> Itera
     )
 
 
-def _promises_of_delivery(ledger: Ledger) -> Iterator[Guarantee]:
+def _delivery_guarantees(ledger: Ledger) -> Iterator[Guarantee]:
     total = len(ledger.expected)
     yield Guarantee("every event delivered", len(ledger.first) == total, f"{len(ledger.first):,}")
     yield Guarantee("never early", ledger.early == 0, f"{ledger.early:,} early")

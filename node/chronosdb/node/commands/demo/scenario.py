@@ -1,6 +1,6 @@
-"""The play: publish, consume, kill -9 in the middle, start again, publish everything once more.
+"""The standalone demo: publish, consume, kill -9 midway, restart and republish.
 
-The node is a process of its own and the client is the public one; nothing here reaches into either.
+The node runs as a subprocess and is accessed only through the public client.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ PARTITIONS: Final = 2
 
 _WORKERS: Final = 2
 _CHUNK_EVENTS: Final = 200
-#: From publishing until the first record is due.
+#: Time from the start of publishing until the first record is due.
 _LEAD_MS: Final = 1500
-#: How long the node stays dead, at least: some events should come due meanwhile.
+#: Minimum downtime, so that some events become due during the outage.
 _DEAD_S: Final = 1.0
-#: Longer than the node is away, so that the client rides it out.
+#: Longer than the outage, so that requests survive it.
 _REQUEST_TIMEOUT_S: Final = 30.0
 _FINISH_S: Final = 15.0
 _REFRESH_S: Final = 0.1
 
 
 class Scenario:
-    """One performance; the tally is what came of it."""
+    """One run of the standalone demo, with its results in `ledger`."""
 
     def __init__(self, node: NodeProcess, screen: Screen, now_ms: Callable[[], int]) -> None:
         self.ledger = Ledger()
@@ -44,19 +44,19 @@ class Scenario:
         self._acked = trio.Event()
 
     async def play(self, entries: Sequence[Entry], span_ms: int) -> int:
-        """Everything from the first start to the last stop; the node's exit code.
+        """Start the node, run the scenario, stop the node and return its exit code.
 
         Raises:
             NodeDied: the node did not start.
-            ChronosError: the node refused something.
+            ChronosError: a request failed.
         """
         async with self._node:
             await self._node.start()
-            self._screen.say(f"node {self._node.pid} serves on {self._node.address}")
+            self._screen.say(f"node {self._node.pid} is ready on {self._node.address}")
             async with connect(self._node.address, timeout=_REQUEST_TIMEOUT_S) as db:
                 await db.create_topic(TOPIC, partitions=PARTITIONS)
                 await self._perform(db, entries, span_ms)
-            self._screen.say("the node is asked to stop (SIGTERM)")
+            self._screen.say("stopping the node (SIGTERM)")
             return await self._node.stop()
 
     async def _perform(self, db: Client, entries: Sequence[Entry], span_ms: int) -> None:
@@ -67,9 +67,9 @@ class Scenario:
             events = list(_events(timetable))
             self._screen.begin(timetable.start_ms)
             await self._publish(db, events)
-            nursery.start_soon(self._keep_showing)
+            nursery.start_soon(self._refresh_screen)
             await self._sleep_until(timetable.start_ms + span_ms // 2)
-            await self._break_down(db, events)
+            await self._kill_and_restart(db, events)
             with trio.move_on_at(self._deadline(timetable)):
                 await self._acked.wait()
             nursery.cancel_scope.cancel()
@@ -84,7 +84,7 @@ class Scenario:
                 advance(len(chunk))
 
     async def _work(self, db: Client, task_status: trio.TaskStatus[None]) -> None:
-        """One member of the group."""
+        """Consume and ack events as one member of the group."""
         async with db.consume(TOPIC, group=GROUP) as events:
             task_status.started()
             async for batch in events.batches():
@@ -100,8 +100,8 @@ class Scenario:
             self.ledger.deliver(event, received_ms)
             self._screen.delivered(event, received_ms)
 
-    async def _break_down(self, db: Client, events: Sequence[Event]) -> None:
-        """Kill the node without warning, start it on the same directory, publish everything again."""
+    async def _kill_and_restart(self, db: Client, events: Sequence[Event]) -> None:
+        """Kill the node, restart it on the same directory and republish all events."""
         screen, node, ledger = self._screen, self._node, self.ledger
         screen.say(f"kill -9 {node.pid}", alarm=True)
         ledger.killed_ms = self._now_ms()
@@ -111,17 +111,17 @@ class Scenario:
         await node.start()
         ledger.serving_ms = self._now_ms()
         screen.say(
-            f"node {node.pid} serves again: started in {ledger.serving_ms - began_ms} ms, was away"
-            f" for {ledger.serving_ms - ledger.killed_ms} ms"
+            f"node {node.pid} is ready again: started in {ledger.serving_ms - began_ms} ms, was"
+            f" down for {ledger.serving_ms - ledger.killed_ms} ms"
         )
         for result in await db.publish_many(TOPIC, events):
             ledger.publish(result)
         screen.say(
-            f"published all of it again: {ledger.recognised} of {ledger.republished} events are"
-            " duplicates with the offset they had"
+            f"republished all events: {ledger.recognised} of {ledger.republished} were recognized"
+            " as duplicates and kept their offsets"
         )
 
-    async def _keep_showing(self) -> None:
+    async def _refresh_screen(self) -> None:
         while True:
             self._screen.refresh(self.ledger, self._now_ms())
             await trio.sleep(_REFRESH_S)
@@ -130,7 +130,7 @@ class Scenario:
         await trio.sleep(max(0, time_ms - self._now_ms()) / 1000)
 
     def _deadline(self, timetable: Timetable) -> float:
-        """When to stop waiting, on trio's clock."""
+        """Return the deadline for the last ack, on trio's clock."""
         left_ms = timetable.start_ms + timetable.span_ms - self._now_ms()
         return trio.current_time() + max(0, left_ms) / 1000 + _FINISH_S
 

@@ -1,4 +1,4 @@
-"""What the audience sees: a live picture on a terminal, plain lines elsewhere, nothing for programs."""
+"""The demo's displays: live on a terminal, plain lines in a pipe, and none with --json."""
 
 from __future__ import annotations
 
@@ -20,37 +20,37 @@ from chronosdb.client.cli.output import printable
 from chronosdb.node.commands.demo.ledger import Ledger, percentile
 from chronosdb.node.commands.demo.report import Report
 
-#: Called with how many more events are published.
+#: Progress callback: takes the number of events published since the last call.
 Advance = Callable[[int], None]
 
 _ROWS: Final = 14
 _LINE_EVERY_MS: Final = 1000
 _DETAILS_MAX: Final = 20
-#: Lateness from which a row catches the eye: the goal for one event (design §9).
+#: Lateness above this target is highlighted.
 _LATE_MS: Final = 10
 
 
 class Screen(Protocol):
-    """Where the story is shown."""
+    """A display of the demo's progress."""
 
     def say(self, text: str, *, alarm: bool = False) -> None:
-        """Something happened to the node."""
+        """Show a status message, highlighted if `alarm` is set."""
 
     def begin(self, start_ms: int) -> None:
-        """The first record is due at `start_ms`: times are shown from there."""
+        """Set the origin of displayed times: the due time of the first record."""
 
     def publishing(self, total: int) -> AbstractContextManager[Advance]:
         """Show how many of `total` events are published."""
 
     def delivered(self, event: Delivery, received_ms: int) -> None:
-        """An event came."""
+        """Show a delivered event."""
 
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
-        """Time has passed."""
+        """Update the counters and the elapsed time."""
 
 
 class QuietScreen(Screen):
-    """For programs: only the report at the end."""
+    """A screen that displays nothing, used with --json."""
 
     @override
     def say(self, text: str, *, alarm: bool = False) -> None:
@@ -76,7 +76,7 @@ class QuietScreen(Screen):
 
 
 class PlainScreen(QuietScreen):
-    """For a pipe or a CI log: a line a second, and one for everything that happens to the node."""
+    """A screen for pipes and CI logs: one progress line per second, plus status messages."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -119,7 +119,7 @@ class PlainScreen(QuietScreen):
 
 
 class LiveScreen(Screen):
-    """For a terminal: figures, a bar, and the events as they come. A context manager."""
+    """A terminal screen with counters, a progress bar and recent events. A context manager."""
 
     def __init__(self, console: Console, title: str, span_ms: int) -> None:
         self._console = console
@@ -180,7 +180,7 @@ class LiveScreen(Screen):
         if self._publishing is not None:
             return Group(Text(self._title, "bold"), self._publishing)
         bar = ProgressBar(self._span_ms, min(max(self._elapsed_ms, 0), self._span_ms), width=None)
-        line = Table.grid(expand=True)  # a bar alone does not end its line
+        line = Table.grid(expand=True)  # A bare ProgressBar prints no line break.
         line.add_row(bar)
         return Group(Text(self._title, "bold"), line, self._figures(), Text(), self._events())
 
@@ -219,7 +219,7 @@ class LiveScreen(Screen):
 
 
 def print_report(console: Console, report: Report) -> None:
-    """The figures, the lateness, and each promise with its proof."""
+    """Print the totals, the lateness table and the result for each guarantee."""
     figures = "   ".join(f"{value:,} {name}" for name, value in report.figures.items())
     console.print(Text(f"\n{figures.replace('_', ' ')}\n", "bold"), soft_wrap=True)
     console.print(_lateness_table(report))
@@ -233,7 +233,7 @@ def print_report(console: Console, report: Report) -> None:
 
 def _lateness_table(report: Report) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
-    table.add_column("late, in ms")
+    table.add_column("lateness (ms)")
     for name in ("events", "p50", "p99", "max"):
         table.add_column(name, justify="right")
     for row in report.lateness:
@@ -243,7 +243,7 @@ def _lateness_table(report: Report) -> Table:
 
 def _promises_table(report: Report) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for name in ("promise", "", "figures"):
+    for name in ("guarantee", "", "evidence"):
         table.add_column(name)
     for promise in report.promises:
         verdict = Text("kept", "green") if promise.kept else Text("BROKEN", "bold red")
@@ -252,5 +252,5 @@ def _promises_table(report: Report) -> Table:
 
 
 def _shown(event: Delivery) -> str:
-    """A record's first line, harmless to a terminal."""
+    """Return the payload's first line with control characters escaped."""
     return printable(event.payload.decode(errors="replace").partition("\n")[0])

@@ -1,7 +1,7 @@
-"""Real input: records that nobody here wrote, each with the time at which it really happened.
+"""Sources of timestamped records for the demo.
 
-Any text will do in which lines carry a time near their beginning: the machine's package manager logs,
-a web server's access log, any file given by the user. Else the history of a git repository.
+A source is a git history or any text file with a timestamp near the start of its lines, such as a
+package manager log or a web server's access log.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-#: The package managers' logs, by name; older parts end in .1, .2.gz and so on.
+#: Package manager log names. Rotated files add .1, .2.gz and so on.
 _PACKAGE_LOGS: Final = ("dpkg.log", "dnf.rpm.log", "pacman.log", "zypp/history", "apt/history.log")
-#: With fewer records a source is only taken when there is no better one.
+#: A source with fewer records is used only if there is no larger one.
 _ENOUGH_RECORDS: Final = 50
 _TEXT_CHARS_MAX: Final = 4096
 _ID_PART_CHARS: Final = 60
-#: A zero byte, the time, a tab, a title; then a line for each file.
+#: Output per commit: NUL, timestamp, tab and title, then one line per file.
 _GIT_LOG: Final = (
     *("log", "--max-count=5000", "--name-status"),
     "--format=%x00%ct%x09%cI %h %an: %s",
@@ -33,39 +33,39 @@ _ISO_TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)[ T]{1,2}(\d\d:\d\d:\d\d(?:[.,]\d{1,6})?) ?(Z|[+-]\d\d:?\d\d)?"
 )
 _WEB_TIME: Final = re.compile(r"\d\d/[A-Z][a-z]{2}/\d{4}:\d\d:\d\d:\d\d [+-]\d{4}")
-#: A time further into a line is part of what it says, not when it was said.
+#: A timestamp beyond this column is treated as message content.
 _TIME_WITHIN_CHARS: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One record."""
+    """A timestamped input record."""
 
-    #: Unique in its source, and the same at every reading.
+    #: Unique within the source, and stable across reads.
     id: str
-    #: Epoch ms at which it happened.
+    #: The record's timestamp in epoch ms.
     recorded_ms: int
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Where records come from."""
+    """A named list of input records."""
 
     name: str
-    #: In order of time.
+    #: Sorted by timestamp.
     entries: list[Entry]
 
 
 class NoInput(Exception):
-    """There is nothing to show; the message says what was looked at."""
+    """No usable input was found. The message names the places searched."""
 
 
 def find_source(log_dir: Path, repositories: Iterable[Path]) -> Source:
-    """The first good source of this machine: package manager logs, else a git history.
+    """Return the first source with enough records: a package manager log or a git history.
 
     Raises:
-        NoInput: not even two records anywhere.
+        NoInput: no source has at least two records.
     """
     best: Source | None = None
     for read in _candidates(log_dir, repositories):
@@ -76,29 +76,29 @@ def find_source(log_dir: Path, repositories: Iterable[Path]) -> Source:
             best = source
     if best is None or len(best.entries) < 2:
         raise NoInput(
-            f"neither a package manager's log in {log_dir} nor a git history here; name any file"
-            " whose lines begin with a time: --input FILE"
+            f"found no package manager log in {log_dir} and no git history; pass a file whose"
+            " lines start with a timestamp: --input FILE"
         )
     return best
 
 
 def read_file(path: Path) -> Source:
-    """The records of one file.
+    """Read the records of one file.
 
     Raises:
-        NoInput: it has fewer than two, or cannot be read.
+        NoInput: the file is unreadable or has fewer than two records.
     """
     source = _read_logs(str(path), [path])
     if len(source.entries) < 2:
         raise NoInput(
-            f"{path} has no two lines with a time such as 2026-01-31 08:00:00 or"
-            " 31/Jan/2026:08:00:00 +0000 near their beginning"
+            f"{path} needs at least two lines that start with a timestamp such as 2026-01-31"
+            " 08:00:00 or 31/Jan/2026:08:00:00 +0000"
         )
     return source
 
 
 def parse_log(name: str, text: str) -> Iterator[Entry]:
-    """The records of a log. A line without a time belongs to the record before it."""
+    """Parse a log into records. A line without a timestamp continues the previous record."""
     entry: Entry | None = None
     for number, line in enumerate(text.splitlines(), 1):
         recorded_ms = _time_in(line[:_TIME_WITHIN_CHARS])
@@ -114,7 +114,7 @@ def parse_log(name: str, text: str) -> Iterator[Entry]:
 
 
 def parse_git(output: str) -> Iterator[Entry]:
-    """One record for each commit, and one for each file that it touched, at the commit's time."""
+    """Yield one record per commit and one per changed file, all at the commit's time."""
     for commit in output.split("\0")[1:]:
         head, *files = filter(None, commit.splitlines())
         seconds, _, title = head.partition("\t")
@@ -138,17 +138,17 @@ def _read_logs(name: str, paths: Iterable[Path]) -> Source:
 
 
 def _id_part(path: Path) -> str:
-    """A file's name, fit for a message id: the end of it, in ASCII."""
+    """Return the end of the file name in ASCII, for use in message ids."""
     return path.name.encode("ascii", "replace").decode()[-_ID_PART_CHARS:]
 
 
 def _read_git(directory: Path) -> Source:
-    """The history of the repository around `directory`; without records if there is none."""
+    """Read the history of the repository containing `directory`; empty if there is none."""
     git = shutil.which("git")
     if git is None:
         return Source("git", [])
     command = (git, "-C", str(directory), *_GIT_LOG)
-    found = subprocess.run(command, capture_output=True, check=False, text=True, errors="replace")  # noqa: S603 - no shell, and not a word of it from outside
+    found = subprocess.run(command, capture_output=True, check=False, text=True, errors="replace")  # noqa: S603 - no shell, no untrusted input
     return _in_order(f"the git history of {directory}", parse_git(found.stdout))
 
 
@@ -157,7 +157,7 @@ def _in_order(name: str, entries: Iterable[Entry]) -> Source:
 
 
 def _read_text(path: Path) -> str:
-    """A log's text; empty if this user may not read it, or nobody can unpack it."""
+    """Return a log's text, or "" if it cannot be read or decompressed."""
     try:
         content = path.read_bytes()
         if path.suffix == ".gz":
@@ -168,7 +168,7 @@ def _read_text(path: Path) -> str:
 
 
 def _time_in(text: str) -> int | None:
-    """The time in the beginning of a line; one without a zone is this machine's local time."""
+    """Find a timestamp in `text` and return epoch ms. Without a zone, assume local time."""
     if found := _ISO_TIME.search(text):
         date, time, zone = found.groups()
         when = f"{date}T{time.replace(',', '.')}{zone or ''}"
@@ -179,7 +179,7 @@ def _time_in(text: str) -> int | None:
 
 
 def _epoch_ms(parse: Callable[[], dt.datetime]) -> int | None:
-    """Epoch ms of what `parse` returns, None for a date that is none (2026-02-31)."""
+    """Return the result of `parse` in epoch ms, or None for an invalid date."""
     try:
         return round(parse().timestamp() * 1000)
     except (ValueError, OverflowError):

@@ -1,4 +1,4 @@
-"""From real times to due times: which stretch of the records is played, and when each is due."""
+"""Selection of a window of records, and scaling of their timestamps to due times."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Final
 
 from chronosdb.node.commands.demo.sources import Entry
 
-#: A longer pause divides two stretches. None: one stretch of everything.
+#: Pause lengths at which to split the records into windows. None means no split.
 _PAUSES_S: Final = (10, 60, 600, 3600, 24 * 3600, None)
 _SLOTS: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
 class Timetable:
-    """Records in order of time, and how their times map to due times."""
+    """Records sorted by timestamp, and the period in which they become due."""
 
     entries: Sequence[Entry]
     start_ms: int
@@ -24,12 +24,12 @@ class Timetable:
 
     @property
     def recorded_ms(self) -> int:
-        """How long the records took when they happened."""
+        """The original time span of the records."""
         return _duration_ms(self.entries)
 
     @property
     def due_ms(self) -> list[int]:
-        """When each is due: the original spacing, on another scale."""
+        """The due time of each record, with the original spacing scaled to `span_ms`."""
         first = self.entries[0].recorded_ms
         scale = self.span_ms / max(1, self.recorded_ms)
         return [
@@ -38,10 +38,11 @@ class Timetable:
 
 
 def busiest_window(entries: Sequence[Entry], limit: int) -> Sequence[Entry]:
-    """The stretch of at most `limit` records that spreads best over its time.
+    """Return the window of at most `limit` records that is most evenly spread over time.
 
-    Logs are long silences with bursts between them. Divided at pauses of every length, the stretch
-    wins that has something to show in the most of its 300 equal parts; of equals, the longer one.
+    Logs are bursty, so candidate windows are split at pauses of several lengths. Each is divided
+    into 300 equal time slots. The window with the most occupied slots wins; ties go to the one with
+    more records.
     """
     assert len(entries) >= 1
     assert limit >= 1
