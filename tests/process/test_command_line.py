@@ -36,7 +36,7 @@ async def test_the_first_five_minutes(start_node: StartNode, tmp_path: Path) -> 
     filed = await chronos("publish", "orders", "--file", source, node=node)
     assert "published 20 events to orders" in filed.out, filed.err
     piped = await chronos("publish", "orders", "--file", "-", node=node, stdin=text)
-    assert "20 of them stored before" in piped.out, piped.err
+    assert "20 of them already stored" in piped.out, piped.err
 
     consumed = await chronos(
         "consume", "orders", "--group", "g", "--count", "21", "--json", node=node

@@ -61,7 +61,7 @@ async def test_a_stopped_demo_takes_its_node_along(
     assert process.stdout is not None
     said = ""
     with trio.fail_after(20):
-        while "serves on" not in said:
+        while "is ready on" not in said:
             said += bytes(await process.stdout.receive_some()).decode()
         node = int(said.partition("node ")[2].partition(" ")[0])
         process.send_signal(number)

@@ -1,8 +1,7 @@
-"""A client that remembers what it was promised, and checks everything it sees against that.
+"""A client that checks every response and delivery against the guarantees.
 
-It publishes and consumes on one partition, in one group. Each promise of docs/architecture.md that is
-broken fails an assertion that names it. A node that dies under it is no failure: what was not
-answered may or may not have happened, and is asked again later.
+It uses one partition and one group. Each assertion names the guarantee that it checks. A node crash
+is not a failure: an unanswered request may or may not have taken effect, and is retried later.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ GROUP = "witness"
 
 
 def node_may_die() -> suppress:
-    """Whatever the body asked for may or may not have happened; a node may live long enough to say so."""
+    """Suppress the errors of a crashing node, after which a request's outcome is unknown."""
     return suppress(trio.EndOfChannel, trio.BrokenResourceError, ConnectionRefusedError, Timeout)
 
 
 @final
 @dataclass(slots=True)
 class CheckingClient:
-    """See above."""
+    """A publisher and consumer that records its history and asserts the guarantees."""
 
     node: Broker
     #: Every event that was ever sent, by id.
@@ -49,7 +48,7 @@ class CheckingClient:
     client: RawClient | None = None
 
     async def connect(self) -> None:
-        """Comes (back), and joins the group."""
+        """Connect or reconnect, and join the group."""
         if self.client is not None:
             await self.client.close()
             self.client = None
@@ -60,7 +59,7 @@ class CheckingClient:
             self.client, self.last_first = client, -1
 
     async def publish(self, *rows: Row) -> None:
-        """Publishes; an id that was acked before must be a duplicate at the same offset (I5)."""
+        """Publish events, checking that a previously acked id keeps its offset (I5)."""
         if self.client is None:
             return
         self.sent.update({row.message_id.decode(): row for row in rows})
@@ -77,7 +76,7 @@ class CheckingClient:
                     assert offset == max(self.acked.values()), f"I5: {name} was stored again"
 
     async def receive(self, ms: float) -> list[Delivery]:
-        """What is delivered within this time, checked."""
+        """Check and return the events delivered within `ms`."""
         if self.client is None:
             return []
         got: list[Delivery] = []
@@ -88,25 +87,24 @@ class CheckingClient:
         return got
 
     async def ack(self, deliveries: Sequence[Delivery]) -> None:
-        """Settles them; what arrives meanwhile is checked, and left to come again."""
+        """Ack the deliveries. Events that arrive meanwhile are checked and left unacked."""
         if self.client is None or not deliveries:
             return
         self.asked |= {d.position for d in deliveries}
         with node_may_die():
             await self.client.ack(*deliveries)
-            # What came before the answer was sent before the ack was committed.
+            # Deliveries that preceded the response were sent before the ack was committed.
             for delivery in self.client.arrived():
                 self._check(delivery)
             self.settled |= {d.position for d in deliveries}
 
     async def nack(self, delivery: Delivery, delay_ms: int) -> None:
-        """Gives one back."""
         if self.client is not None:
             with node_may_die(), suppress(LeaseLost):
                 await self.client.nack(delivery, delay_ms=delay_ms)
 
     async def finish(self, until_ms: int) -> None:
-        """Everything that was stored is due by `until_ms`: it arrives, and the log agrees (I1, I4)."""
+        """Advance to the last due time, `until_ms`, then check deliveries and log (I1, I4)."""
         if self.node.now_ms < until_ms:
             await self.node.advance(until_ms - self.node.now_ms)
             await self.connect()
@@ -120,14 +118,14 @@ class CheckingClient:
         self.check_log()
 
     def check_log(self) -> None:
-        """The log has what was acked, where it was acked, and fired each event once, on time."""
-        story = read_log(self.node.disk)
+        """Check that the log has each acked event at its offset, and none fired twice or early."""
+        summary = read_log(self.node.disk)
         for name, offset in self.acked.items():
-            assert story.ids[offset] == name, f"I1: {name} is not at {offset}"
-        assert len(set(story.ids)) == len(story.ids), "I5: an id is stored twice"
-        offsets = [offset for offset, _, _ in story.fired]
+            assert summary.ids[offset] == name, f"I1: {name} is not at {offset}"
+        assert len(set(summary.ids)) == len(summary.ids), "I5: an id is stored twice"
+        offsets = [offset for offset, _, _ in summary.fired]
         assert len(set(offsets)) == len(offsets), "an event has fired twice"
-        assert all(due_ms <= fired_ms for _, due_ms, fired_ms in story.fired), "I3: fired early"
+        assert all(due_ms <= fired_ms for _, due_ms, fired_ms in summary.fired), "I3: fired early"
         for position, offset in self.positions.items():
             assert offsets[position] == offset, f"I6: position {position} has changed"
 

@@ -1,4 +1,4 @@
-"""A member of a group that is attached to several nodes, as the client library's members are; and publishers."""
+"""A raw group member that subscribes on several nodes, and related cluster test helpers."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.support.raw_client import Delivery, RawClient
 
 @final
 class ClusterConsumer:
-    """One member, with a raw client at each node."""
+    """A group member with one raw client per node."""
 
     def __init__(self, name: str, group: str, clients: dict[str, RawClient]) -> None:
         self.name = name
         self.group = group
         self.clients = clients
         self.subscriptions: dict[str, int] = {}
-        #: By which node each delivery came.
+        #: The node that sent each delivery.
         self.sender: dict[tuple[int, int, int], str] = {}
 
     async def attach(self, node: str, *, mode: str = "ordered", credit: int = 1000) -> None:
@@ -31,7 +31,7 @@ class ClusterConsumer:
         )
 
     async def drain(self, ms: float) -> list[Delivery]:
-        """What comes from any node within this time, by partition and position."""
+        """Return all nodes' deliveries within `ms`, sorted by partition and position."""
         got: list[Delivery] = []
 
         async def take(node: str, client: RawClient) -> None:
@@ -45,16 +45,16 @@ class ClusterConsumer:
         return sorted(got, key=_place)
 
     async def ack(self, *deliveries: Delivery) -> None:
-        """Each to the node that it came from."""
+        """Ack each delivery on the node that sent it."""
         for delivery in deliveries:
             await self.clients[self.sender[_place(delivery)]].ack(delivery)
 
     async def detach(self, node: str) -> None:
-        """Leave one node, in order."""
+        """Unsubscribe from one node."""
         await self.clients[node].unsubscribe(self.subscriptions.pop(node))
 
     async def vanish(self) -> None:
-        """All connections end."""
+        """Close all connections without unsubscribing."""
         for client in self.clients.values():
             await client.close()
 
@@ -68,7 +68,7 @@ async def attached(
     at: Sequence[str] | None = None,
     credit: int = 1000,
 ) -> ClusterConsumer:
-    """A member that has subscribed at these nodes, or at all that run."""
+    """Create a member subscribed on the nodes in `at`, by default all running nodes."""
     clients = {node.name: await node.connect() for node in nodes.running}
     member = ClusterConsumer(name, group, clients)
     for node in clients if at is None else at:
@@ -85,15 +85,15 @@ async def publish(nodes: Cluster, partition: int, *rows: Row, topic: str = "t") 
 
 
 def owners(nodes: Cluster, group: str = "g") -> tuple[str, ...]:
-    """Who reads each partition, as a node that runs has it in its metadata."""
+    """Return the member assigned to each partition, from a running node's metadata."""
     info = nodes.any.view.groups.get(("t", group))
     return () if info is None else info.owners
 
 
 async def assigned(nodes: Cluster, *names: str, group: str = "g") -> tuple[str, ...]:
-    """The owners, once they are these members, and no others."""
+    """Wait until exactly these members own the partitions, and return the assignment."""
     with trio.fail_after(60):
-        while set(owners(nodes, group)) != set(names):  # noqa: ASYNC110 - no event says so
+        while set(owners(nodes, group)) != set(names):  # noqa: ASYNC110 - no event to await
             await trio.sleep(0.05)
     return owners(nodes, group)
 

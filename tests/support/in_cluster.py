@@ -1,4 +1,4 @@
-"""Several real nodes inside the test's own process, on a network that can be cut: see `in_process` for one."""
+"""An in-process cluster on a partitionable network. See `in_process` for a single node."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _CLIENTS, _PEERS = 9000, 9001
 
 @final
 class Interface:
-    """One machine's network."""
+    """One machine's interface to the in-memory network."""
 
     def __init__(self, hosts: MemoryHosts, name: str) -> None:
         self._hosts = hosts
@@ -47,12 +47,12 @@ class Interface:
         listener = self._hosts.listeners.get(f"{host}:{port}")
         ours, theirs = stream_pair()
         if listener is None:
-            raise ConnectionRefusedError(f"nobody listens at {host}:{port}")
+            raise ConnectionRefusedError(f"no listener at {host}:{port}")
         try:
             line = Line(theirs, self._hosts, host, self._name)
             await listener.queue.send(cast("MemoryStream", line))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            raise ConnectionRefusedError(f"nobody listens any more at {host}:{port}") from None
+            raise ConnectionRefusedError(f"listener closed at {host}:{port}") from None
         return Line(ours, self._hosts, self._name, host)
 
 
@@ -78,7 +78,7 @@ class Node(Machine):
         return self.mode.metadata.view
 
     async def connect(self) -> RawClient:
-        """A raw client of this node, which has shaken hands."""
+        """Connect a raw client to this node and complete the handshake."""
         client = RawClient(self.dial, lambda: self.now_ms)
         await client.connect()
         return client
@@ -87,7 +87,7 @@ class Node(Machine):
         return await Interface(self.hosts, "client").open_stream(self.name, _CLIENTS)
 
     async def kill(self) -> None:
-        """The power goes; the others find its connections dead."""
+        """Simulate a power failure, which also breaks the node's connections."""
         await self.crash()
         for port in (_CLIENTS, _PEERS):
             self.hosts.listeners.pop(f"{self.name}:{port}", None)
@@ -95,7 +95,7 @@ class Node(Machine):
 
 @final
 class Cluster:
-    """All of them."""
+    """The nodes of a test cluster and their network."""
 
     def __init__(
         self, nursery: trio.Nursery, names: Sequence[str], seed: int, settings: dict[str, Any]
@@ -132,7 +132,7 @@ class Cluster:
 
     @property
     def any(self) -> Node:
-        """One that runs."""
+        """The first running node."""
         return self.running[0]
 
     async def start(self) -> None:
@@ -147,23 +147,23 @@ class Cluster:
                 nursery.start_soon(node.stop)
 
     async def raft_leader(self) -> Node:
-        """The node that leads the metadata, once all that run agree."""
+        """Wait until all running nodes agree on a running Raft leader, and return it."""
         with trio.fail_after(60):
-            while True:  # no event says so
+            while True:
                 leaders = {node.mode.metadata.leader for node in self.running}
                 if len(leaders) == 1 and (name := leaders.pop()) in {n.name for n in self.running}:
                     return self.nodes[name]
                 await trio.sleep(0.05)
 
     async def topic(self, name: str = "t", partitions: int = 3, **settings: int) -> TopicInfo:
-        """Create one; every node knows it when this returns, and someone leads each partition."""
+        """Create a topic and wait until each of its partitions has a leader."""
         client = await self.any.connect()
         await client.create_topic(name, partitions, **settings)
         await client.close()
         return await self.wait_for_leaders(name)
 
     async def wait_for_leaders(self, name: str = "t") -> TopicInfo:
-        """The topic, once every node that runs agrees on who leads it, and those run."""
+        """Return the topic once all running nodes agree on its leaders and those are running."""
         with trio.fail_after(60):
             while True:
                 infos = [node.view.topics.get(name) for node in self.running]
@@ -176,7 +176,7 @@ class Cluster:
     def library(
         self, name: str = "library", *, timeout_s: float = 10.0
     ) -> AbstractAsyncContextManager[Client]:
-        """The client library, which may reach all nodes."""
+        """Connect the public client to the cluster."""
         first = next(iter(self.nodes.values()))
         seams = Seams(
             now_ms=lambda: first.now_ms,
@@ -201,7 +201,7 @@ class Cluster:
 async def cluster(
     _clock: MockClock, *names: str, seed: int = 0, **settings: Any
 ) -> AsyncIterator[Cluster]:
-    """A running cluster of these voters, three if not told; stopped in order at the end."""
+    """Run a cluster of the named voters (three by default), and stop it cleanly on exit."""
     settings.setdefault("idle_timeout_ms", 24 * 3_600_000)
     schedule_by(seed)
     async with trio.open_nursery() as nursery:

@@ -1,7 +1,6 @@
-"""A real node inside the test's own process, as our own tests want it: see `chronosdb.testing.machine`.
+"""An in-process standalone node for tests, built on `chronosdb.testing.machine`.
 
-The clients are raw ones, the order in which tasks run follows from a seed, and time passes only as a
-test says; so a run can be repeated exactly.
+Task scheduling is seeded and time is virtual, so every run is reproducible.
 """
 
 from __future__ import annotations
@@ -37,16 +36,16 @@ class Broker(Machine):
         super().__init__(nursery, settings, start_ms=START_MS, seed=seed)
         self._trio_clock = clock
 
-    async def survives(self, story: Awaitable[None]) -> bool:
-        """Lets a story happen to the node; whether it outlived all of it, starts and stops included."""
+    async def survives(self, scenario: Awaitable[None]) -> bool:
+        """Run a scenario and return whether the node survived it, including starts and stops."""
         try:
-            await story
+            await scenario
         except (WalError, RaftError, OSError):
             return False
         return not self.died
 
     async def connect(self) -> RawClient:
-        """A client that has shaken hands."""
+        """Connect a raw client and complete the handshake."""
         client = self.client()
         await client.connect()
         return client
@@ -54,7 +53,7 @@ class Broker(Machine):
     def library(
         self, name: str = "library", *, timeout_s: float = 10.0
     ) -> AbstractAsyncContextManager[Client]:
-        """The client library, connected, with its clock and chance from here."""
+        """Connect the public client, using this machine's clock and random source."""
         seams = Seams(
             now_ms=lambda: self.now_ms,
             random_bytes=self.random.randbytes,
@@ -69,20 +68,20 @@ class Broker(Machine):
         )
 
     def client(self) -> RawClient:
-        """A client that has not dialled yet."""
+        """Create an unconnected raw client."""
         return RawClient(self.network.connect, lambda: self.now_ms)
 
     def step_clock(self, ms: int) -> None:
-        """Sets the wall clock forward, or back, as an operator would."""
+        """Step the wall clock forward or back."""
         self.wall.offset_ms += ms
 
     async def advance(self, ms: float) -> None:
-        """Lets time pass in one leap, and the node do what there is to do then."""
+        """Jump virtual time forward, then wait until all tasks are blocked."""
         self._trio_clock.jump(ms / 1000)
         await wait_all_tasks_blocked()
 
     async def wait(self, ms: float) -> None:
-        """Lets time pass from one deadline to the next."""
+        """Sleep in virtual time, running every timer on the way."""
         await trio.sleep(ms / 1000)
 
 
@@ -90,8 +89,8 @@ class Broker(Machine):
 async def broker(
     clock: MockClock, *, seed: int = 0, start: bool = True, **settings: Any
 ) -> AsyncIterator[Broker]:
-    """A running node with these settings; stopped in order at the end, which must succeed."""
-    # The raw client pings nobody while its test lets time pass.
+    """Run a node with the given settings, and stop it cleanly on exit."""
+    # The raw client sends no pings, so it would time out while a test advances the clock.
     settings.setdefault("idle_timeout_ms", 24 * 3_600_000)
     schedule_by(seed)
     async with trio.open_nursery() as nursery:
@@ -106,7 +105,7 @@ async def broker(
 async def topic_broker(
     clock: MockClock, *, partitions: int = 1, topic: dict[str, int] | None = None, **settings: Any
 ) -> AsyncIterator[tuple[Broker, RawClient]]:
-    """As `broker`, with a topic "t" of these settings, all of it open, and a client."""
+    """Run a node with a topic "t" whose partitions are open; yield it with a raw client."""
     async with broker(clock, **settings) as node:
         client = await node.connect()
         await client.create_topic("t", partitions, **(topic or {}))

@@ -1,4 +1,4 @@
-"""The disk of `chronosdb.testing`, which our own tests of the log use too."""
+"""Re-exports of the in-memory disk of `chronosdb.testing`."""
 
 from __future__ import annotations
 

@@ -10,16 +10,16 @@ from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.testing.network import MemoryListener, stream_pair
 
-#: What a slow line carries at once.
+#: The packet size of a bandwidth-limited connection.
 _PACKET_BYTES = 16 * 1024
 
 
 class MemoryHosts:
-    """All hosts by name. What is cut is neither delivered nor lost: it waits, as in TCP."""
+    """An in-memory network. As in TCP, data sent over a cut link is delayed, not lost."""
 
     def __init__(self) -> None:
         self.listeners: dict[str, MemoryListener] = {}
-        #: What each connection carries, one way; None: as much as it takes.
+        #: Bandwidth per connection and direction; None means unlimited.
         self.bytes_per_s: int | None = None
         self._cut: set[tuple[str, str]] = set()
         self._changed = trio.Event()
@@ -28,22 +28,22 @@ class MemoryHosts:
         return Host(self, name)
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Nothing gets from one to the other any more."""
+        """Block traffic from `sender` to `receiver`."""
         self._cut.add((sender, receiver))
 
     def isolate(self, name: str, others: list[str]) -> None:
-        """Nothing gets in or out."""
+        """Block traffic between `name` and `others` in both directions."""
         for other in others:
             self._cut |= {(name, other), (other, name)}
 
     def heal(self) -> None:
-        """Everything gets through again, what waited first."""
+        """Restore all links. Delayed data is delivered first."""
         self._cut.clear()
         self._changed.set()
         self._changed = trio.Event()
 
     async def passage(self, sender: str, receiver: str) -> None:
-        """Return when something can get from one to the other."""
+        """Wait until the link from `sender` to `receiver` is up."""
         await trio.lowlevel.checkpoint()
         while (sender, receiver) in self._cut:
             await self._changed.wait()
@@ -51,7 +51,7 @@ class MemoryHosts:
 
 @final
 class Host:
-    """One host's network; implements Network. A name is an address: "n1:1"."""
+    """The `Network` of one host, whose address is its name with port 1, such as "n1:1"."""
 
     def __init__(self, hosts: MemoryHosts, name: str) -> None:
         self._hosts = hosts
@@ -68,19 +68,19 @@ class Host:
         await self._hosts.passage(self._name, host)
         await self._hosts.passage(host, self._name)
         if host not in self._hosts.listeners:
-            raise ConnectionRefusedError("nobody listens")
+            raise ConnectionRefusedError("no listener")
         ours, theirs = stream_pair()
         try:
             listener = self._hosts.listeners[host]
             await listener.queue.send(Line(theirs, self._hosts, host, self._name))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            raise ConnectionRefusedError("nobody listens any more") from None
+            raise ConnectionRefusedError("listener closed") from None
         return Line(ours, self._hosts, self._name, host)
 
 
 @final
 class Line(Stream):
-    """One end of a connection, over cables that can be cut."""
+    """One end of a connection whose link can be cut."""
 
     def __init__(
         self, stream: trio.abc.HalfCloseableStream, hosts: MemoryHosts, here: str, there: str

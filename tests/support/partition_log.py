@@ -1,4 +1,4 @@
-"""What a partition's log says, read behind the node's back from its disk."""
+"""Helpers that read a partition's log directly from a node's disk."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FIRST = PartitionId("t", 1, 0)
 
 
 def open_log(disk: Disk, partition: PartitionId = FIRST) -> Log:
-    """The log, for reading."""
+    """Open a partition's log read-only."""
     directory = DataDir(DATA_DIR).partition(partition.directory)
     return Log.open(disk, directory, LogOptions(), log_id=partition.log_id, writable=False)
 
@@ -25,7 +25,7 @@ def open_log(disk: Disk, partition: PartitionId = FIRST) -> Log:
 @final
 @dataclass(slots=True)
 class LogSummary:
-    """The records of a log, told in short."""
+    """The events, firings and groups recorded in a log."""
 
     #: Message id of each offset.
     ids: list[str] = field(default_factory=list)
@@ -36,19 +36,19 @@ class LogSummary:
 
 
 def read_log(disk: Disk, partition: PartitionId = FIRST) -> LogSummary:
-    """Reads all of it; offsets and positions must be dense (I6)."""
-    story = LogSummary()
+    """Summarize a log, asserting that offsets and positions have no gaps (I6)."""
+    summary = LogSummary()
     for record in open_log(disk, partition).scan():
         match record.kind:
             case Kind.PUBLISH:
-                assert record.offset == len(story.ids)
-                story.ids += [i.decode() for i in records.read_batch(record).ids()]
+                assert record.offset == len(summary.ids)
+                summary.ids += [i.decode() for i in records.read_batch(record).ids()]
             case Kind.FIRE:
-                assert record.position == len(story.fired)
+                assert record.position == len(summary.fired)
                 due = records.read_due(record)
                 rows = zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True)
-                story.fired += [(offset, due_ms, record.ts_ms) for offset, due_ms in rows]
+                summary.fired += [(offset, due_ms, record.ts_ms) for offset, due_ms in rows]
             case Kind.GROUP:
                 group = records.read_group(record)
-                story.groups.append((group.group, group.start))
-    return story
+                summary.groups.append((group.group, group.start))
+    return summary

@@ -1,4 +1,4 @@
-"""A client of a few lines on `wire.Session`: reads only when a test waits for something."""
+"""A minimal client on `wire.Session` that reads only while a test is waiting."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Delivery:
     schedule_ts: int
     published_ms: int
     sent_ms: int
-    #: The node's wall clock when the client had it.
+    #: The node's wall clock time when the client received the event.
     arrived_ms: int
 
     @property
@@ -54,7 +54,7 @@ def event(
     meta: dict[str, Any] | None = None,
     relative: bool = False,
 ) -> Row:
-    """An event to publish; without `at` it is due now, as the client library says that."""
+    """Build an event row. Without `at` it is due immediately."""
     return Row(
         message_id.encode(),
         NOW if at is None else at,
@@ -67,7 +67,7 @@ def event(
 
 @final
 class RawClient:
-    """One connection."""
+    """A single protocol connection to a node."""
 
     def __init__(self, dial: Dial, now_ms: Callable[[], int]) -> None:
         self._dial = dial
@@ -80,45 +80,45 @@ class RawClient:
         self._stream: trio.abc.HalfCloseableStream | None = None
         self._replies: dict[int, m.Message] = {}
         self._deliveries: deque[Delivery] = deque()
-        #: What came for replays, in order.
+        #: Replay messages in arrival order.
         self.streamed: list[m.Replayed | m.ReplayEnd] = []
-        #: Topics that other nodes lead now, as the node said without being asked.
+        #: The topics named in `LeadersChanged` notifications.
         self.leader_changes: list[str] = []
-        #: Why the node hung up, when it said so.
+        #: The reason in the node's `Closing` message, if it sent one.
         self.closing: str | None = None
 
     @property
     def stream(self) -> trio.abc.HalfCloseableStream:
-        """For tests that have something else to say than a session would."""
+        """The underlying stream, for tests that send raw bytes."""
         assert self._stream is not None
         return self._stream
 
     async def connect(self) -> None:
-        """Dials, and shakes hands."""
+        """Open the connection and complete the handshake."""
         await self.dial()
         await self.post(m.Hello(PROTOCOL_VERSION, "test"))
         await self._pump()
 
     async def dial(self) -> None:
-        """Only dials."""
+        """Open the connection without a handshake."""
         self._stream = await self._dial()
 
     async def reconnect(self) -> None:
-        """Hangs up and comes back, with no memory of before."""
+        """Close the connection and connect again with a fresh session."""
         await self.close()
         self._begin()
         await self.connect()
 
     async def post(self, message: m.Message) -> None:
-        """Sends without waiting for anything."""
+        """Send a message without waiting for a response."""
         await self.stream.send_all(self.session.send(message))
 
     def number(self) -> int:
-        """A request id that was not used yet."""
+        """Allocate a request id."""
         return next(self._numbers)
 
     async def reply(self, request: int) -> m.Message:
-        """The reply to a request. Raises the error that it is."""
+        """Wait for a request's response, raising it if it is an error."""
         while request not in self._replies:
             await self._pump()
         found = self._replies.pop(request)
@@ -129,15 +129,15 @@ class RawClient:
         return found
 
     async def call(self, kind: type[m.Message], *fields: Any) -> Any:
-        """Sends a request and waits for its reply."""
+        """Send a request and wait for its response."""
         request = self.number()
         await self.post(kind(request, *fields))
         return await self.reply(request)
 
-    # Requests, as tests like to write them.
+    # Request helpers.
 
     async def create_topic(self, name: str = "t", partitions: int = 1, **settings: int) -> bool:
-        """Whether it is new."""
+        """Create a topic and return whether it is new."""
         return bool((await self.call(m.CreateTopic, name, partitions, settings)).created)
 
     async def publish(
@@ -153,7 +153,7 @@ class RawClient:
     async def publish_later(
         self, *rows: Row, topic: str = "t", partition: int = 0, expected_count: int = 0
     ) -> int:
-        """As `publish`, without waiting; the request, whose `reply` is to be had later."""
+        """Send a publish request and return its id, to be passed to `reply`."""
         request = self.number()
         batch = memoryview(encode_batch(rows))
         await self.post(m.Publish(request, topic, partition, batch, None, expected_count))
@@ -174,7 +174,7 @@ class RawClient:
         credit: int = 1000,
         member: str = "",
     ) -> int:
-        """The number of the subscription."""
+        """Subscribe and return the subscription id."""
         number = self.number()
         await self.call(m.Subscribe, number, topic, group, mode, start, credit, member)
         return number
@@ -183,11 +183,11 @@ class RawClient:
         await self.call(m.Unsubscribe, subscription)
 
     async def ack(self, *deliveries: Delivery) -> None:
-        """One request for all of them, which are of one partition."""
+        """Ack deliveries of one partition in a single request."""
         await self.reply(await self.post_ack(*deliveries))
 
     async def post_ack(self, *deliveries: Delivery) -> int:
-        """As `ack`, without waiting."""
+        """Send an ack request and return its id without waiting."""
         first, request = deliveries[0], self.number()
         runs = array("q", [n for d in deliveries for n in (d.position, d.position + 1)])
         message = m.Ack(request, first.subscription, first.partition, memoryview(runs.tobytes()))
@@ -203,34 +203,33 @@ class RawClient:
         run = memoryview(array("q", (d.position, d.position + 1)).tobytes())
         await self.call(m.Extend, d.subscription, d.partition, run, d.attempt, ms)
 
-    # What comes without being asked for.
+    # Messages pushed by the node.
 
     async def events(self, n: int = 1, *, within_ms: float = 600_000) -> list[Delivery]:
-        """The next `n` deliveries."""
+        """Wait for the next `n` deliveries."""
         with trio.fail_after(within_ms / 1000):
             while len(self._deliveries) < n:
                 await self._pump()
         return [self._deliveries.popleft() for _ in range(n)]
 
     async def next_event(self, *, within_ms: float = 600_000) -> Delivery:
-        """The next delivery."""
         return (await self.events(within_ms=within_ms))[0]
 
     async def drain(self, ms: float = 0) -> list[Delivery]:
-        """Whatever is delivered within this time; at 0, what is on its way already."""
+        """Return the deliveries that arrive within `ms`; with 0, those already in flight."""
         with trio.move_on_after(max(ms, 0.001) / 1000):
             while True:
                 await self._pump()
         return self.arrived()
 
     def arrived(self) -> list[Delivery]:
-        """What has arrived and was not asked for yet."""
+        """Return and clear the buffered deliveries."""
         found = list(self._deliveries)
         self._deliveries.clear()
         return found
 
     async def closed(self) -> str:
-        """Waits until the node hangs up; what it said."""
+        """Wait until the node closes the connection, and return its reason."""
         try:
             while True:
                 await self._pump()
@@ -241,7 +240,7 @@ class RawClient:
         await self.stream.aclose()
 
     async def _pump(self) -> None:
-        """Takes in what arrives next. Raises EndOfChannel when the node has hung up."""
+        """Read and dispatch one chunk. Raise EndOfChannel if the node closed the connection."""
         data = await self.stream.receive_some(65536)
         if not data:
             raise trio.EndOfChannel("the node closed the connection")

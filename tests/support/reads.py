@@ -1,11 +1,11 @@
-"""Counting what a node reads from its disk."""
+"""Instrumentation that counts a node's disk reads."""
 
 from chronosdb.testing.memory_disk import MemoryFile
 from chronosdb.testing.threads import InlineThreads
 
 
 class Reads:
-    """Read calls and their bytes from now on, and the bytes that were read on the event loop."""
+    """Counters of read calls, bytes read, and bytes read on the event loop."""
 
     def __init__(self, monkeypatch):
         self.calls = self.nbytes = self.on_loop = 0

@@ -1,4 +1,4 @@
-"""Someone who owns recurring schedules of topic "t" on a real node, and consumes their events."""
+"""A test client that manages recurring schedules on topic "t" and consumes their events."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def spec(
     catch_up: str | int = "all",
     **timetable: Any,
 ) -> m.ScheduleSpec:
-    """A schedule of topic "t"."""
+    """Build a schedule specification for topic "t"."""
     when = {
         "cron": None,
         "every_ms": every_ms,
@@ -68,7 +68,7 @@ class ScheduleOwner:
         return reply.schedule
 
     async def receive_for(self, ms: int) -> list[Delivery]:
-        """What is delivered within this time, acked as it comes; none of it early."""
+        """Receive and ack deliveries for `ms`, asserting that none is early."""
         found: list[Delivery] = []
         with trio.move_on_after(ms / 1000):
             while True:
@@ -79,7 +79,7 @@ class ScheduleOwner:
         return found
 
     async def subscribe(self) -> None:
-        """With credit for all that comes."""
+        """Subscribe with enough credit for any test."""
         await self.client.subscribe(credit=100_000)
 
     async def crash_and_restart(self, away_ms: int) -> None:
@@ -92,7 +92,7 @@ class ScheduleOwner:
 
 @asynccontextmanager
 async def owner(clock: MockClock, **facts: Any) -> AsyncIterator[ScheduleOwner]:
-    """An owner who consumes topic "t"."""
+    """Run a node and yield a `ScheduleOwner` subscribed to topic "t"."""
     async with topic_broker(clock, **facts) as (node, client):
         one = ScheduleOwner(node, client)
         await one.subscribe()
@@ -100,7 +100,7 @@ async def owner(clock: MockClock, **facts: Any) -> AsyncIterator[ScheduleOwner]:
 
 
 def occurrence(delivery: Delivery) -> int:
-    """The moment of the rule that this event stands for."""
+    """Extract the occurrence time from a scheduled event's id."""
     return int(delivery.message_id.rpartition("/")[2])
 
 

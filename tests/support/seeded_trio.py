@@ -1,7 +1,7 @@
-"""Lets a seed decide which of several tasks goes first, as chance does otherwise.
+"""Seeded, reproducible task scheduling for trio.
 
-The one place that names what trio keeps private. Hypothesis uses these names for the same purpose;
-tests/simulation/test_seeded_trio.py says what we expect of them.
+This uses the same trio internals as Hypothesis. tests/simulation/test_seeded_trio.py checks our
+assumptions about them.
 """
 
 from __future__ import annotations
@@ -10,6 +10,6 @@ import trio
 
 
 def schedule_by(seed: int) -> None:
-    """From now on, in this process. Tasks that can run at the same moment do so in an order of the seed."""
+    """Make the order of runnable tasks in this process depend only on `seed`."""
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]
     trio._core._run._r.seed(seed)

@@ -1,7 +1,7 @@
-"""Lets the tasks of one simulated process stand still, as SIGSTOP does: what comes for them waits.
+"""Suspension of all tasks of a simulated process, like SIGSTOP.
 
-Timers run out meanwhile and are found to have when the process goes on. With `seeded_trio.py` the one place
-that names what trio keeps private; tests/simulation/test_stopped_tasks.py says what we expect of it.
+Timers keep running and take effect when the process resumes. This uses trio internals;
+tests/simulation/test_stopped_tasks.py checks our assumptions about them.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from trio._core._run import Runner, Task
 
 @final
 class Process:
-    """All tasks that are born in it, and their children."""
+    """A set of tasks, including their children, that can be suspended together."""
 
     def __init__(self) -> None:
         self._stopped = False
-        #: Tasks that can run, and may not. Invariant: none unless stopped.
+        #: Runnable tasks that are held back. Empty unless the process is stopped.
         self._held: list[tuple[Runner, Task]] = []
 
     @contextmanager
     def bearing(self) -> Iterator[None]:
-        """Tasks that are started meanwhile, from here, are its own."""
+        """Assign tasks started inside this block to the process."""
         token = _PROCESS.set(self)
         try:
             yield
@@ -33,18 +33,18 @@ class Process:
             _PROCESS.reset(token)
 
     def stop(self) -> None:
-        """From now on none of its tasks runs; one that is about to has one more step."""
+        """Suspend the process. A task that is already scheduled runs one more step."""
         self._stopped = True
 
     def go_on(self) -> None:
-        """Lets all of them run that could have."""
+        """Resume the process and schedule the tasks that were held back."""
         self._stopped = False
         held, self._held = self._held, []
         for runner, task in held:
             runner.runq.append(task)
 
     def holds_back(self, runner: Runner, task: Task) -> bool:
-        """Whether a task must wait."""
+        """Hold the task back if the process is stopped, and return whether it was held."""
         if self._stopped:
             self._held.append((runner, task))
         return self._stopped

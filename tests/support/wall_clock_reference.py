@@ -1,7 +1,7 @@
-"""When a cron expression occurs, found the slow way: by looking at a wall clock every minute.
+"""A brute-force reference for cron occurrences, independent of `chronosdb.sched`.
 
-Nothing of `chronosdb.sched` is used, and no step is clever: every minute of UTC is turned into the
-zone's local time, the fields are compared, and the minutes that no wall clock showed are the gaps.
+Every UTC minute is converted to local time and matched against the cron fields. Local minutes that
+never occur are the daylight saving gaps.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MINUTE = dt.timedelta(minutes=1)
 
 @dataclass(frozen=True)
 class Times:
-    """Which local minutes match: `None` is `*`. Weekdays as in cron, Sunday is 0."""
+    """The fields of a cron expression. `None` means `*`, and Sunday is weekday 0."""
 
     minutes: frozenset[int]
     hours: frozenset[int] | None = None
@@ -41,7 +41,7 @@ class Times:
 
 
 class WallClock:
-    """What a wall clock in a zone showed in each minute of [start, stop), which is in UTC."""
+    """A zone's local time for each UTC minute in [start, stop)."""
 
     def __init__(self, zone: ZoneInfo, start: dt.datetime, stop: dt.datetime) -> None:
         self.shown: defaultdict[dt.datetime, list[int]] = defaultdict(list)
@@ -53,7 +53,7 @@ class WallClock:
         self.gaps = self._gaps()
 
     def occurrences(self, times: Times, gap: str, fold: str) -> list[int]:
-        """In order, each once."""
+        """Return the matching instants in epoch ms, sorted and without duplicates."""
         found: set[int] = set()
         for wall, instants in self.shown.items():
             if times.match(wall):
@@ -64,7 +64,7 @@ class WallClock:
         return sorted(found)
 
     def _gaps(self) -> dict[dt.datetime, int]:
-        """The minutes never shown, and when each would have been, had the gap come before it."""
+        """Map each skipped local minute to its instant when shifted by the gap's length."""
         missing: dict[dt.datetime, int] = {}
         walls = sorted(self.shown)
         for before, after in pairwise(walls):

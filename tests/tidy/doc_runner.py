@@ -1,4 +1,4 @@
-"""A document's commands and programs, typed into a shell as a reader would, and what they print."""
+"""A runner for the shell and Python examples in a Markdown document."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-#: The one thing that is changed: a document's address becomes the node's real one, on a free port.
+#: The only substitution: this address is replaced with the test node's actual address.
 ADDRESS: Final = "127.0.0.1:9000"
 ENVIRONMENT: Final = {"CHRONOS_LISTEN": "127.0.0.1:0", "CHRONOS_HTTP": "off"}
 TIMEOUT_S: Final = 60
 
 
 class Step(NamedTuple):
-    """A fenced block, and what the text block after it says it prints; nothing if there is none."""
+    """A code block and its expected output: the `text` block after it, if any."""
 
     language: str
     body: str
@@ -27,20 +27,20 @@ class Step(NamedTuple):
 
     @property
     def starts_node(self) -> bool:
-        """Whether it is a command that goes on while the next steps are taken."""
+        """Whether the step starts a node that keeps running during later steps."""
         return self.body.startswith("chronos-node ")
 
 
 def steps(text: str) -> Iterator[Step]:
-    """The blocks of a document that are to be run, in order."""
+    """Yield the runnable blocks of a document in order."""
     blocks = re.findall(r"^```(\w+)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     for (language, body), (after, printed) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
         if language != "text":
             yield Step(language, body, printed if after == "text" else "")
 
 
-class Traveller:
-    """Takes the steps of a document, in an empty directory."""
+class DocRunner:
+    """A session that runs a document's steps in an empty directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -49,8 +49,8 @@ class Traveller:
         scripts = Path(sys.executable).parent
         self._environment = os.environ | ENVIRONMENT | {"PATH": f"{scripts}:{os.environ['PATH']}"}
 
-    def take(self, step: Step) -> str:
-        """Do one step; what a terminal shows of it. A node stays, and what it says is not shown."""
+    def run(self, step: Step) -> str:
+        """Run one step and return its output. A node keeps running, and its output is ignored."""
         if step.starts_node:
             self._start_node(step.body)
             return ""
@@ -68,7 +68,7 @@ class Traveller:
         assert done.returncode == 0, f"{step.body}{done.stdout}"
         return done.stdout
 
-    def go_home(self) -> None:
+    def close(self) -> None:
         """Stop every node that still runs."""
         for node in self._nodes:
             with node:

@@ -1,4 +1,4 @@
-"""Where things are in this repository, for the tests that read it."""
+"""Repository paths and file helpers for the tidy tests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PACKAGES = (
 
 
 def python_files(*folders: str) -> list[str]:
-    """Every Python file in these folders, relative to the root."""
+    """List the Python files in these folders, relative to the repository root."""
     paths = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
     return sorted(str(path.relative_to(ROOT)) for path in paths)
 
@@ -32,18 +32,16 @@ EVERYTHING = python_files(*SOURCE_FOLDERS, "tests", "bench")
 
 
 def read(path: str) -> str:
-    """A file of the repository."""
     return (ROOT / path).read_text()
 
 
 @cache
 def pyproject() -> dict[str, Any]:
-    """pyproject.toml."""
     return tomllib.loads(read("pyproject.toml"))
 
 
 def requirement_name(requirement: str) -> str:
-    """The normal name in a requirement: pysyncobj in PySyncObj==0.3.17."""
+    """Return a requirement's lowercase name, such as pysyncobj for PySyncObj==0.3.17."""
     found = re.match(r"[A-Za-z0-9._-]+", requirement)
     assert found is not None
     return found[0].lower()

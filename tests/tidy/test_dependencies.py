@@ -1,4 +1,4 @@
-"""docs/dependencies.md says what is used and by whom; here it is held to that."""
+"""Declared and imported libraries must match docs/dependencies.md."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.tidy.repository import (
 
 DOCUMENT = read("docs/dependencies.md")
 RUNTIME = [requirement_name(line) for line in pyproject()["project"]["dependencies"]]
-#: What users install for their own tests; also in the development group.
+#: The extra that users install for their own tests.
 TESTING = [
     requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["testing"]
 ]
-#: Optional: for measuring, by bench/ alone.
+#: Optional libraries that only bench/ uses.
 MEASURING = [
     requirement_name(line)
     for extra in ("bench", "peers")
@@ -48,13 +48,13 @@ MODULES = {
 
 
 def rows() -> dict[str, list[str]]:
-    """The cells of each table row, by the library in the first."""
+    """Return the cells of each table row, keyed by library name."""
     lines = [line.split(" | ") for line in DOCUMENT.splitlines() if line.startswith("| `")]
     return {cells[0].strip("|` "): cells for cells in lines}
 
 
 def imported(path: str) -> set[str]:
-    """The top-level modules that a file imports."""
+    """Return the top-level modules that a file imports."""
     names: set[str] = set()
     for node in ast.walk(ast.parse(read(path))):
         if isinstance(node, ast.Import):
@@ -68,18 +68,16 @@ def imported(path: str) -> set[str]:
 
 @cache
 def imports() -> dict[str, set[str]]:
-    """What each source file imports."""
     return {path: imported(path) for path in SOURCES}
 
 
-def test_the_document_lists_exactly_what_is_declared() -> None:
-    """Every dependency has a row, and every row is a dependency."""
+def test_the_document_lists_exactly_the_declared_dependencies() -> None:
     assert sorted(rows()) == sorted(RUNTIME + DEVELOPMENT + MEASURING)
 
 
 @pytest.mark.parametrize("library", [*RUNTIME, "pytest"])
 def test_a_library_is_imported_where_the_document_allows(library: str) -> None:
-    """Each library is used, and by nothing but the files of its third column."""
+    """The table's third column lists the files that may import the library."""
     module = MODULES.get(library, library)
     allowed = re.findall(r"`([^`]+)`", rows()[library][2])
     users = [path for path, names in imports().items() if module in names]
@@ -88,29 +86,25 @@ def test_a_library_is_imported_where_the_document_allows(library: str) -> None:
 
 
 @pytest.mark.parametrize("library", MEASURING)
-def test_a_library_to_measure_with_is_imported_where_the_document_allows(library: str) -> None:
-    """By one file of bench, if at all, so that nobody else needs it."""
+def test_a_benchmark_library_is_imported_where_the_document_allows(library: str) -> None:
     allowed = re.findall(r"`([^`]+)`", rows()[library][2])
     users = [path for path in python_files(*SOURCE_FOLDERS, "bench") if library in imported(path)]
     assert users == allowed
 
 
 def test_nothing_undeclared_is_imported() -> None:
-    """What is neither ours, nor the standard library's, nor declared, is not there for a user."""
     known = {MODULES.get(name, name) for name in [*RUNTIME, *TESTING]} | set(
         sys.stdlib_module_names
     )
-    strangers = {path: names - known - {"chronosdb"} for path, names in imports().items()}
-    assert {path: names for path, names in strangers.items() if names} == {}
+    undeclared = {path: names - known - {"chronosdb"} for path, names in imports().items()}
+    assert {path: names for path, names in undeclared.items() if names} == {}
 
 
-def test_what_users_need_for_their_tests_we_have_too() -> None:
-    """The extra `testing` asks for nothing that our own tests do not run with."""
+def test_the_testing_extra_is_part_of_the_development_group() -> None:
     assert set(TESTING) <= set(DEVELOPMENT)
 
 
-def test_everything_declared_is_locked() -> None:
-    """requirements.lock holds each dependency, with hashes."""
+def test_every_dependency_is_locked_with_hashes() -> None:
     locked = re.findall(
         r"^([a-z0-9._-]+)==\S+ (?:;.*)?\\\n +--hash=", read("requirements.lock"), re.MULTILINE
     )
@@ -128,7 +122,7 @@ def test_each_platform_gets_one_leveldb_binding(python, machine):
 
 @pytest.fixture
 def loggers() -> Iterator[None]:
-    """All loggers as they were: what import-linter sets up for itself silences every other."""
+    """Re-enable the loggers that import-linter's logging setup disables."""
     known = [logging.getLogger(name) for name in logging.root.manager.loggerDict]
     before = [logger.disabled for logger in known]
     yield
@@ -137,7 +131,6 @@ def loggers() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("loggers")
-def test_imports_go_one_way(capsys: pytest.CaptureFixture[str]) -> None:
-    """The layers and prohibitions of pyproject.toml hold."""
+def test_import_contracts_hold(capsys: pytest.CaptureFixture[str]) -> None:
     failed = cli.lint_imports(config_filename=str(ROOT / "pyproject.toml"), cache_dir=None)
     assert not failed, capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""What the documents tell people to type exists."""
+"""Every command and option shown in the documentation must exist."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DOCUMENTS = sorted(
 
 
 def commands(document: str) -> Iterator[list[str]]:
-    """The words of each command in the fenced blocks of a document, cut at pipes and comments."""
+    """Yield the words of each command in a document's code blocks, split at pipes and comments."""
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", read(document), re.MULTILINE | re.DOTALL)
     for block in (text for kind, text in blocks if kind in {"", "sh", "bash", "console", "text"}):
         for line in block.replace("\\\n", " ").splitlines():
@@ -32,7 +32,7 @@ def commands(document: str) -> Iterator[list[str]]:
 
 
 def unknown_word(command: click.Command, words: list[str]) -> str | None:
-    """The first word that is neither a sub-command nor an option; None if all are known."""
+    """Return the first unknown subcommand or option, or None."""
     context = click.Context(command)
     known = {option for param in command.params for option in (*param.opts, *param.secondary_opts)}
     for position, word in enumerate(words):
@@ -48,7 +48,7 @@ def unknown_word(command: click.Command, words: list[str]) -> str | None:
 
 
 def problem(words: list[str]) -> str | None:
-    """What is wrong with this command."""
+    """Return the first unknown word of a make, chronos or chronos-node command, or None."""
     if words[0] == "make":
         targets = re.findall(r"^([a-z-]+):", read("Makefile"), re.MULTILINE)
         return next((word for word in words[1:] if "=" not in word and word not in targets), None)
@@ -58,7 +58,6 @@ def problem(words: list[str]) -> str | None:
 
 @pytest.mark.parametrize("document", DOCUMENTS)
 def test_commands_in_documents_exist(document: str) -> None:
-    """Every make target, sub-command and option that is shown can be typed."""
     found = {shlex.join(words): problem(words) for words in commands(document)}
     assert {line: word for line, word in found.items() if word is not None} == {}
 
@@ -75,19 +74,16 @@ def test_commands_in_documents_exist(document: str) -> None:
         ("chronos-node --datadir /srv", "--datadir"),
     ],
 )
-def test_the_check_itself_finds_mistakes(line: str, word: str | None) -> None:
-    """A misspelt command is found, a right one is not."""
+def test_the_checker_detects_misspelled_commands(line: str, word: str | None) -> None:
     assert problem(shlex.split(line)) == word
 
 
-def test_the_readme_names_the_two_commands() -> None:
-    """Whoever opens the repository sees how to try and how to test it."""
+def test_the_readme_shows_make_demo_and_make_test() -> None:
     shown = [shlex.join(words) for words in commands("README.md")]
     assert {"make demo", "make test"} <= set(shown)
 
 
-def test_one_version_everywhere() -> None:
-    """The installed package, pyproject.toml and the changelog agree."""
+def test_package_pyproject_and_changelog_versions_agree() -> None:
     declared = pyproject()["project"]["version"]
     assert version("chronosdb") == declared
     assert declared in read("CHANGELOG.md")

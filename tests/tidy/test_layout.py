@@ -1,4 +1,4 @@
-"""The namespace package stays one: see "Layout" in docs/architecture.md."""
+"""Layout rules for the `chronosdb` namespace package."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.tidy.repository import PACKAGES, ROOT, SOURCE_FOLDERS, SOURCES, read
 
 
 @pytest.mark.parametrize("folder", SOURCE_FOLDERS)
-def test_nobody_owns_the_namespace(folder: str) -> None:
+def test_the_namespace_has_no_init_file(folder: str) -> None:
     """A chronosdb/__init__.py in one folder would hide the other four."""
     assert (ROOT / folder / "chronosdb").is_dir()
     assert not (ROOT / folder / "chronosdb" / "__init__.py").exists()
@@ -19,25 +19,21 @@ def test_nobody_owns_the_namespace(folder: str) -> None:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_each_package_is_typed(package: str) -> None:
-    """Users' type checkers see our types."""
     assert (ROOT / package / "py.typed").exists()
 
 
-# The node is a process; nobody imports names from it.
+# The node package is an application and exports no names.
 @pytest.mark.parametrize("package", [name for name in PACKAGES if not name.endswith("node")])
-def test_each_library_says_what_it_exports(package: str) -> None:
-    """Every name of a package's `__all__` exists and is listed once."""
+def test_exported_names_exist_and_are_unique(package: str) -> None:
     module = import_module(package.partition("/")[2].replace("/", "."))
     assert sorted(set(module.__all__)) == sorted(module.__all__)
     assert [name for name in module.__all__ if not hasattr(module, name)] == []
 
 
-def test_every_module_says_what_it_is() -> None:
-    """Each source file begins with a docstring."""
+def test_every_module_has_a_docstring() -> None:
     assert [path for path in SOURCES if not ast.get_docstring(ast.parse(read(path)))] == []
 
 
 @pytest.mark.parametrize("folder", SOURCE_FOLDERS)
-def test_each_part_explains_itself(folder: str) -> None:
-    """Each top-level folder has a README.md."""
+def test_each_source_folder_has_a_readme(folder: str) -> None:
     assert (ROOT / folder / "README.md").read_text().startswith("# ")

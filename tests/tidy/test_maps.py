@@ -1,4 +1,4 @@
-"""The documents lead somewhere: links, file maps and lists of seams match what is there."""
+"""The links, package list and seam list in the documentation must match the repository."""
 
 from __future__ import annotations
 
@@ -19,32 +19,29 @@ NODE = ROOT / "node/chronosdb/node"
 
 
 def anchors(text: str) -> set[str]:
-    """The fragments that a document's headings make."""
+    """Return the link anchors of a document's headings."""
     headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
-def leads_nowhere(document: Path, link: str) -> bool:
-    """Whether a relative link names no file, or no heading of one."""
+def is_broken(document: Path, link: str) -> bool:
+    """Return whether a relative link points to a missing file or heading."""
     path, _, fragment = link.partition("#")
     target = document.parent / path if path else document
     return not target.exists() or (bool(fragment) and fragment not in anchors(target.read_text()))
 
 
 @pytest.mark.parametrize("name", DOCUMENTS)
-def test_links_lead_somewhere(name: str) -> None:
-    """Every link between documents names a file, and a heading in it."""
+def test_relative_links_resolve(name: str) -> None:
     links = re.findall(r"\]\((?!https?:)([^)\s]+)\)", read(name))
-    assert [link for link in links if leads_nowhere(ROOT / name, link)] == []
+    assert [link for link in links if is_broken(ROOT / name, link)] == []
 
 
-def test_the_map_of_the_node_is_complete() -> None:
-    """node/README.md lists exactly the node's packages."""
+def test_the_node_readme_lists_every_package() -> None:
     listed = re.findall(r"^\| `(\w+)/`", read("node/README.md"), re.MULTILINE)
     assert sorted(listed) == sorted(path.parent.name for path in NODE.glob("*/__init__.py"))
 
 
 @pytest.mark.parametrize("path", SEAMS)
 def test_the_architecture_names_each_seam(path: str) -> None:
-    """Whoever reads docs/architecture.md learns every way in from the outside world."""
     assert f"`{path}`" in read("docs/architecture.md")

@@ -1,4 +1,4 @@
-"""Clock, disk, network, threads and chance enter through a handful of files, and only there."""
+"""Only the seam modules may access the clock, disk, network, threads and randomness."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SEAMS = {
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
     "node/chronosdb/node/runtime/streams.py": "the node's sockets",
     "node/chronosdb/node/runtime/threads.py": "the node's threads",
-    "node/chronosdb/testing/random_source.py": "the seeded chance of a test's world",
+    "seeded randomness for tests": "the seeded chance of a test's world",
     "wal/chronosdb/wal/os_disk.py": "the disk",
 }
 
@@ -25,17 +25,16 @@ BANNED = "TID251"
 LINT = pyproject()["tool"]["ruff"]["lint"]
 
 
-def excused_files() -> set[str]:
-    """The source files in which ruff does not look for banned calls, wherever that is said."""
+def exempt_files() -> set[str]:
+    """Return the source files exempted from ruff's banned-API rule, by comment or configuration."""
     by_comment = {path for path in SOURCES if re.search(rf"noqa:.*\b{BANNED}\b", read(path))}
     globs = [glob for glob, rules in LINT["per-file-ignores"].items() if BANNED in rules]
     by_config = {path for path in SOURCES for glob in globs if PurePath(path).match(glob)}
     return by_comment | by_config
 
 
-def test_only_the_seams_are_excused() -> None:
-    """No other file may call what is banned."""
-    assert excused_files() - set(SEAMS) == set()
+def test_only_seams_may_use_banned_apis() -> None:
+    assert exempt_files() - set(SEAMS) == set()
 
 
 @pytest.mark.parametrize(
@@ -47,23 +46,18 @@ def test_only_the_seams_are_excused() -> None:
         *("msgspec.json.decode", "msgspec.msgpack.decode", "msgspec.convert"),
     ],
 )
-def test_the_outside_world_is_banned(name: str) -> None:
-    """Each way round the seams is on ruff's list, with the reason."""
+def test_nondeterministic_and_unsafe_apis_are_banned(name: str) -> None:
     assert name in LINT["flake8-tidy-imports"]["banned-api"]
 
 
-def test_nothing_is_silenced_wholesale() -> None:
-    """A `noqa` names its rules."""
+def test_every_lint_suppression_names_its_rules() -> None:
     blanket = re.compile(r"#\s*(ruff:\s*)?noqa(?!\s*:\s*[A-Z]+[0-9]+)", re.IGNORECASE)
     here = str(PurePath("tests/tidy/test_seams.py"))
     assert [path for path in EVERYTHING if path != here and blanket.search(read(path))] == []
 
 
 def test_every_exception_for_source_files_is_explained() -> None:
-    """In pyproject.toml a comment above each per-file ignore of a source file says why.
-
-    Neighbours that ignore the same rules share it.
-    """
+    """Each per-file ignore needs a comment above it. Adjacent equal ignores may share one."""
     section = read("pyproject.toml").split("[tool.ruff.lint.per-file-ignores]\n")[1].split("\n[")[0]
     explained = ""
     bare = []

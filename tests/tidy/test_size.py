@@ -1,4 +1,4 @@
-"""Every function fits on a screen."""
+"""The limit on function length."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ FUNCTION_LINES_MAX = 60
 
 
 def functions(path: str) -> Iterator[tuple[str, int]]:
-    """Each function of a file, and the lines of its body without the docstring."""
+    """Yield each function's name and body length in lines, excluding the docstring."""
     for node in ast.walk(ast.parse(read(path))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             body = node.body[1:] if ast.get_docstring(node) else node.body
@@ -20,6 +20,5 @@ def functions(path: str) -> Iterator[tuple[str, int]]:
 
 
 def test_no_function_is_too_long() -> None:
-    """A function fits on a screen."""
     long = dict(item for path in EVERYTHING for item in functions(path))
     assert {name: lines for name, lines in long.items() if lines > FUNCTION_LINES_MAX} == {}

@@ -1,4 +1,4 @@
-"""A command line that speaks with a broker in memory."""
+"""Fixtures that run the CLI against an in-memory fake broker."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Run = Callable[..., int]
 
 @pytest.fixture
 def broker() -> FakeBroker:
-    """A broker with one empty topic, "orders"."""
+    """Create a broker with one empty topic, "orders"."""
     broker = FakeBroker()
     assert run(["topic", "create", "orders"], connect=broker.connect) is Exit.OK
     return broker
@@ -25,14 +25,14 @@ def broker() -> FakeBroker:
 
 @pytest.fixture
 def chronos(broker: FakeBroker, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs `chronos` against that broker."""
+    """Return a function that runs `chronos` against the fake broker."""
     capsys.readouterr()
     return lambda *argv: run(argv, connect=broker.connect)
 
 
 @pytest.fixture
 def printed(capsys: pytest.CaptureFixture[str]) -> Callable[[], Any]:
-    """The JSON objects on stdout; stderr must be empty."""
+    """Return a function that parses stdout as JSON lines and asserts that stderr is empty."""
 
     def read() -> Any:
         out, err = capsys.readouterr()

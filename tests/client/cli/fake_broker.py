@@ -44,13 +44,13 @@ class FakeBatch(list[FakeDelivery]):
 
 @dataclass
 class FakeBroker:
-    """One partition to a topic; every event is due at once. `failure` answers every request."""
+    """A fake with one partition per topic and no delays. If set, `failure` is raised on connect."""
 
     topics_by_name: dict[str, TopicInfo] = field(default_factory=dict)
     stored: dict[str, StoredEvent] = field(default_factory=dict)
     published: list[Event] = field(default_factory=list)
     acked: list[str] = field(default_factory=list)
-    terms: dict[str, Any] = field(default_factory=dict)
+    options: dict[str, Any] = field(default_factory=dict)
     connected_to: str = ""
     timeout_s: float = 0.0
     failure: BaseException | None = None
@@ -60,7 +60,7 @@ class FakeBroker:
         self,
         addresses: str,
         *,
-        timeout: float,  # noqa: ASYNC109 - the name is the contract's
+        timeout: float,  # noqa: ASYNC109 - matches the client API
     ) -> AsyncIterator[Client]:
         self.connected_to, self.timeout_s = addresses, timeout
         if self.failure is not None:
@@ -98,8 +98,8 @@ class FakeBroker:
     async def publish_many(
         self, topic: str, events: Sequence[Event], *, acks: str | None = None
     ) -> list[PublishResult]:
-        """All or nothing, as for the events of one partition."""
-        self.terms["acks"] = acks
+        """Store all events or none, as a real partition does."""
+        self.options["acks"] = acks
         await self.topic(topic)
         for event in events:
             known = self.stored.get(event.message_id or "")
@@ -141,17 +141,17 @@ class FakeBroker:
         topic: str,
         *,
         group: str,
-        credits: int,  # noqa: A002 - the name is the contract's
+        credits: int,  # noqa: A002 - matches the client API
         mode: str,
         start: str | int,
     ) -> AsyncIterator[FakeSubscription]:
         await self.topic(topic)
-        self.terms = {"group": group, "credits": credits, "mode": mode, "start": start}
+        self.options = {"group": group, "credits": credits, "mode": mode, "start": start}
         yield FakeSubscription(self)
 
 
 class FakeSubscription:
-    """Delivers what is stored, in batches of at most two, then waits for ever."""
+    """A subscription that yields the stored events in batches of at most two, then blocks."""
 
     def __init__(self, broker: FakeBroker) -> None:
         self._broker = broker
@@ -175,5 +175,5 @@ class FakeSubscription:
 
 
 def refusing(error: ChronosError) -> FakeBroker:
-    """A broker to which no connection can be made."""
+    """Return a broker whose `connect` raises `error`."""
     return FakeBroker(failure=error)

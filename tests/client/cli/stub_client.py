@@ -1,4 +1,4 @@
-"""The part of a client that a command uses, in the place of a whole one."""
+"""A base class for stubs that implement only the client methods that a command calls."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import cast
 from chronosdb.client import Client
 
 
-class StandIn:
-    """Whoever inherits this is the client that a command gets."""
+class StubClient:
+    """A stub whose `connect` yields the stub itself as the client."""
 
     @asynccontextmanager
     async def connect(
         self,
         _addresses: str,
         *,
-        timeout: float,  # noqa: ARG002, ASYNC109 - the name is the contract's
+        timeout: float,  # noqa: ARG002, ASYNC109 - matches the client API
     ) -> AsyncIterator[Client]:
         yield cast("Client", self)

@@ -1,4 +1,4 @@
-"""`chronos group`, `chronos dlq` and `chronos topic delete` against a client that notes what it is asked."""
+"""`chronos group`, `chronos dlq` and `chronos topic delete` against a recording stub client."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ GROUP = GroupInfo(
 
 
 @dataclass
-class Operator:
-    """The part of a client that these commands use; every call is noted."""
+class RecordingClient:
+    """A stub client that records every call."""
 
     calls: list[tuple[Any, ...]] = field(default_factory=list)
     letters: list[DeadLetter] = field(default_factory=lambda: [LETTER])
@@ -64,13 +64,13 @@ class Operator:
         self,
         addresses: str,
         *,
-        timeout: float,  # noqa: ASYNC109 - the name is the contract's
+        timeout: float,  # noqa: ASYNC109 - matches the client API
     ) -> AsyncIterator[Client]:
         assert (addresses, timeout) == ("127.0.0.1:9000", 10)
         yield cast("Client", self)
 
     @property
-    def dlq(self) -> Operator:
+    def dlq(self) -> RecordingClient:
         return self
 
     def note(self, *call: Any) -> None:
@@ -84,8 +84,8 @@ class Operator:
         self.note("group", topic, name)
         return GROUP
 
-    async def reset_group(self, topic: str, name: str, **terms: Any) -> list[GroupMove]:
-        self.note("reset", topic, name, terms)
+    async def reset_group(self, topic: str, name: str, **options: Any) -> list[GroupMove]:
+        self.note("reset", topic, name, options)
         return [GroupMove(0, 5, 0, 9)]
 
     async def delete_group(self, topic: str, name: str) -> None:
@@ -96,8 +96,8 @@ class Operator:
     async def delete_topic(self, name: str) -> None:
         self.note("delete topic", name)
 
-    async def list(self, topic: str, **terms: Any) -> AsyncIterator[DeadLetter]:
-        self.note("list", topic, terms)
+    async def list(self, topic: str, **options: Any) -> AsyncIterator[DeadLetter]:
+        self.note("list", topic, options)
         for letter in self.letters:
             yield letter
 
@@ -105,29 +105,28 @@ class Operator:
         self.note("inspect", topic, message_id)
         return next((x for x in self.letters if message_id in {x.id, x.message_id}), None)
 
-    async def redrive(self, topic: str, **terms: Any) -> int:
-        self.note("redrive", topic, terms)
+    async def redrive(self, topic: str, **options: Any) -> int:
+        self.note("redrive", topic, options)
         return len(self.letters)
 
-    async def purge(self, topic: str, **terms: Any) -> int:
-        self.note("purge", topic, terms)
+    async def purge(self, topic: str, **options: Any) -> int:
+        self.note("purge", topic, options)
         return len(self.letters)
 
 
 @pytest.fixture
-def operator() -> Operator:
-    """Somebody to ask."""
-    return Operator()
+def stub() -> RecordingClient:
+    return RecordingClient()
 
 
 @pytest.fixture
-def chronos(operator: Operator) -> Callable[..., int]:
-    """Runs `chronos` with that client."""
-    return lambda *argv: run(argv, connect=operator.connect)
+def chronos(stub: RecordingClient) -> Callable[..., int]:
+    return lambda *argv: run(argv, connect=stub.connect)
 
 
-def test_groups_as_a_table(chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]) -> None:
-    """Tab-separated in a pipe."""
+def test_group_list_prints_a_table(
+    chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert chronos("group", "list", "orders") is Exit.OK
     assert capsys.readouterr().out.splitlines() == [
         "group\tmode\tmembers\tlag\tcreated",
@@ -135,13 +134,12 @@ def test_groups_as_a_table(chronos: Callable[..., int], capsys: pytest.CaptureFi
     ]
 
 
-def test_a_group_for_people_and_for_programs(
+def test_group_show_as_text_and_json(
     chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its lag in events and in time, partitions, members."""
     assert chronos("group", "show", "orders", "billing") is Exit.OK
     shown = capsys.readouterr().out
-    assert "lag           3 events, the first due 1m 30s ago\n" in shown
+    assert "lag           3 events, the oldest due 1m 30s ago\n" in shown
     assert "0\t5\t9\t3\t1m 30s\t1\t1\n" in shown
     assert "4\tworker-1\t0,1\t1\t250\n" in shown
     assert chronos("group", "show", "orders", "billing", "--json") is Exit.OK
@@ -151,10 +149,9 @@ def test_a_group_for_people_and_for_programs(
     assert found["members"][0]["client"] == "worker-1"
 
 
-def test_resetting_a_group(
-    chronos: Callable[..., int], operator: Operator, capsys: pytest.CaptureFixture[str]
+def test_group_reset_options(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """To a word or to a time; a dry run says that it was one."""
     assert chronos("group", "reset", "orders", "billing", "--to", "earliest", "--dry-run") == 0
     out, err = capsys.readouterr()
     assert out.splitlines()[1] == "0\t5\t0\t9"
@@ -162,7 +159,7 @@ def test_resetting_a_group(
     assert chronos("group", "reset", "orders", "billing", "--to", str(NOW_MS), "--force") == 0
     dry = {"to": "earliest", "dry_run": True, "force": False}
     forced = {"to": NOW_MS, "dry_run": False, "force": True}
-    assert operator.calls == [
+    assert stub.calls == [
         ("reset", "orders", "billing", dry),
         ("reset", "orders", "billing", forced),
     ]
@@ -171,7 +168,7 @@ def test_resetting_a_group(
 
 
 class Terminal(io.StringIO):
-    """Somebody who answers questions."""
+    """A stdin that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -186,82 +183,78 @@ class Terminal(io.StringIO):
     ],
     ids=" ".join,
 )
-def test_nothing_is_deleted_without_a_yes(
+def test_deletion_requires_confirmation(
     chronos: Callable[..., int],
-    operator: Operator,
+    stub: RecordingClient,
     monkeypatch: pytest.MonkeyPatch,
     words: tuple[str, ...],
 ) -> None:
-    """A person is asked; a script must say it."""
     monkeypatch.setattr("sys.stdin", io.StringIO())
     assert chronos(*words) is Exit.USAGE
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
     assert chronos(*words) is Exit.INTERRUPTED
-    assert operator.calls == []
+    assert stub.calls == []
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
     assert chronos(*words) is Exit.OK
     assert chronos(*words, "--yes") is Exit.OK
-    assert len(operator.calls) == 2
+    assert len(stub.calls) == 2
 
 
 def test_a_group_in_use_is_a_conflict(
     chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Exit code 5, and what to do."""
     assert chronos("group", "delete", "orders", "busy", "--yes") is Exit.CONFLICT
     assert "stop them first" in capsys.readouterr().err
 
 
-def test_dead_letters_one_on_a_line(
-    chronos: Callable[..., int], operator: Operator, capsys: pytest.CaptureFixture[str]
+def test_dlq_list_prints_one_escaped_line_per_letter(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A reason cannot break out of its line; JSON has everything."""
     assert chronos("dlq", "list", "orders", "--group", "billing", "--limit", "5") is Exit.OK
     out, err = capsys.readouterr()
     assert out == (
         "2030-03-17T17:47:40.000Z  pay-42  group=billing  5 attempts: no such\\naccount\n"
     )
     assert err == "1 dead letter\n"
-    assert operator.calls == [("list", "orders", {"group": "billing", "limit": 5})]
+    assert stub.calls == [("list", "orders", {"group": "billing", "limit": 5})]
     chronos("dlq", "list", "orders", "--json")
     found = json.loads(capsys.readouterr().out)
     assert (found["id"], found["message_id"], found["attempts"]) == ("dlq-1", "pay-42", 5)
     assert (found["payload_b64"], found["key"], found["meta"]) == ("/w==", "u7", {"k": "v"})
 
 
-def test_one_dead_letter(chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]) -> None:
-    """By either id; another is not found."""
+def test_dlq_show_finds_a_letter_by_message_id(
+    chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert chronos("dlq", "show", "orders", "pay-42") is Exit.OK
-    assert "given up     2030-03-17T17:47:40.000Z by group billing\n" in capsys.readouterr().out
+    assert "failed       2030-03-17T17:47:40.000Z in group billing\n" in capsys.readouterr().out
     assert chronos("dlq", "show", "orders", "pay-43") is Exit.NOT_FOUND
     assert "pay-43" in capsys.readouterr().err
 
 
-def test_letters_are_redriven_as_chosen(
-    chronos: Callable[..., int], operator: Operator, capsys: pytest.CaptureFixture[str]
+def test_dlq_redrive_selects_by_id_group_or_all(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """By id, by group, or all; not by mistake."""
     assert chronos("dlq", "redrive", "orders", "a", "b", "--rate", "10") is Exit.OK
     assert chronos("dlq", "redrive", "orders", "--group", "billing", "--json") is Exit.OK
     assert chronos("dlq", "redrive", "orders", "--all") is Exit.OK
     out = capsys.readouterr().out.splitlines()
     assert out[0] == out[2] == "redriven 1 dead letter"
     assert json.loads(out[1]) == {"topic": "orders", "redriven": 1}
-    terms = [call[2] for call in operator.calls]
-    assert terms == [
+    options = [call[2] for call in stub.calls]
+    assert options == [
         {"ids": ("a", "b"), "group": None, "rate": 10.0},
         {"ids": None, "group": "billing", "rate": None},
         {"ids": None, "group": None, "rate": None},
     ]
     assert chronos("dlq", "redrive", "orders") is Exit.USAGE
-    operator.letters.clear()
+    stub.letters.clear()
     assert chronos("dlq", "redrive", "orders", "a") is Exit.NOT_FOUND
 
 
-def test_letters_are_purged_as_chosen(chronos: Callable[..., int], operator: Operator) -> None:
-    """A time will do; without any choice it is wrong usage."""
+def test_dlq_purge_requires_a_selection(chronos: Callable[..., int], stub: RecordingClient) -> None:
     assert chronos("dlq", "purge", "orders", "--before", str(NOW_MS), "--yes") is Exit.OK
-    assert operator.calls == [("purge", "orders", {"ids": None, "group": None, "before": NOW_MS})]
+    assert stub.calls == [("purge", "orders", {"ids": None, "group": None, "before": NOW_MS})]
     assert chronos("dlq", "purge", "orders", "--yes") is Exit.USAGE
 
 
@@ -277,6 +270,5 @@ def test_letters_are_purged_as_chosen(chronos: Callable[..., int], operator: Ope
         (187_200_000, "2d 4h"),
     ],
 )
-def test_ages_are_for_people(ms: int, text: str) -> None:
-    """Two units at most."""
+def test_format_age_uses_at_most_two_units(ms: int, text: str) -> None:
     assert format_age(ms) == text

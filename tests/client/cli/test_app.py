@@ -1,4 +1,4 @@
-"""The command as a whole: finding sub-commands, and ending well as a real process."""
+"""Command lookup, and the exit behaviour of the `chronos` process."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import sys
 from importlib.metadata import EntryPoint
 from pathlib import Path
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -23,25 +24,24 @@ CHRONOS = str(Path(sys.executable).parent / "chronos")
 
 
 def test_help_lists_commands_of_every_package(capsys: pytest.CaptureFixture[str]) -> None:
-    """Built-in commands and those that the node registers stand side by side."""
     assert run(["--help"]) == Exit.OK
     out = capsys.readouterr().out
     for name in ("topic", "publish", "consume", "get", "completion", "log"):
         assert f"\n  {name} " in out
 
 
-def test_no_command_means_help(capsys: pytest.CaptureFixture[str]) -> None:
-    """`chronos` alone shows what there is; a group alone is wrong usage."""
+def test_no_arguments_print_help_but_a_group_needs_a_subcommand(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert run([]) == Exit.OK
     assert "Commands:" in capsys.readouterr().out
     assert run(["topic"]) == Exit.USAGE
-    assert capsys.readouterr().err == 'error: Missing command. "chronos topic --help" tells more.\n'
+    assert capsys.readouterr().err == 'error: Missing command. See "chronos topic --help".\n'
 
 
-def test_a_command_that_cannot_be_loaded_spoils_no_other(
+def test_a_broken_plugin_does_not_affect_other_commands(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It is listed as not available, and says why when called."""
     broken = EntryPoint("broken", "chronosdb.no_such_module:x", "chronosdb.commands")
     monkeypatch.setattr(app, "entry_points", lambda **_: [broken])
     assert run(["--help"]) == Exit.OK
@@ -50,29 +50,36 @@ def test_a_command_that_cannot_be_loaded_spoils_no_other(
     assert 'error: "broken" is not available here: No module' in capsys.readouterr().err
 
 
-def test_an_unknown_command_is_wrong_usage(capsys: pytest.CaptureFixture[str]) -> None:
-    """Exit code 2, with the way to the list."""
+def test_every_visible_option_has_help() -> None:
+    commands = [chronos]
+    while commands:
+        command = commands.pop()
+        options = [p for p in command.params if isinstance(p, click.Option) and not p.hidden]
+        assert [p.name for p in options if not p.help] == [], command.name
+        if isinstance(command, click.Group):
+            ctx = click.Context(command)
+            commands += [command.get_command(ctx, name) for name in command.list_commands(ctx)]
+
+
+def test_an_unknown_command_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["topics"]) is Exit.USAGE
     assert capsys.readouterr().err.startswith("error: No such command 'topics'.")
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion_scripts(shell: str) -> None:
-    """Each shell gets a script that calls chronos back."""
     result = CliRunner().invoke(chronos, ["completion", shell])
     assert result.exit_code == 0
     assert "_CHRONOS_COMPLETE" in result.stdout
 
 
-def test_the_node_leaves_our_variables_alone() -> None:
-    """Every variable that a shared option reads is one that chronos-node does not take for its own."""
+def test_the_node_ignores_cli_environment_variables() -> None:
     ours = {str(param.envvar) for param in chronos.params if param.envvar}
     assert ours == COMMAND_VARIABLES - {"CHRONOS_CONFIG"}
 
 
 @pytest.mark.slow
-def test_a_real_process_without_a_node() -> None:
-    """One line on stderr, exit code 4, no traceback."""
+def test_an_unreachable_node_prints_one_error_line() -> None:
     argv = [CHRONOS, "--server", "127.0.0.1:1", "--timeout", "0.2", "topic", "list"]
     done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30)
     assert done.returncode in (Exit.UNREACHABLE, Exit.TRY_AGAIN)
@@ -83,7 +90,6 @@ def test_a_real_process_without_a_node() -> None:
 
 @pytest.mark.slow
 def test_a_closed_pipe_is_silent() -> None:
-    """Whoever reads our output may go away at any time."""
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "wb") as closed:
@@ -99,23 +105,23 @@ def test_a_closed_pipe_is_silent() -> None:
     [
         (">&-", ("--help",), Exit.OK, ""),
         ("2>&-", ("completion", "fish"), Exit.OK, ""),
-        ("<&-", ("topic", "delete", "orders"), Exit.USAGE, "Nobody can be asked here"),
+        ("<&-", ("topic", "delete", "orders"), Exit.USAGE, "stdin is not a terminal"),
     ],
 )
-def test_streams_may_be_closed(closed: str, argv: tuple[str, ...], code: Exit, says: str) -> None:
-    """Whoever wants to hear nothing has the command done all the same."""
+def test_commands_run_with_closed_standard_streams(
+    closed: str, argv: tuple[str, ...], code: Exit, message: str
+) -> None:
     shell = ["/bin/sh", "-c", f'exec "$@" {closed}', "sh"]
     done = subprocess.run(
         [*shell, CHRONOS, *argv], capture_output=True, text=True, check=False, timeout=30
     )
-    assert (done.returncode, says in done.stderr) == (code, True)
+    assert (done.returncode, message in done.stderr) == (code, True)
     assert "bug" not in done.stderr
 
 
-def test_an_interrupt_is_silent(
+def test_ctrl_c_exits_silently_with_code_130(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Ctrl-C ends a command that waits for stdin, at once and with 130."""
 
     class Interrupting(FakeBroker):
         async def topic(self, name: str) -> TopicInfo:

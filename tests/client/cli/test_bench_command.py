@@ -1,4 +1,4 @@
-"""`chronos bench`: its figures from what was received, and the command against a real node."""
+"""`chronos bench`: its statistics, and the command against an in-process node."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from tests.support.in_process import topic_broker
 Lines = Callable[..., list[str]]
 
 
-def test_a_round_is_complete_when_every_event_came_once() -> None:
-    """What comes again, and what was of a round before, is counted and changes no figure."""
+def test_a_round_counts_missing_repeated_and_early_events() -> None:
     one = Round(3, first_offset=10)
     for offset in (11, 10, 11, 9, 13):
         one.received(offset, 5)
@@ -30,8 +29,7 @@ def test_a_round_is_complete_when_every_event_came_once() -> None:
     assert (one.missing, one.early) == (0, 1)
 
 
-def test_figures_are_rates_and_the_tail_of_lateness() -> None:
-    """A thousand events: one in a hundred is 7 ms late, one of them 40."""
+def test_a_round_reports_rates_and_lateness_quantiles() -> None:
     one = Round(1000, first_offset=0, publish_s=0.5, deliver_s=2.0)
     for offset in range(1000):
         one.received(offset, 40 if offset == 999 else 7 if offset >= 989 else 1)
@@ -45,14 +43,14 @@ def test_figures_are_rates_and_the_tail_of_lateness() -> None:
     }
 
 
-def test_rounds_are_summed_up_by_their_median() -> None:
+def test_spread_is_median_and_range() -> None:
     rounds = [{"a": 3.0}, {"a": 1.0}, {"a": 9.0}]
     assert spreads(rounds) == {"a": Spread(3.0, 1.0, 9.0)}
 
 
 @asynccontextmanager
 async def connect(_addresses: str, *, timeout: float) -> AsyncIterator[Client]:  # noqa: ASYNC109
-    """A client of a node that has a topic "t"; at the end every topic is named on stdout."""
+    """Connect to a node with a topic "t", and print all topic names on exit."""
     assert timeout
     async with topic_broker(MockClock()) as (node, _), node.library(timeout_s=60) as db:
         yield db
@@ -62,7 +60,7 @@ async def connect(_addresses: str, *, timeout: float) -> AsyncIterator[Client]: 
 
 @pytest.fixture
 def bench(capsys: pytest.CaptureFixture[str]) -> Lines:
-    """Runs `chronos bench` with few events; the lines that it prints."""
+    """Return a function that runs a small `chronos bench` and returns its output lines."""
 
     def call(*words: str, code: Exit = Exit.OK) -> list[str]:
         assert run(["bench", "--events", "25", "--batch", "10", *words], connect=connect) is code
@@ -72,24 +70,27 @@ def bench(capsys: pytest.CaptureFixture[str]) -> Lines:
     return call
 
 
-def test_a_bench_says_how_fast_and_leaves_nothing_behind(bench: Lines) -> None:
-    """Every round has every figure; its topic is gone."""
+def test_bench_reports_json_and_deletes_its_topic(bench: Lines) -> None:
     topics, line = bench("--json", "--rounds", "2", "--size", "3")
     assert topics == "topics: t"
-    told = json.loads(line)
-    assert (told["events"], told["size"], told["repeated"], told["early"]) == (25, 3, 0, 0)
-    assert len(told["rounds"]) == 2
-    for one in (*told["rounds"], told["median"], told["lowest"], told["highest"]):
-        assert one.keys() == told["rounds"][0].keys()
+    reported = json.loads(line)
+    assert (reported["events"], reported["size"], reported["repeated"], reported["early"]) == (
+        25,
+        3,
+        0,
+        0,
+    )
+    assert len(reported["rounds"]) == 2
+    for one in (*reported["rounds"], reported["median"], reported["lowest"], reported["highest"]):
+        assert one.keys() == reported["rounds"][0].keys()
         assert min(one["published_per_s"], one["delivered_per_s"]) > 0
         assert 0 <= one["lateness_p50_ms"] <= one["lateness_max_ms"]
 
 
-def test_a_bench_for_people(bench: Lines) -> None:
-    """A line about the load, and a table; the topic stays if it is to be kept."""
+def test_bench_prints_a_table_and_can_keep_its_topic(bench: Lines) -> None:
     topics, load, *table = bench("--keep", "--topic", "mine", "--delay", "20ms", "--size", "0")
     assert topics == "topics: mine t"
-    assert load == ("3 rounds: 25 events of 0 B, 10 to a publish, due 20ms later; none early")
+    assert load == ("3 rounds: 25 events of 0 B, 10 per request, due 20ms later; none early")
     assert [row.split("\t")[0] for row in table] == [
         "figure",
         "published per s",
@@ -101,19 +102,18 @@ def test_a_bench_for_people(bench: Lines) -> None:
     ]
 
 
-def test_a_bench_does_not_touch_a_topic_that_exists(bench: Lines) -> None:
-    """It refuses, and does not delete it."""
+def test_bench_rejects_an_existing_topic(bench: Lines) -> None:
     assert bench("--topic", "t", code=Exit.CONFLICT) == [
-        'error: topic "t" exists; name one that does not, or none'
+        'error: topic "t" already exists; choose another --topic'
     ]
 
 
-async def test_an_event_that_does_not_come_ends_the_bench(clock: MockClock) -> None:
-    """Here somebody else of its group takes them and does nothing."""
+async def test_bench_fails_on_a_missing_event(clock: MockClock) -> None:
+    """Another group member receives the events and never acks them."""
     async with topic_broker(clock) as (node, thief), node.library(timeout_s=600) as db:
         await thief.subscribe("bench", mode="ordered", credit=1000)
         load = Load(events=5, payload=b"", batch=5, delay_ms=0, rounds=1)
         bench = Bench(db, "t", load, lambda _nbytes, _word: None)
         with pytest.raises(ExceptionGroup) as failed:
             await bench.run()
-        assert failed.group_contains(Failure, match="5 events did not come")
+        assert failed.group_contains(Failure, match="5 events did not arrive")

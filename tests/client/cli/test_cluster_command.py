@@ -1,4 +1,4 @@
-"""`chronos cluster` against a client that notes what it is asked, and the files of `cluster init`."""
+"""`chronos cluster` against a recording stub client, and the files that `cluster init` writes."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from chronosdb.client.cli.exits import Exit
 from chronosdb.node.configuration.config import Config, load_config
 from chronosdb.wire.messages import ClusterState, CopyState, NodeState, PartitionState
 from chronosdb.wire.problems import ProblemKind
-from tests.client.cli.stub_client import StandIn
+from tests.client.cli.stub_client import StubClient
 
 CONFIGS = Path(__file__).parents[3] / "configs" / "cluster"
 THREE = "n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001"
 
 
 def node(name: str, **facts: Any) -> NodeState:
-    """A healthy node, but for `facts`."""
+    """Build a healthy node's state, with overrides."""
     usual: dict[str, Any] = {
         "address": f"{name}:9000",
         "peer_address": f"{name}:9001",
@@ -45,7 +45,7 @@ def node(name: str, **facts: Any) -> NodeState:
 
 
 HEALTHY = ClusterState("blue", "n1", "n2", [node("n1"), node("n2"), node("n3")], 6, 0, 0, 0)
-HURT = ClusterState(
+DEGRADED = ClusterState(
     "blue",
     "n1",
     "",
@@ -55,7 +55,7 @@ HURT = ClusterState(
     4,
     2,
 )
-COPIES = [
+PARTITIONS = [
     PartitionState(0, "n1", 3, [CopyState("n1", True, False, 0), CopyState("n2", True, False, 0)]),
     PartitionState(
         1,
@@ -68,21 +68,21 @@ COPIES = [
         ],
     ),
 ]
-ALONE = ClusterState("c", "n1", "n1", [node("n1", peer_address="")], 2, 0, 0, 0)
+STANDALONE = ClusterState("c", "n1", "n1", [node("n1", peer_address="")], 2, 0, 0, 0)
 
 
 @dataclass
-class Operator(StandIn):
-    """The part of a client that these commands use; every call is noted."""
+class RecordingClient(StubClient):
+    """A stub client that records every call."""
 
     state: ClusterState = HEALTHY
-    copies: list[PartitionState] = field(default_factory=lambda: COPIES)
-    #: How many partitions are left to move, each time somebody asks.
+    copies: list[PartitionState] = field(default_factory=lambda: PARTITIONS)
+    #: The number of partitions left to move, one value per poll.
     left: list[int] = field(default_factory=list)
     calls: list[tuple[Any, ...]] = field(default_factory=list)
 
     @property
-    def cluster(self) -> Operator:
+    def cluster(self) -> RecordingClient:
         return self
 
     def next_left(self, *call: Any) -> int:
@@ -111,8 +111,8 @@ class Operator(StandIn):
     async def remove(self, name: str, *, force: bool) -> int:
         return self.next_left("remove", name, force)
 
-    async def transfer(self, to: str, **terms: Any) -> None:
-        self.calls.append(("transfer", to, terms))
+    async def transfer(self, to: str, **options: Any) -> None:
+        self.calls.append(("transfer", to, options))
 
     async def rebalance(self, *, cancel: bool) -> int:
         return self.next_left("rebalance", cancel)
@@ -123,60 +123,54 @@ class Operator(StandIn):
 
 
 @pytest.fixture
-def operator(monkeypatch: pytest.MonkeyPatch) -> Operator:
-    """Somebody to ask, again and again without a pause."""
-    monkeypatch.setattr(commands, "_LOOK_S", 0)
-    return Operator()
+def stub(monkeypatch: pytest.MonkeyPatch) -> RecordingClient:
+    monkeypatch.setattr(commands, "_POLL_S", 0)
+    return RecordingClient()
 
 
 @pytest.fixture
-def chronos(operator: Operator) -> Callable[..., int]:
-    """Runs `chronos cluster` with that client."""
-    return lambda *argv: run(["cluster", *argv], connect=operator.connect)
+def chronos(stub: RecordingClient) -> Callable[..., int]:
+    return lambda *argv: run(["cluster", *argv], connect=stub.connect)
 
 
 Capture = pytest.CaptureFixture[str]
 
 
-def test_a_healthy_cluster_is_one_line_and_a_table(
-    chronos: Callable[..., int], capsys: Capture
-) -> None:
-    """Tab-separated in a pipe."""
+def test_status_of_a_healthy_cluster(chronos: Callable[..., int], capsys: Capture) -> None:
     assert chronos("status") is Exit.OK
     assert capsys.readouterr().out.splitlines() == [
-        "cluster       blue, as n1 knows it",
+        "cluster       blue, as reported by n1",
         "metadata      led by n2; voters n1, n2, n3",
         "partitions    6: all led, all in sync",
         "",
-        "node\tstate\theard\tclock\tleads\tholds\track\tclients\tpeers",
-        "n1\talive, votes\t120ms ago\t+3ms\t2\t6\t\tn1:9000\tn1:9001",
-        "n2\talive, leads the metadata\t120ms ago\t+3ms\t2\t6\t\tn2:9000\tn2:9001",
-        "n3\talive, votes\t120ms ago\t+3ms\t2\t6\t\tn3:9000\tn3:9001",
+        "node\tstate\theartbeat\tclock\tleads\treplicas\track\tclients\tpeers",
+        "n1\talive, voter\t120ms ago\t+3ms\t2\t6\t\tn1:9000\tn1:9001",
+        "n2\talive, Raft leader\t120ms ago\t+3ms\t2\t6\t\tn2:9000\tn2:9001",
+        "n3\talive, voter\t120ms ago\t+3ms\t2\t6\t\tn3:9000\tn3:9001",
     ]
 
 
-def test_what_is_wrong_is_said(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_status_of_a_degraded_cluster(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """In words, and by node and copy."""
-    operator.state = HURT
+    stub.state = DEGRADED
     assert chronos("status", "--topic", "t") is Exit.OK
     lines = capsys.readouterr().out.splitlines()
     assert lines[1] == "metadata      without a leader; voters n1, n2"
     assert lines[2] == (
-        "partitions    1,200: 1 without a leader, 4 with too few copies in sync, 2 on the move"
+        "partitions    1,200: 1 without a leader, 4 with too few replicas in sync, 2 on the move"
     )
-    assert lines[6] == "n2\tfenced, silent, votes\t\t\t0\t6\t\tn2:9000\tn2:9001"
+    assert lines[6] == "n2\tfenced, unreachable, voter\t\t\t0\t6\t\tn2:9000\tn2:9001"
     assert lines[9:] == [
         "0\tn1\t3\tn1, n2",
-        "1\tnobody\t4\tn1 (not in sync), n2 (not in sync, leaving, 2.0 KiB behind), n3",
+        "1\tnone\t4\tn1 (not in sync), n2 (not in sync, leaving, 2.0 KiB behind), n3",
     ]
 
 
 SINGLE = ProblemKind.SINGLE_REPLICA.problem("add replicas", topic="t")
 
 
-@pytest.mark.parametrize("state", [HEALTHY, ALONE], ids=["cluster", "standalone"])
+@pytest.mark.parametrize("state", [HEALTHY, STANDALONE], ids=["cluster", "standalone"])
 @pytest.mark.parametrize(
     ("problems", "flags", "code"),
     [
@@ -192,24 +186,23 @@ SINGLE = ProblemKind.SINGLE_REPLICA.problem("add replicas", topic="t")
     ],
 )
 def test_problems_are_shown_and_fail_the_check(
-    chronos, operator, capsys, *, state, problems, flags, code
+    chronos, stub, capsys, *, state, problems, flags, code
 ):
-    operator.state = replace(state, problems=problems)
+    stub.state = replace(state, problems=problems)
     assert chronos("status", *flags.split()) is code
     assert ("add replicas" in capsys.readouterr().out) == bool(problems)
 
 
-def test_stale_counts_are_not_shown_as_health(chronos, operator, capsys):
-    operator.state = replace(HEALTHY, nodes=HURT.nodes)
+def test_stale_counts_are_not_shown_as_health(chronos, stub, capsys):
+    stub.state = replace(HEALTHY, nodes=DEGRADED.nodes)
     chronos("status")
     assert "6: unknown, there is no majority" in capsys.readouterr().out
 
 
-def test_a_program_gets_all_of_it(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_status_json_includes_nodes_and_replicas(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """Nested as it is."""
-    operator.state = HURT
+    stub.state = DEGRADED
     assert chronos("status", "--topic", "t", "--json") is Exit.OK
     found = json.loads(capsys.readouterr().out)
     assert (found["cluster_id"], found["behind"]) == ("blue", 4)
@@ -222,28 +215,26 @@ def test_a_program_gets_all_of_it(
     }
 
 
-def test_a_node_alone_tells_how_it_does(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_status_of_a_standalone_node(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """There are no copies to speak of."""
-    operator.state = ALONE
+    stub.state = STANDALONE
     assert chronos("status") is Exit.OK
     assert "up            1m 30s" in capsys.readouterr().out
 
 
-def test_an_added_node_is_told_what_to_start_with(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_add_prints_a_valid_configuration(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """Lines for its configuration file, to which only paths are added; the rest to stderr."""
     assert chronos("add", "n4=10.0.0.4:9001", "--rack", "r2") is Exit.OK
-    assert operator.calls == [("add", "n4", "10.0.0.4:9001", "r2")]
-    said = capsys.readouterr()
-    text = said.out + 'data_dir = "/d"\ncluster_secret_file = "/s"\n'
+    assert stub.calls == [("add", "n4", "10.0.0.4:9001", "r2")]
+    captured = capsys.readouterr()
+    text = captured.out + 'data_dir = "/d"\ncluster_secret_file = "/s"\n'
     config = load_config(["--config", "x"], {}, lambda _: text.encode())
     assert (config.node_id, config.cluster_name) == ("n4", "blue")
     assert [name for name, _ in config.join] == ["n1", "n2", "n3"]
     assert (str(config.peer_listen), str(config.listen)) == ("10.0.0.4:9001", "10.0.0.4:9000")
-    assert "node n4 is admitted" in said.err
+    assert "added node n4" in captured.err
 
 
 @pytest.mark.parametrize(
@@ -258,122 +249,113 @@ def test_an_added_node_is_told_what_to_start_with(
         (["rebalance", "--cancel"], [0], [("rebalance", True)]),
     ],
 )
-def test_what_moves_data_is_waited_for(
+def test_reassignments_are_polled_until_done(
     chronos: Callable[..., int],
-    operator: Operator,
+    stub: RecordingClient,
     capsys: Capture,
     *,
     argv: list[str],
     left: list[int],
     calls: list[tuple[Any, ...]],
 ) -> None:
-    """By asking again until nothing is left."""
-    operator.left = list(left)
+    stub.left = list(left)
     assert chronos(*argv) is Exit.OK
-    assert operator.calls == calls
+    assert stub.calls == calls
     assert capsys.readouterr().out == "done\n"
 
 
-def test_nobody_has_to_wait(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_no_wait_reports_the_remaining_partitions(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """What is left is said, and where to look."""
-    operator.left = [2]
+    stub.left = [2]
     assert chronos("drain", "n3", "--no-wait") is Exit.OK
     assert capsys.readouterr().out.startswith("2 partitions to move; `chronos cluster status`")
-    operator.left = [2]
+    stub.left = [2]
     assert chronos("remove", "n3", "--yes", "--no-wait", "--json") is Exit.OK
     assert json.loads(capsys.readouterr().out) == {"node": "n3", "left": 2}
 
 
-def test_a_topic_has_its_copies_when_all_are_in_sync(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_set_replication_waits_for_the_exact_in_sync_count(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """Not before; and none too many."""
-    operator.copies = [COPIES[0]]
+    stub.copies = [PARTITIONS[0]]
     assert chronos("set-replication", "t", "2") is Exit.OK
-    assert operator.calls == [("set_replication", "t", 2), ("topic", "t")]
-    operator.copies = COPIES
+    assert stub.calls == [("set_replication", "t", 2), ("topic", "t")]
+    stub.copies = PARTITIONS
     assert chronos("set-replication", "t", "2", "--no-wait") is Exit.OK
     assert capsys.readouterr().out.splitlines()[1].startswith("1 partition to move")
 
 
-def test_leadership_is_transferred(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_transfer_of_raft_and_partition_leadership(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """Of the metadata, of a partition; and at the price of data, if that is said."""
     assert chronos("transfer", "n2") is Exit.OK
     assert chronos("transfer", "n2", "--topic", "t", "--partition", "3") is Exit.OK
     assert chronos("transfer", "n2", "--topic", "t", "--unclean", "--yes") is Exit.OK
-    terms: dict[str, Any] = {"topic": "t", "partition": 0, "unclean": False}
-    assert operator.calls == [
-        ("transfer", "n2", {**terms, "topic": None}),
-        ("transfer", "n2", {**terms, "partition": 3}),
-        ("transfer", "n2", {**terms, "unclean": True}),
+    options: dict[str, Any] = {"topic": "t", "partition": 0, "unclean": False}
+    assert stub.calls == [
+        ("transfer", "n2", {**options, "topic": None}),
+        ("transfer", "n2", {**options, "partition": 3}),
+        ("transfer", "n2", {**options, "unclean": True}),
     ]
     assert capsys.readouterr().out.splitlines() == [
-        "n2 is to lead the metadata",
-        "n2 is to lead t/3",
-        "n2 is to lead t/0",
+        "transferring leadership of the metadata to n2",
+        "transferring leadership of t/3 to n2",
+        "transferring leadership of t/0 to n2",
     ]
 
 
-def test_a_node_without_a_vote_is_not_waited_for(
-    chronos: Callable[..., int], operator: Operator, capsys: Capture
+def test_transfer_rejects_non_voters_and_unknown_nodes(
+    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
 ) -> None:
-    """Nor is one that nobody knows, as by a slip in its name."""
-    operator.state = ClusterState(
-        "c", "n1", "n1", [node("n1"), node("n4", votes=False)], 2, 0, 0, 0
-    )
+    stub.state = ClusterState("c", "n1", "n1", [node("n1"), node("n4", votes=False)], 2, 0, 0, 0)
     for name in ("n4", "n9"):
         assert chronos("transfer", name) is Exit.USAGE
-        assert f"{name} does not vote on the metadata; n1 do" in capsys.readouterr().err
-    assert not operator.calls
+        assert f"{name} is not a Raft voter; choose one of n1" in capsys.readouterr().err
+    assert not stub.calls
 
 
 @pytest.mark.parametrize(
     ("argv", "says"),
     [
-        (["remove", "n3"], "Remove node n3 for good? Nobody can be asked here: say --yes."),
-        (["remove", "n3", "--force"], "giving up what only it has"),
-        (["transfer", "n2", "--topic", "t", "--unclean"], "Lose what n2 lacks of t/0 for good?"),
-        (["transfer", "n2", "--unclean"], "say which with --topic"),
+        (["remove", "n3"], "Permanently remove node n3? Cannot prompt"),
+        (["remove", "n3", "--force"], "lose all data that has no other replica"),
+        (["transfer", "n2", "--topic", "t", "--unclean"], "lose the records of t/0 that n2 lacks?"),
+        (["transfer", "n2", "--unclean"], "requires --topic"),
         (["add", "n4"], '"n4" is not NAME=HOST:PORT'),
-        (["add", "n4=10.0.0.4"], "give the port for peers, such as 10.0.0.4:9001"),
+        (["add", "n4=10.0.0.4"], "needs a peer port, such as 10.0.0.4:9001"),
         (["add", "n4=a b:1"], "is not the address of a node"),
         (["init", "n1=a:9001,n1=b:9001", "--out", "x"], 'node "n1" is given twice'),
         (["init", "n1=a:9001,n2=a:9001", "--out", "x"], "two nodes have the same address"),
-        (["init", "n1=a:9001,n2=a:9002", "--out", "x"], "one port below its peers"),
+        (["init", "n1=a:9001,n2=a:9002", "--out", "x"], "is another node's peer port"),
         (["init", "n1=a:9001", "--out", "x", "--name", "my cluster"], "'my cluster' is not a name"),
         (["init", ",", "--out", "x"], "give the nodes, such as"),
         (
             ["init", ",".join(f"n{n}=a:{n}" for n in range(2, 10)), "--out", "x"],
-            "8 nodes; begin with 3 or 5",
+            "8 nodes are too many",
         ),
     ],
 )
-def test_what_is_dangerous_or_wrong_is_not_done(
+def test_invalid_or_unconfirmed_commands_send_no_request(
     chronos: Callable[..., int],
-    operator: Operator,
+    stub: RecordingClient,
     capsys: Capture,
     *,
     argv: list[str],
-    says: str,
+    message: str,
 ) -> None:
-    """Before anything is sent."""
     assert chronos(*argv) is Exit.USAGE
-    assert says in capsys.readouterr().err
-    assert operator.calls == []
+    assert message in capsys.readouterr().err
+    assert stub.calls == []
 
 
 def loaded(path: Path) -> Config:
     return load_config(["--config", str(path)], {}, lambda name: Path(name).read_bytes())
 
 
-def test_init_writes_what_nodes_start_with(
+def test_init_writes_valid_configs_and_a_private_secret(
     chronos: Callable[..., int], capsys: Capture, tmp_path: Path
 ) -> None:
-    """A file for each node, and one secret for all, which nobody else can read."""
     out = tmp_path / "cluster"
     assert chronos("init", THREE, "--out", str(out), "--name", "blue", "--json") is Exit.OK
     found = json.loads(capsys.readouterr().out)
@@ -395,21 +377,19 @@ def test_init_writes_what_nodes_start_with(
 def test_init_overwrites_nothing(
     chronos: Callable[..., int], capsys: Capture, tmp_path: Path
 ) -> None:
-    """Least of all a secret that a cluster uses."""
     assert chronos("init", THREE, "--out", str(tmp_path)) is Exit.OK
     assert "copy the secret and NODE.toml to" in capsys.readouterr().err
     secret = (tmp_path / "secret").read_text()
     (tmp_path / "n1.toml").unlink()
     assert chronos("init", THREE, "--out", str(tmp_path)) is Exit.ERROR
-    assert "exists already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
     assert (tmp_path / "secret").read_text() == secret
     assert not (tmp_path / "n1.toml").exists()
 
 
-def test_nodes_on_one_machine_have_ports_of_their_own(
+def test_loopback_nodes_get_distinct_ports_and_directories(
     chronos: Callable[..., int], capsys: Capture, tmp_path: Path
 ) -> None:
-    """Also one that comes later. And they need no assent, for nobody else can reach them."""
     nodes = "n1=127.0.0.1:9001,n2=127.0.0.1:9011,n3=127.0.0.1:9021"
     assert chronos("init", nodes, "--out", str(tmp_path)) is Exit.OK
     capsys.readouterr()
@@ -422,8 +402,7 @@ def test_nodes_on_one_machine_have_ports_of_their_own(
     assert not any(config.insecure_i_know for config in configs)
 
 
-def test_the_shipped_files_are_what_init_writes() -> None:
-    """configs/cluster/ shows them, for three machines, so it cannot go stale."""
+def test_example_configs_match_init_output() -> None:
     plan = Plan("production", parse_nodes(THREE), "/etc/chronosdb", "/var/lib/chronosdb")
     for one in plan.nodes:
         assert (CONFIGS / f"{one.name}.toml").read_text() == node_file(plan, one)

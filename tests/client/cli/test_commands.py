@@ -1,4 +1,4 @@
-"""Each command against a broker in memory: what it asks, what it prints, how it ends."""
+"""The requests, output and exit codes of the basic commands, against a fake broker."""
 
 from __future__ import annotations
 
@@ -21,27 +21,25 @@ Run = Callable[..., int]
 # ---- topic -----------------------------------------------------------------------------------------
 
 
-def test_a_topic_may_be_replicated(chronos: Run, printed: Callable[[], Any]) -> None:
+def test_topic_create_passes_replication_options(chronos: Run, printed: Callable[[], Any]) -> None:
     safety = ("--replication", "3", "--min-insync", "2", "--acks", "all")
     assert chronos("topic", "create", "safe", *safety, "--json") is Exit.OK
     assert printed()[0]["settings"] == {"replication": 3, "min_insync": 2, "acks": "all"}
     assert chronos("topic", "create", "safe", "--acks", "most") is Exit.USAGE
 
 
-def test_a_publish_says_whose_disks(broker: FakeBroker, chronos: Run, tmp_path: Path) -> None:
-    """One event, or a file of them."""
+def test_publish_passes_the_acks_option(broker: FakeBroker, chronos: Run, tmp_path: Path) -> None:
     assert chronos("publish", "orders", "x", "--acks", "all") is Exit.OK
-    assert broker.terms["acks"] == "all"
+    assert broker.options["acks"] == "all"
     events = tmp_path / "events.jsonl"
     events.write_text('{"payload": "x"}')
     assert chronos("publish", "orders", "--file", str(events), "--acks", "leader") is Exit.OK
-    assert broker.terms["acks"] == "leader"
+    assert broker.options["acks"] == "leader"
     assert chronos("publish", "orders", "x") is Exit.OK
-    assert broker.terms["acks"] is None
+    assert broker.options["acks"] is None
 
 
-def test_a_topic_takes_settings(chronos: Run, printed: Callable[[], Any]) -> None:
-    """Each `--set` is one of them; a wrong one is wrong usage."""
+def test_topic_create_passes_settings(chronos: Run, printed: Callable[[], Any]) -> None:
     words = ("topic", "create", "slow", "--set", "max_attempts=2", "--set", "ack_timeout_ms=5m")
     assert chronos("--json", *words) is Exit.OK
     (created,) = printed()
@@ -50,7 +48,6 @@ def test_a_topic_takes_settings(chronos: Run, printed: Callable[[], Any]) -> Non
 
 
 def test_topics_are_created_listed_and_shown(chronos: Run, printed: Callable[[], Any]) -> None:
-    """What create prints, show and list print too."""
     assert chronos("--json", "topic", "create", "audit", "--partitions", "3") is Exit.OK
     (created,) = printed()
     assert (created["topic"], created["partitions"]) == ("audit", 3)
@@ -64,7 +61,6 @@ def test_topics_are_created_listed_and_shown(chronos: Run, printed: Callable[[],
 def test_a_topic_list_in_a_pipe_is_tab_separated(
     chronos: Run, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Without a terminal there is no width to fit into: nothing is cut."""
     chronos("topic", "list")
     assert capsys.readouterr().out.splitlines() == [
         "topic\tpartitions\tcreated",
@@ -72,20 +68,17 @@ def test_a_topic_list_in_a_pipe_is_tab_separated(
     ]
 
 
-def test_show_is_for_people(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    """Name, partitions and settings, one on a line."""
+def test_topic_show_prints_settings(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
     chronos("topic", "show", "orders")
     assert "max_attempts  5\n" in capsys.readouterr().out
 
 
 def test_an_unknown_topic_is_not_found(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    """Exit code 3."""
     assert chronos("topic", "show", "nope") is Exit.NOT_FOUND
     assert capsys.readouterr().err == 'error: there is no topic "nope"\n'
 
 
-def test_a_topic_that_exists_otherwise_is_a_conflict(chronos: Run) -> None:
-    """Exit code 5."""
+def test_recreating_a_topic_with_other_partitions_is_a_conflict(chronos: Run) -> None:
     assert chronos("topic", "create", "orders", "--partitions", "2") is Exit.CONFLICT
 
 
@@ -93,7 +86,6 @@ def test_a_topic_that_exists_otherwise_is_a_conflict(chronos: Run) -> None:
 
 
 def test_publish_one_event(chronos: Run, broker: FakeBroker, printed: Callable[[], Any]) -> None:
-    """Every option reaches the event."""
     options = ["--id", "pay-42", "--key", "u7", "--meta", "a=1", "--meta", "b=x=y"]
     time = ["--at", "2030-01-01T00:00:00Z"]
     assert chronos("publish", "orders", "hello", *options, *time, "--json") is Exit.OK
@@ -103,8 +95,7 @@ def test_publish_one_event(chronos: Run, broker: FakeBroker, printed: Callable[[
     assert event.schedule_ts == 1_893_456_000_000
 
 
-def test_publish_what_expires(chronos: Run, broker: FakeBroker) -> None:
-    """At a time, or so long after it is due; not both."""
+def test_publish_expiry_options(chronos: Run, broker: FakeBroker) -> None:
     chronos("publish", "orders", "x", "--at", "5", "--expires-at", "2030-01-01T00:00:00Z")
     chronos("publish", "orders", "x", "--at", "5", "--expires-after", "1.5s")
     assert [event.expires_ts for event in broker.published] == [1_893_456_000_000, 1505]
@@ -113,23 +104,20 @@ def test_publish_what_expires(chronos: Run, broker: FakeBroker) -> None:
     assert chronos("publish", "orders", "x", "--at", "5", "--expires-at", "5") is Exit.USAGE
 
 
-def test_publish_after_a_while(chronos: Run, broker: FakeBroker) -> None:
-    """--after counts from now."""
+def test_publish_after_is_relative_to_now(chronos: Run, broker: FakeBroker) -> None:
     chronos("publish", "orders", "x", "--after", "1.5s")
     assert broker.published[0].schedule_ts == NOW_MS + 1500
 
 
-def test_publishing_an_id_again_says_so(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    """A duplicate is no error, and the line tells it from the first."""
+def test_publish_reports_a_duplicate(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
     for _ in range(2):
         assert chronos("publish", "orders", "x", "--id", "a") is Exit.OK
     first, second = capsys.readouterr().out.splitlines()
     assert first == "a  partition 0  offset 0"
-    assert second == f"{first}  (duplicate: it was stored before)"
+    assert second == f"{first}  (duplicate: already stored)"
 
 
-def test_an_argument_that_is_not_utf8_stays_as_it_is(chronos: Run, broker: FakeBroker) -> None:
-    """The shell's bytes are the payload's bytes."""
+def test_a_non_utf8_payload_is_preserved(chronos: Run, broker: FakeBroker) -> None:
     chronos("publish", "orders", b"\xff\xfe".decode(errors="surrogateescape"))
     assert broker.published[0].payload == b"\xff\xfe"
 
@@ -137,26 +125,29 @@ def test_an_argument_that_is_not_utf8_stays_as_it_is(chronos: Run, broker: FakeB
 @pytest.mark.parametrize(
     ("argv", "says"),
     [
-        ([], "give a PAYLOAD, or --file FILE"),
-        (["x", "--at", "5", "--after", "5s"], "--at and --after exclude each other"),
+        ([], "pass a PAYLOAD or --file FILE"),
+        (["x", "--at", "5", "--after", "5s"], "--at and --after cannot be combined"),
         (["x", "--at", "2030-01-01T00:00:00"], "has no time zone"),
         (["x", "--after", "5"], "has no unit"),
         (["x", "--meta", "novalue"], "is not NAME=VALUE"),
-        (["x", "--file", "-"], "with --file each line says these itself: payload"),
+        (["x", "--file", "-"], "--file cannot be combined with payload"),
         (["--file", "/no/such/file"], "No such file"),
         (["x", "--ide", "a"], "--ide"),
         (["x", "--timeout", "0"], "--timeout"),
     ],
 )
-def test_wrong_usage_is_refused_before_anything_is_sent(
-    argv: list[str], says: str, chronos: Run, broker: FakeBroker, capsys: pytest.CaptureFixture[str]
+def test_publish_usage_errors_send_no_request(
+    argv: list[str],
+    message: str,
+    chronos: Run,
+    broker: FakeBroker,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Exit code 2, one line that says what is wrong and where to read on."""
     assert chronos("publish", "orders", *argv) is Exit.USAGE
     error = capsys.readouterr().err
-    assert says in error
+    assert message in error
     assert error.startswith("error: ")
-    assert error.endswith('"chronos publish --help" tells more.\n')
+    assert error.endswith(' See "chronos publish --help".\n')
     assert not broker.published
 
 
@@ -164,7 +155,6 @@ def test_wrong_usage_is_refused_before_anything_is_sent(
 
 
 def test_get_shows_an_event(chronos: Run, printed: Callable[[], Any]) -> None:
-    """Everything about it, with a base64 field for bytes that are not text."""
     chronos("publish", "orders", "hello", "--id", "a", "--key", "k", "--at", "5", "--json")
     chronos("get", "orders", "a", "--json")
     assert printed()[1] == {
@@ -182,8 +172,7 @@ def test_get_shows_an_event(chronos: Run, printed: Callable[[], Any]) -> None:
     }
 
 
-def test_get_is_for_people(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    """What others published is shown, not executed by the terminal."""
+def test_get_escapes_control_characters(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
     chronos("publish", "orders", "\x1b[2Jboo", "--id", "a", "--meta", "k=v")
     chronos("get", "orders", "a")
     out = capsys.readouterr().out
@@ -192,7 +181,6 @@ def test_get_is_for_people(chronos: Run, capsys: pytest.CaptureFixture[str]) -> 
 
 
 def test_an_unknown_id_is_not_found(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    """Exit code 3."""
     assert chronos("get", "orders", "zz") is Exit.NOT_FOUND
     assert capsys.readouterr().err == 'error: topic "orders" has no event "zz"\n'
 
@@ -202,7 +190,7 @@ def test_an_unknown_id_is_not_found(chronos: Run, capsys: pytest.CaptureFixture[
 
 @pytest.fixture
 def five(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    """Five events in the topic."""
+    """Publish five events."""
     for n in range(5):
         chronos("publish", "orders", f"p{n}", "--id", str(n), "--at", "5", "--key", "k")
     capsys.readouterr()
@@ -212,7 +200,6 @@ def five(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
 def test_consume_prints_and_acks_until_idle(
     chronos: Run, broker: FakeBroker, printed: Callable[[], Any]
 ) -> None:
-    """Every event once, then it stops because nothing more comes."""
     assert chronos("consume", "orders", "--group", "g", "--until-idle", "0.01", "--json") is Exit.OK
     events = printed()
     assert [event["payload"] for event in events] == ["p0", "p1", "p2", "p3", "p4"]
@@ -238,36 +225,35 @@ def test_consume_prints_and_acks_until_idle(
 def test_consume_stops_at_the_count(
     chronos: Run, broker: FakeBroker, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Exactly so many are printed and acked, and no more are leased."""
     assert chronos("consume", "orders", "--group", "g", "--count", "3") is Exit.OK
     assert capsys.readouterr().out.splitlines()[2] == (
         "1970-01-01T00:00:00.005Z  +2ms  0/2  2  key=k  p2"
     )
     assert broker.acked == ["0", "1", "2"]
-    assert broker.terms == {"group": "g", "credits": 3, "mode": "ordered", "start": "earliest"}
+    assert broker.options == {"group": "g", "credits": 3, "mode": "ordered", "start": "earliest"}
 
 
 @pytest.mark.usefixtures("five")
-def test_consume_can_only_look(chronos: Run, broker: FakeBroker) -> None:
-    """With --no-ack nothing is settled, and all credits are there at the start."""
+def test_consume_with_no_ack_requests_all_credits_and_acks_nothing(
+    chronos: Run, broker: FakeBroker
+) -> None:
     argv = ["consume", "orders", "--group", "g", "--no-ack", "--count", "5"]
     assert chronos(*argv, "--mode", "shared", "--start", "1970-01-01T00:00:01Z") is Exit.OK
     assert broker.acked == []
-    assert broker.terms == {"group": "g", "credits": 5, "mode": "shared", "start": 1000}
+    assert broker.options == {"group": "g", "credits": 5, "mode": "shared", "start": 1000}
 
 
 @pytest.mark.usefixtures("five")
-def test_what_stdout_did_not_take_is_not_acked(
+def test_consume_does_not_ack_unwritten_events(
     chronos: Run, broker: FakeBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`chronos consume | head -1` settles only what was written, and ends quietly."""
     monkeypatch.setattr(sys, "stdout", HalfClosed())
     assert chronos("consume", "orders", "--group", "g") is Exit.BROKEN_PIPE
     assert broker.acked == ["0", "1"]
 
 
 class HalfClosed(io.StringIO):
-    """A pipe whose reader goes away after the first two events."""
+    """A pipe that breaks after the first two events."""
 
     def write(self, text: str) -> int:
         if "p2" in text:
@@ -278,25 +264,23 @@ class HalfClosed(io.StringIO):
 @pytest.mark.parametrize(
     ("argv", "says"),
     [
-        (["--group", "g", "--follow", "--until-idle", "1"], "exclude each other"),
+        (["--group", "g", "--follow", "--until-idle", "1"], "cannot be combined"),
         (["--group", "g", "--no-ack"], "--no-ack needs --count"),
-        (["--group", "g", "--start", "noon"], "is no time"),
+        (["--group", "g", "--start", "noon"], "not a valid time"),
         ([], "--group"),
     ],
 )
-def test_consume_refuses_what_makes_no_sense(
-    argv: list[str], says: str, chronos: Run, capsys: pytest.CaptureFixture[str]
+def test_consume_usage_errors(
+    argv: list[str], message: str, chronos: Run, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Exit code 2 and the reason."""
     assert chronos("consume", "orders", *argv) is Exit.USAGE
-    assert says in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
-# ---- the way to the node -----------------------------------------------------------------------------
+# ---- connection ------------------------------------------------------------------------------------
 
 
-def test_no_node_is_exit_code_4(capsys: pytest.CaptureFixture[str]) -> None:
-    """The line says what to do."""
+def test_an_unreachable_node_exits_with_code_4(capsys: pytest.CaptureFixture[str]) -> None:
     broker = refusing(ConnectionLost("cannot connect to 127.0.0.1:9000: connection refused"))
     assert run(["topic", "list"], connect=broker.connect) is Exit.UNREACHABLE
     assert capsys.readouterr().err == (
@@ -305,15 +289,13 @@ def test_no_node_is_exit_code_4(capsys: pytest.CaptureFixture[str]) -> None:
     )
 
 
-def test_a_full_node_is_exit_code_6() -> None:
-    """A script can tell what may succeed later."""
+def test_an_overloaded_node_exits_with_code_6() -> None:
     assert run(["topic", "list"], connect=refusing(Overloaded("x")).connect) is Exit.TRY_AGAIN
 
 
-def test_the_innermost_server_wins_and_flags_win_over_variables(
+def test_the_last_server_flag_wins_and_flags_override_the_environment(
     broker: FakeBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """--server after the command, then before it, then CHRONOS_SERVER."""
     monkeypatch.setenv("CHRONOS_SERVER", "variable:1")
     monkeypatch.setenv("CHRONOS_TIMEOUT", "2.5")
     used = []

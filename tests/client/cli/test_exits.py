@@ -1,4 +1,4 @@
-"""Whatever ends a command becomes an exit code and at most one line."""
+"""The mapping from exceptions to exit codes and messages."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ from chronosdb.wire.errors import (
     ],
 )
 def test_each_error_has_its_code_and_a_message(error: Exception, code: Exit) -> None:
-    """The code is for scripts, the message for people."""
     found, message = outcome(error)
     assert found is code
     assert "x" in message
@@ -50,19 +49,16 @@ def test_each_error_has_its_code_and_a_message(error: Exception, code: Exit) -> 
         (BrokenPipeError(), Exit.BROKEN_PIPE),
     ],
 )
-def test_what_the_user_did_needs_no_words(error: BaseException, code: Exit) -> None:
-    """Ctrl-C and a closed pipe end the command without a message."""
+def test_interrupts_and_broken_pipes_print_nothing(error: BaseException, code: Exit) -> None:
     assert outcome(error) == (code, "")
 
 
-def test_task_groups_hide_nothing() -> None:
-    """An error wrapped in groups is the error; an interrupt among others is an interrupt."""
+def test_exception_groups_are_unwrapped_and_interrupts_take_priority() -> None:
     wrapped = BaseExceptionGroup("", [BaseExceptionGroup("", [NotFound("x")])])
     assert outcome(wrapped) == outcome(NotFound("x"))
     both = BaseExceptionGroup("", [NotFound("x"), KeyboardInterrupt()])
     assert outcome(both) == (Exit.INTERRUPTED, "")
 
 
-def test_a_bug_is_called_a_bug() -> None:
-    """An error that nobody expected names itself and asks for a report."""
+def test_an_unexpected_error_is_reported_as_a_bug() -> None:
     assert "please report it: ZeroDivisionError: x" in outcome(ZeroDivisionError("x"))[1]

@@ -1,4 +1,4 @@
-"""One JSON line is one event, or a sentence about what is wrong with it."""
+"""Splitting and parsing of JSON Lines input."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ def parse(**fields: Any) -> Event:
     return parse_line(json.dumps(fields).encode(), lambda: NOW_MS)
 
 
-def test_a_line_with_everything() -> None:
-    """Every field reaches the event."""
+def test_every_field_reaches_the_event() -> None:
     event = parse(payload="é", id="i", key="k", at="2030-01-01T00:00:00Z", meta={"a": 1, "b": None})
     assert event == Event(
         payload="é".encode(),
@@ -35,13 +34,11 @@ def test_a_line_with_everything() -> None:
 
 
 def test_bytes_are_base64() -> None:
-    """What is not text has a field of its own."""
     event = parse(payload_b64="/wA=", key_b64="gA==")
     assert (event.payload, event.key) == (b"\xff\x00", b"\x80")
 
 
-def test_what_json_shows_of_a_stored_event_publishes_it_again() -> None:
-    """The same id, key, times, headers and payload, whatever bytes they are; not where it lay."""
+def test_json_output_of_a_stored_event_can_be_republished() -> None:
     stored = StoredEvent(
         message_id="i",
         partition=3,
@@ -65,15 +62,13 @@ def test_what_json_shows_of_a_stored_event_publishes_it_again() -> None:
     )
 
 
-def test_times() -> None:
-    """`at` is ISO or epoch ms, `after` counts from now, neither means now."""
+def test_due_time_fields() -> None:
     assert parse(payload="", at=5).schedule_ts == 5
     assert parse(payload="", after="1.5s").schedule_ts == NOW_MS + 1500
     assert parse(payload="").schedule_ts is None
 
 
-def test_expiries() -> None:
-    """`expires_at` is a time like `at`; `expires_after` counts from the due time."""
+def test_expiry_fields() -> None:
     assert parse(payload="", at=5, expires_at=6).expires_ts == 6
     assert (
         parse(payload="", at=5, expires_at="2030-01-01T00:00:00Z").expires_ts == 1_893_456_000_000
@@ -84,8 +79,8 @@ def test_expiries() -> None:
     assert parse(payload="").expires_ts is None
 
 
-def test_only_a_given_time_is_part_of_the_identity() -> None:
-    """Publishing a line again later is the same event unless it names another time."""
+def test_only_an_absolute_time_is_part_of_the_event_identity() -> None:
+    """A line with a relative time is still a duplicate when it is republished later."""
     assert not parse(payload="", at=5).relative
     assert parse(payload="", after="1s").relative
     assert parse(payload="").relative
@@ -115,24 +110,19 @@ def test_only_a_given_time_is_part_of_the_identity() -> None:
         (b"[" * 100_000, "Expected `object`"),
     ],
 )
-def test_a_bad_line_is_refused_with_the_reason(line: bytes, says: str) -> None:
-    """The sentence names the field and what is expected there."""
-    with pytest.raises(ValueError, match=says):
+def test_a_bad_line_is_refused_with_the_reason(line: bytes, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         parse_line(line, lambda: NOW_MS)
 
 
 @given(st.binary(max_size=40))
-def test_any_bytes_give_an_event_or_a_reason(line: bytes) -> None:
-    """Nothing but ValueError comes out of a line."""
+def test_arbitrary_bytes_parse_or_raise_value_error(line: bytes) -> None:
     with suppress(ValueError):
         assert isinstance(parse_line(line, lambda: NOW_MS), Event)
 
 
 @given(st.lists(st.binary(max_size=8).map(lambda b: b.replace(b"\n", b""))), st.data())
-def test_lines_are_the_same_however_the_stream_is_cut(
-    lines: list[bytes], data: st.DataObject
-) -> None:
-    """Numbering and content do not depend on the chunks in which bytes arrive."""
+def test_lines_do_not_depend_on_chunk_boundaries(lines: list[bytes], data: st.DataObject) -> None:
     stream = b"\n".join(lines)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=5)))
     splitter = LineSplitter()
@@ -144,8 +134,7 @@ def test_lines_are_the_same_however_the_stream_is_cut(
     assert found == list(enumerate(expected, start=1))
 
 
-def test_a_line_without_end_is_refused() -> None:
-    """A stream that is no JSON lines cannot fill the memory."""
+def test_an_overlong_line_is_rejected() -> None:
     splitter = LineSplitter()
     splitter.feed(b"{}\n" + b"x" * MAX_LINE_BYTES)
     with pytest.raises(ValueError, match="line 2: longer than"):

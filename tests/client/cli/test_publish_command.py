@@ -1,4 +1,4 @@
-"""`chronos publish --file` against a real node in the test's own process."""
+"""Bulk publishing with conflicting ids, against an in-process node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COUNT = 1000
 
 
 class Counted:
-    """Connects to a node that has taken all ids but every tenth, and counts what it is asked to store."""
+    """A client factory that counts publish requests. Nine in ten ids already exist on its node."""
 
     def __init__(self) -> None:
         self.requests = 0
@@ -41,10 +41,9 @@ class Counted:
             yield db
 
 
-def test_refused_lines_are_not_looked_for_one_by_one(
+def test_conflicting_lines_are_reported_in_order_with_few_requests(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Else ten thousand of them take minutes. Each is named, in order, with what is no line at all."""
     lines = [json.dumps({"payload": "new", "id": str(n)}) for n in range(COUNT)]
     lines[20] = "{"
     path = tmp_path / "events.jsonl"
@@ -54,15 +53,15 @@ def test_refused_lines_are_not_looked_for_one_by_one(
     assert run(words, connect=node.connect) is Exit.ERROR
     out, err = capsys.readouterr()
     assert out == "published 99 events to orders\n"
-    *told, _ = err.splitlines()
+    *reported, _ = err.splitlines()
     refused = [n for n in range(COUNT) if n % 10 or n == 20]
-    assert [line.split(":")[0] for line in told] == [f"line {n + 1}" for n in refused]
-    assert f"message id '{refused[-1]}' was published before" in told[-1]
+    assert [line.split(":")[0] for line in reported] == [f"line {n + 1}" for n in refused]
+    assert f"message id '{refused[-1]}' was published before" in reported[-1]
     assert node.requests < 10
 
 
-async def test_a_buffered_publisher_does_not_either() -> None:
-    """Of two events with one id, the first is stored."""
+async def test_a_buffered_publisher_finds_conflicts_with_few_requests() -> None:
+    """If two events share an id, the first one is stored."""
     node = Counted()
     async with node.connect("", timeout=10) as db:
         async with db.publisher("orders", linger=1, max_batch=COUNT + 2) as publisher:

@@ -1,4 +1,4 @@
-"""`chronos replay` against a real node in the test's own process."""
+"""`chronos replay` against an in-process node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 from tests.support.in_process import START_MS, broker
 
-#: The year 2096: not even a machine that has been up for weeks is there yet.
+#: A time in 2096, beyond the test node's clock whatever the machine's uptime.
 FAR_MS = 4_000_000_000_000
 
 Lines = Callable[..., list[str]]
@@ -23,7 +23,7 @@ Lines = Callable[..., list[str]]
 
 @asynccontextmanager
 async def connect(_addresses: str, *, timeout: float) -> AsyncIterator[Client]:  # noqa: ASYNC109
-    """A client of a node that holds three events, of which "b" has fired."""
+    """Connect to a node with three events, of which "b" has fired."""
     assert timeout
     async with broker(MockClock()) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders")
@@ -38,7 +38,7 @@ async def connect(_addresses: str, *, timeout: float) -> AsyncIterator[Client]: 
 
 @pytest.fixture
 def chronos(capsys: pytest.CaptureFixture[str]) -> Lines:
-    """Runs `chronos replay orders` with more words; the lines that it prints."""
+    """Return a function that runs `chronos replay orders` and returns its output lines."""
 
     def call(*words: str, code: Exit = Exit.OK) -> list[str]:
         assert run(["replay", "orders", *words], connect=connect) is code
@@ -53,8 +53,7 @@ def names(lines: list[str]) -> list[str]:
     return [json.loads(line)["message_id"] for line in lines]
 
 
-def test_each_order_and_its_bounds(chronos: Lines) -> None:
-    """By offset the bounds are offsets, else times."""
+def test_replay_orders_and_filters(chronos: Lines) -> None:
     assert names(chronos("--json")) == ["a", "b", "c"]
     assert names(chronos("--json", "--start", "1", "--end", "2")) == ["b"]
     assert names(chronos("--json", "--by", "scheduled")) == ["b", "c", "a"]
@@ -67,8 +66,7 @@ def test_each_order_and_its_bounds(chronos: Lines) -> None:
     assert names(chronos("--json", "--by", "scheduled", "--speed", "1e9")) == ["b", "c", "a"]
 
 
-def test_a_line_says_when_where_and_what(chronos: Lines) -> None:
-    """The time is the one that the order is about; bytes that are no text are base64."""
+def test_replay_text_and_json_output(chronos: Lines) -> None:
     assert chronos("--by", "scheduled") == [
         "2030-03-17T16:46:40.000Z  0/1  b  base64:/w==",
         "2096-10-02T06:06:40.000Z  0/2  c  key=base64:/g==  three",
@@ -92,8 +90,7 @@ def test_a_line_says_when_where_and_what(chronos: Lines) -> None:
     }
 
 
-def test_the_first_moment_of_1970_is_a_time(capsys: pytest.CaptureFixture[str]) -> None:
-    """Programs say 0 for "at once"."""
+def test_due_time_zero_is_printed_as_the_epoch(capsys: pytest.CaptureFixture[str]) -> None:
 
     @asynccontextmanager
     async def with_zero(addresses: str, *, timeout: float) -> AsyncIterator[Client]:  # noqa: ASYNC109
@@ -106,8 +103,9 @@ def test_the_first_moment_of_1970_is_a_time(capsys: pytest.CaptureFixture[str]) 
     assert capsys.readouterr().out == "1970-01-01T00:00:00.000Z  0/3  zero  now\n"
 
 
-def test_who_follows_waits_for_a_node_that_is_away(capsys: pytest.CaptureFixture[str]) -> None:
-    """For longer than a request may take; then it goes on behind the last event."""
+def test_follow_resumes_after_an_outage_longer_than_the_timeout(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
 
     @asynccontextmanager
     async def restarted(_addresses: str, *, timeout: float) -> AsyncIterator[Client]:  # noqa: ASYNC109
@@ -137,14 +135,15 @@ def test_who_follows_waits_for_a_node_that_is_away(capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("words", "code", "why"),
     [
-        (("--start", "2030-01-01T00:00:00Z"), Exit.USAGE, "by offset it is a number"),
+        (("--start", "2030-01-01T00:00:00Z"), Exit.USAGE, "must be an integer with --by offset"),
         (("--by", "fired", "--end", "noon"), Exit.USAGE, "'--end'"),
         (("--by", "colour"), Exit.USAGE, "colour"),
         (("--by", "scheduled", "--follow"), Exit.USAGE, "cannot follow"),
         (("--partition", "9"), Exit.NOT_FOUND, "has 1 partitions"),
     ],
 )
-def test_mistakes_are_named(chronos: Lines, words: tuple[str, ...], code: Exit, why: str) -> None:
-    """One line, with the option that is wrong and what would be right."""
+def test_invalid_options_print_one_error_line(
+    chronos: Lines, words: tuple[str, ...], code: Exit, why: str
+) -> None:
     [line] = chronos(*words, code=code)
     assert why in line

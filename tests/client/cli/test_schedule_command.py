@@ -1,4 +1,4 @@
-"""`chronos schedule` against a real node in the test's own process."""
+"""`chronos schedule` against an in-process node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 from tests.support.in_process import broker
 
-#: The year 2096: not even a machine that has been up for weeks is there yet.
+#: A time in 2096, beyond the test node's clock whatever the machine's uptime.
 FAR_MS = 4_000_000_000_000
 
 Lines = Callable[..., list[str]]
@@ -22,7 +22,7 @@ Lines = Callable[..., list[str]]
 
 @asynccontextmanager
 async def connect(_addresses: str, *, timeout: float) -> AsyncIterator[Client]:  # noqa: ASYNC109
-    """A client of a node that has two schedules, the second paused."""
+    """Connect to a node with two schedules, the second of them paused."""
     assert timeout
     async with broker(MockClock()) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders")
@@ -44,7 +44,7 @@ async def connect(_addresses: str, *, timeout: float) -> AsyncIterator[Client]: 
 
 @pytest.fixture
 def chronos(capsys: pytest.CaptureFixture[str]) -> Lines:
-    """Runs `chronos schedule` with more words; the lines that it prints."""
+    """Return a function that runs `chronos schedule` and returns its output lines."""
 
     def call(*words: str, code: Exit = Exit.OK) -> list[str]:
         assert run(["schedule", *words], connect=connect) is code
@@ -54,8 +54,7 @@ def chronos(capsys: pytest.CaptureFixture[str]) -> Lines:
     return call
 
 
-def test_the_list_says_when_each_comes_next(chronos: Lines) -> None:
-    """A line each."""
+def test_list_shows_the_next_occurrence(chronos: Lines) -> None:
     assert chronos("list") == [
         "schedule\ttopic\twhen\tnext",
         "beat\torders\tevery 90s\t2096-10-02T07:06:40.000Z",
@@ -67,15 +66,13 @@ def test_the_list_says_when_each_comes_next(chronos: Lines) -> None:
     ]
 
 
-def test_an_interval_is_the_one_that_was_asked_for(chronos: Lines) -> None:
-    """To the millisecond: it adds up."""
+def test_intervals_keep_millisecond_precision(chronos: Lines) -> None:
     words = ("--every", "2007ms", "--start", str(FAR_MS), "--count", "3", "--json")
     times = [json.loads(line)["occurrence"] - FAR_MS for line in chronos("preview", *words)]
     assert times == [0, 2007, 4014]
 
 
-def test_one_is_shown_in_full(chronos: Lines) -> None:
-    """For people, and for programs."""
+def test_show_as_text_and_json(chronos: Lines) -> None:
     lines = chronos("show", "report")
     assert [line for line in lines if not line.startswith("generation")] == [
         "schedule      report",
@@ -112,8 +109,7 @@ def test_one_is_shown_in_full(chronos: Lines) -> None:
     }
 
 
-def test_all_that_can_be_stated_can_be_typed(chronos: Lines) -> None:
-    """Spans with units, times with zones."""
+def test_put_passes_every_option(chronos: Lines) -> None:
     words = ["--cron", "*/5 * * * *", "--tz", "Asia/Tokyo", "--gap", "shift", "--fold", "both"]
     words += ["--start", "2030-04-01T00:00:00Z", "--end", "2031-04-01T00:00:00Z", "--key", "k"]
     words += ["--meta", "a=b", "--catch-up", "2h", "--jitter", "30s", "--paused"]
@@ -135,15 +131,13 @@ def test_all_that_can_be_stated_can_be_typed(chronos: Lines) -> None:
 
 
 def test_pause_resume_delete(chronos: Lines) -> None:
-    """Each says how it is now."""
     assert "next          paused" in chronos("pause", "beat")
     assert "next          2096-10-03T06:30:00.000Z" in chronos("resume", "report")
     assert chronos("delete", "beat") == ["beat: deleted"]
     assert chronos("delete", "beat", "--json") == ['{"schedule": "beat", "deleted": true}']
 
 
-def test_a_preview_shows_the_times(chronos: Lines) -> None:
-    """Of a schedule, or of a rule that nobody has put."""
+def test_preview_of_a_stored_schedule_and_an_ad_hoc_rule(chronos: Lines) -> None:
     assert chronos("preview", "beat", "--count", "2") == [
         "2096-10-02T07:06:40.000Z",
         "2096-10-02T07:08:10.000Z",
@@ -167,12 +161,11 @@ def test_a_preview_shows_the_times(chronos: Lines) -> None:
         (["put", "s", "orders", "x", "--cron", "0 0 * * *", "--tz", "Mars"], Exit.USAGE, "Mars"),
         (["preview"], Exit.USAGE, "NAME"),
         (["preview", "beat", "--every", "1m"], Exit.USAGE, "NAME"),
-        (["preview", "report", "--tz", "UTC", "--end", "5"], Exit.USAGE, "itself: --tz, --end"),
+        (["preview", "report", "--tz", "UTC", "--end", "5"], Exit.USAGE, "with --tz, --end"),
     ],
 )
-def test_what_is_wrong_is_said(
+def test_invalid_arguments_print_one_error_line(
     chronos: Lines, words: list[str], code: Exit, complaint: str
 ) -> None:
-    """In one line, with the exit code of its kind."""
     [line] = chronos(*words, code=code)
     assert complaint in line

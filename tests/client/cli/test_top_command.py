@@ -1,4 +1,4 @@
-"""`chronos top` as a command, against a client that has nothing but readings."""
+"""`chronos top` against a stub client."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from chronosdb.client import NodeStats, TopicStats
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 from chronosdb.wire.errors import AuthError, ChronosError, Timeout
-from tests.client.cli.stub_client import StandIn
+from tests.client.cli.stub_client import StubClient
 
 ONCE = ("top", "--once", "--interval", "0.1")
 
 
 @dataclass
-class Reader(StandIn):
-    """The part of a client that `top` uses: a topic, and the minutes ahead that its node knows."""
+class Reader(StubClient):
+    """A stub client that returns statistics for one topic."""
 
     pending: int
     upcoming: list[int]
-    #: What becomes of the next readings; None: they succeed.
+    #: The errors that the next `stats` calls raise; None means success.
     outcomes: list[ChronosError | None] = field(default_factory=list)
 
     async def stats(self) -> NodeStats:
@@ -44,7 +44,7 @@ class Reader(StandIn):
         (9, [1, *[0] * 59], ["1", "1", "1"], "█"),
     ],
 )
-def test_a_node_need_not_know_the_whole_hour(
+def test_incomplete_upcoming_counts_are_shown_as_lower_bounds(
     capsys: pytest.CaptureFixture[str],
     *,
     pending: int,
@@ -52,15 +52,15 @@ def test_a_node_need_not_know_the_whole_hour(
     due: list[str],
     bars: str,
 ) -> None:
-    """Of a topic that nobody has used yet, and of more timers than it has memory for, it tells less."""
     assert run(ONCE, connect=Reader(pending, upcoming).connect) is Exit.OK
     row = capsys.readouterr().out.splitlines()[-1].split("\t")
     assert row[:5] == ["t", str(pending), *due]
     assert row[-1] == bars.ljust(20)
 
 
-def test_a_node_that_is_away_is_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
-    """As long as it may come back; one reading is another matter."""
+def test_top_retries_during_an_outage_unless_once_is_set(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     node = Reader(0, [], [None, Timeout("away"), Timeout("away"), None, AuthError("go away")])
     words = ("top", "--json", "--interval", "0.1")
     assert run(words, connect=node.connect) is Exit.ERROR
@@ -70,8 +70,7 @@ def test_a_node_that_is_away_is_waited_for(capsys: pytest.CaptureFixture[str]) -
     assert run((*words, "--once"), connect=node.connect) is Exit.TRY_AGAIN
 
 
-def test_the_screen_says_that_it_shows_what_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It stays, with the last reading."""
+def test_the_screen_keeps_the_last_sample_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     drawn: list[tuple[str, int]] = []
 
     class Screen:
@@ -82,4 +81,4 @@ def test_the_screen_says_that_it_shows_what_was(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     node = Reader(0, [], [None, Timeout("away"), None, AuthError("go away")])
     assert run(("top", "--interval", "0.1"), connect=node.connect) is Exit.ERROR
-    assert drawn == [("n  versio", 1), ("no answer", 1), ("n  versio", 1)]
+    assert drawn == [("n  versio", 1), ("no respon", 1), ("n  versio", 1)]

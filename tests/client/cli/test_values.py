@@ -1,4 +1,4 @@
-"""From a shell's text to an event's fields, and back."""
+"""Parsing and formatting of command-line values."""
 
 from __future__ import annotations
 
@@ -32,8 +32,7 @@ from chronosdb.client.cli.values import (
         ("-5", -5),
     ],
 )
-def test_times(text: str, ms: int) -> None:
-    """ISO-8601 with a zone, rounded up to whole ms (never early), or epoch ms."""
+def test_times_are_parsed_and_rounded_up_to_milliseconds(text: str, ms: int) -> None:
     assert parse_time_ms(text) == ms
 
 
@@ -42,38 +41,33 @@ def test_times(text: str, ms: int) -> None:
     [
         ("2030-01-31T08:00:00", "has no time zone"),
         ("2030-01-31", "has no time zone"),
-        ("tomorrow", "is no time"),
-        ("", "is no time"),
+        ("tomorrow", "not a valid time"),
+        ("", "not a valid time"),
         ("9223372036854775807", "is outside"),
-        ("9" * 30, "is no time"),
+        ("9" * 30, "not a valid time"),
     ],
 )
-def test_what_is_not_a_time_is_refused(text: str, says: str) -> None:
-    """A time without a zone would be a guess."""
-    with pytest.raises(ValueError, match=says):
+def test_invalid_times_are_rejected(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         parse_time_ms(text)
 
 
 @given(st.integers(-62_135_596_800_000, 253_402_300_799_999))
-def test_times_read_back(ms: int) -> None:
-    """Within the calendar a printed time is the same instant."""
+def test_formatted_times_round_trip(ms: int) -> None:
     assert parse_time_ms(format_time(ms)) == ms
 
 
-def test_times_beyond_the_calendar_are_numbers() -> None:
-    """Centuries ahead are allowed, and still can be shown."""
+def test_out_of_range_years_are_formatted_as_numbers() -> None:
     assert format_time(2**62) == f"{2**62}ms"
 
 
 def test_bytes_in_json_are_text_or_base64() -> None:
-    """The name says which; nothing is lost."""
     assert bytes_fields("payload", "é".encode()) == {"payload": "é"}
     assert bytes_fields("payload", b"\xff\x00") == {"payload_b64": "/wA="}
     assert bytes_fields("key", None) == {"key": None}
 
 
-def test_every_header_has_json() -> None:
-    """Bytes, NaN and infinities have a form that JSON allows."""
+def test_bytes_and_non_finite_headers_convert_to_json() -> None:
     meta = json_meta({"b": b"\xff", "nan": math.nan, "inf": -math.inf, "f": 1.5, "n": None})
     assert json.loads(json_line(meta)) == {
         "b": {"b64": "/w=="},
@@ -84,25 +78,21 @@ def test_every_header_has_json() -> None:
     }
 
 
-def test_a_header_that_another_client_made_a_list_has_json_as_well() -> None:
-    """None belongs there, but it must not end a consumer."""
+def test_an_unsupported_header_type_converts_to_a_string() -> None:
     headers: Any = {"list": [b"\xff"]}
     assert json.loads(json_line(json_meta(headers))) == {"list": r"[b'\xff']"}
 
 
-def test_long_payloads_are_cut_for_people() -> None:
-    """A line stays a line; the size of the whole is said."""
+def test_long_payloads_are_truncated() -> None:
     assert bytes_text(b"x" * 5000).endswith("x… (5000 bytes)")
 
 
 @given(st.text())
-def test_nothing_published_can_drive_the_terminal(text: str) -> None:
-    """Escape sequences, line breaks and bidirectional overrides come out as visible escapes."""
+def test_all_control_characters_are_escaped(text: str) -> None:
     assert printable(text).isprintable()
 
 
 def test_escapes_are_readable() -> None:
-    """What is shown says which character it was."""
     assert printable("\x1b[2J\n") == "\\x1b[2J\\n"
 
 
@@ -116,10 +106,7 @@ def test_escapes_are_readable() -> None:
         ("retention=7d", ("retention_ms", 604_800_000)),
     ],
 )
-def test_a_setting_is_a_name_and_a_number_with_or_without_unit(
-    text: str, setting: tuple[str, int]
-) -> None:
-    """The unit follows from the name."""
+def test_settings_are_parsed_with_or_without_a_unit(text: str, setting: tuple[str, int]) -> None:
     assert parse_setting(text) == setting
 
 
@@ -133,7 +120,6 @@ def test_a_setting_is_a_name_and_a_number_with_or_without_unit(
         ("retention=604800", "no unit"),
     ],
 )
-def test_what_is_no_setting_is_refused(text: str, why: str) -> None:
-    """No name, no value, or a unit that does not fit."""
+def test_invalid_settings_are_rejected(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         parse_setting(text)

@@ -1,4 +1,4 @@
-"""The demo's input: real times found in real formats, and their spacing kept."""
+"""The demo's input: timestamp parsing, source selection and time scaling."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NOON_MS = int(dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC).timestamp() * 1000)
 
 
 def at(*seconds: int) -> list[Entry]:
-    """One entry at each of these seconds."""
+    """Build one entry at each of the given seconds."""
     return [Entry(f"log:{n}", s * 1000, "") for n, s in enumerate(seconds)]
 
 
@@ -33,21 +33,18 @@ def at(*seconds: int) -> list[Entry]:
         ('10.0.0.1 - - [31/Jan/2026:12:00:02 +0000] "GET / HTTP/1.1" 200', 2000),
     ],
 )
-def test_times_in_the_formats_of_the_world(line: str, after_noon_ms: int) -> None:
-    """ISO-8601 in its many spellings, and the web servers' own."""
+def test_common_timestamp_formats_are_parsed(line: str, after_noon_ms: int) -> None:
     [entry] = parse_log("log", line)
     assert (entry.recorded_ms - NOON_MS, entry.text) == (after_noon_ms, line)
 
 
 def test_a_time_without_a_zone_is_local() -> None:
-    """As those who wrote the log meant it."""
     [entry] = parse_log("dpkg.log", "2026-01-31 12:00:00 status installed zlib1g:amd64")
     local = dt.datetime(2026, 1, 31, 12).astimezone()
     assert entry.recorded_ms == local.timestamp() * 1000
 
 
-def test_lines_without_a_time_belong_to_the_one_before() -> None:
-    """Stanzas and tracebacks stay whole; ids are line numbers; impossible dates are no times."""
+def test_lines_without_a_valid_timestamp_continue_the_previous_record() -> None:
     text = "headline\nStart-Date: 2026-01-31 12:00:00Z\nInstall: zlib\n\n2026-02-31 12:00:00Z no\n"
     [entry] = parse_log("history.log", text)
     assert (entry.id, entry.recorded_ms) == ("history.log:2", NOON_MS)
@@ -55,7 +52,6 @@ def test_lines_without_a_time_belong_to_the_one_before() -> None:
 
 
 def test_rotated_and_compressed_logs_are_one_source(tmp_path: Path) -> None:
-    """dpkg.log.2.gz, dpkg.log.1 and dpkg.log together, in order of time."""
     (tmp_path / "dpkg.log").write_text("2026-01-03 08:00:00 c\n" * 60)
     (tmp_path / "dpkg.log.1").write_text("2026-01-02 08:00:00 b\n")
     (tmp_path / "dpkg.log.2.gz").write_bytes(gzip.compress(b"2026-01-01 08:00:00 a\n"))
@@ -65,8 +61,7 @@ def test_rotated_and_compressed_logs_are_one_source(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", [0, 10, -1])
-def test_a_damaged_part_of_a_log_is_left_out(tmp_path: Path, place: int) -> None:
-    """The others have enough to show."""
+def test_a_corrupt_rotated_log_is_skipped(tmp_path: Path, place: int) -> None:
     (tmp_path / "dpkg.log").write_text("2026-01-03 08:00:00 c\n" * 60)
     packed = bytearray(gzip.compress(b"2026-01-01 08:00:00 a\n"))
     packed[place] ^= 0xFF
@@ -74,8 +69,7 @@ def test_a_damaged_part_of_a_log_is_left_out(tmp_path: Path, place: int) -> None
     assert len(find_source(tmp_path, []).entries) == 60
 
 
-def test_the_history_of_a_repository_will_do(tmp_path: Path) -> None:
-    """Without logs: one record for each commit and one for each file it touched."""
+def test_git_history_is_the_fallback_source(tmp_path: Path) -> None:
     (tmp_path / "one.txt").write_text("1")
     identity = {
         f"GIT_{who}_{what}": "me@here"
@@ -93,8 +87,7 @@ def test_the_history_of_a_repository_will_do(tmp_path: Path) -> None:
     assert source.entries[1].text.endswith("A\tone.txt")
 
 
-def test_any_file_name_makes_an_id(tmp_path: Path) -> None:
-    """Long names and foreign ones stay within what a message id may be."""
+def test_long_and_non_ascii_file_names_give_valid_ids(tmp_path: Path) -> None:
     path = tmp_path / f"{'ü' * 120}.log"
     path.write_text("2026-01-31 12:00:00 a\n2026-01-31 12:00:01 b\n")
     assert [entry.id for entry in read_file(path).entries] == [
@@ -102,17 +95,15 @@ def test_any_file_name_makes_an_id(tmp_path: Path) -> None:
     ]
 
 
-def test_nothing_to_show_says_what_to_do(tmp_path: Path) -> None:
-    """No logs and no repository, or a file without times: the message names the way out."""
+def test_missing_input_errors_state_the_remedy(tmp_path: Path) -> None:
     with pytest.raises(NoInput, match="--input FILE"):
         find_source(tmp_path, [tmp_path])
     (tmp_path / "poem").write_text("no time\nno time at all\n")
-    with pytest.raises(NoInput, match="poem has no two lines with a time"):
+    with pytest.raises(NoInput, match="poem needs at least two lines"):
         read_file(tmp_path / "poem")
 
 
-def test_a_burst_is_preferred_to_the_silence_around_it() -> None:
-    """Three entries a month apart and a minute of work: the minute is played."""
+def test_the_busiest_window_is_selected() -> None:
     month = 30 * 86_400
     entries = at(0, month, *range(2 * month, 2 * month + 60), 3 * month)
     assert [e.recorded_ms // 1000 for e in busiest_window(entries, 1000)] == list(
@@ -120,14 +111,12 @@ def test_a_burst_is_preferred_to_the_silence_around_it() -> None:
     )
 
 
-def test_no_more_than_the_limit_is_played() -> None:
-    """A long steady log is cut."""
+def test_the_window_respects_the_limit() -> None:
     assert len(busiest_window(at(*range(500)), 100)) == 100
 
 
 @given(st.lists(st.integers(0, 10**9), min_size=1, max_size=50), st.integers(1, 100_000))
-def test_the_spacing_is_kept(times_ms: list[int], span_ms: int) -> None:
-    """Due times are the recorded times on another scale, from start to span, to the millisecond."""
+def test_due_times_keep_the_relative_spacing(times_ms: list[int], span_ms: int) -> None:
     entries = [Entry(str(n), time, "") for n, time in enumerate(sorted(times_ms))]
     table = Timetable(entries, NOON_MS, span_ms)
     first, whole = entries[0].recorded_ms, table.recorded_ms

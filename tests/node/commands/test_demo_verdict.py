@@ -1,4 +1,4 @@
-"""The checks themselves: whatever breaks a promise is seen, in a log and in the book of deliveries."""
+"""The demo's audit and report must detect every kind of guarantee violation."""
 
 from __future__ import annotations
 
@@ -24,35 +24,32 @@ GROUP = "g"
 
 
 def published(*ids: bytes) -> Draft:
-    """A PUBLISH record of these ids, all due at DUE_MS."""
+    """Build a PUBLISH record with these ids, all due at DUE_MS."""
     rows = [Row(i, DUE_MS, b"", b"", b"payload " + i) for i in ids]
     return records.publish(EventBatch(encode_batch(rows)), ts_ms=900, epoch=1)
 
 
 def due(offsets: Sequence[int], due_ms: int) -> Due:
-    """These offsets at one time."""
     return Due(np.full(len(offsets), due_ms, np.int64), np.array(offsets, np.int64))
 
 
 def fired(*offsets: int, due_ms: int = DUE_MS, at_ms: int = DUE_MS) -> Draft:
-    """A FIRE record."""
     return records.fire(due(offsets, due_ms), at_ms, 1)
 
 
 def cancelled(*offsets: int) -> Draft:
-    """A CANCEL record."""
     return records.cancel(np.array(offsets, np.int64), 950, 1)
 
 
 def settled(*run: int) -> list[Draft]:
-    """A group that settled the positions from run[0] to run[1]."""
+    """Build records that create a group and ack positions run[0] to run[1]."""
     group = records.group(GROUP, 0, DUE_MS, 1)
     reason = records.SettleReason.ACKED
     return [group, records.settle(GROUP, reason, [(run[0], run[1])], DUE_MS, 1)]
 
 
 def evidence_of(directory: Path, *drafts: Draft) -> Evidence:
-    """What a log of these records says."""
+    """Write the records to a log and audit it."""
     disk = OsDisk()
     log = Log.open(disk, str(directory / "log"), LogOptions(), log_id=b"i" * 16)
     log.append(drafts)
@@ -62,7 +59,6 @@ def evidence_of(directory: Path, *drafts: Draft) -> Evidence:
 
 
 def test_a_good_log_has_no_violations(tmp_path: Path) -> None:
-    """Two events, published, fired and settled."""
     found = evidence_of(tmp_path, published(b"a", b"b"), fired(0, 1), *settled(0, 2))
     assert (found.logs, found.events, found.fired, found.unsettled) == (1, 2, 2, 0)
     assert found.violations == []
@@ -86,20 +82,17 @@ def test_a_good_log_has_no_violations(tmp_path: Path) -> None:
 def test_each_violation_in_a_log_is_found(
     tmp_path: Path, drafts: list[Draft], violation: str
 ) -> None:
-    """An id stored twice; an event fired twice, out of nothing, after all, early, or at another time."""
     assert evidence_of(tmp_path, *drafts).violations == [violation]
 
 
-def test_what_was_moved_or_cancelled_is_accounted_for(tmp_path: Path) -> None:
-    """A moved event fires at its new time, a cancelled one never."""
+def test_rescheduled_and_cancelled_events_are_not_violations(tmp_path: Path) -> None:
     moved = records.move(due([0], DUE_MS + 5), 950, 1)
     late = fired(0, due_ms=DUE_MS + 5, at_ms=DUE_MS + 5)
     found = evidence_of(tmp_path, published(b"a", b"b"), moved, cancelled(1), late)
     assert (found.violations, found.events, found.fired) == ([], 2, 1)
 
 
-def test_damage_in_a_log_is_found(tmp_path: Path) -> None:
-    """One flipped byte in the middle."""
+def test_log_corruption_is_a_violation(tmp_path: Path) -> None:
     drafts = (published(b"a"), published(b"b"), fired(0, 1))
     evidence_of(tmp_path / "whole", *drafts)
     [segment] = (tmp_path / "whole").glob("log/*.log")
@@ -112,7 +105,7 @@ def test_damage_in_a_log_is_found(tmp_path: Path) -> None:
 
 @dataclass(frozen=True)
 class FakeDelivery:
-    """The part of a delivery that the book reads."""
+    """The fields of a delivery that the ledger reads."""
 
     message_id: str = "a"
     payload: bytes = b"payload a"
@@ -121,12 +114,11 @@ class FakeDelivery:
 
 
 def deliver(ledger: Ledger, event: FakeDelivery, received_ms: int = DUE_MS + 5) -> None:
-    """File a delivery."""
     ledger.deliver(cast("Delivery", event), received_ms)
 
 
 def good_run() -> Ledger:
-    """One event that went well."""
+    """Build the ledger of one event that was published, delivered and acked correctly."""
     ledger = Ledger({"a": Event(payload=b"payload a", message_id="a", schedule_ts=DUE_MS)})
     ledger.publish(PublishResult("a", 0, 0, duplicate=False))
     ledger.publish(PublishResult("a", 0, 0, duplicate=True))
@@ -136,7 +128,7 @@ def good_run() -> Ledger:
 
 
 def mutants() -> Iterator[tuple[str, Callable[[Ledger], None]]]:
-    """Something that goes wrong, and the promise that it breaks."""
+    """Yield each guarantee's name with a ledger change that violates it."""
     late = FakeDelivery(lateness_ms=7)
     yield "never early", lambda ledger: deliver(_without(ledger), FakeDelivery(lateness_ms=-1))
     yield "never early", lambda ledger: deliver(_without(ledger), FakeDelivery(), DUE_MS - 1)
@@ -156,26 +148,25 @@ def mutants() -> Iterator[tuple[str, Callable[[Ledger], None]]]:
 
 
 def _without(ledger: Ledger) -> Ledger:
-    """The same book before the first delivery."""
+    """Clear the ledger's deliveries and acks."""
     ledger.first.clear()
     ledger.acked.clear()
     return ledger
 
 
 def broken(ledger: Ledger, evidence: Evidence, exit_code: int = 0) -> set[str]:
-    """The promises that the report calls broken."""
+    """Return the names of the guarantees reported as violated."""
     report = make_report(ledger, evidence, exit_code)
     return {promise.name for promise in report.promises if not promise.kept}
 
 
 @pytest.fixture
 def whole(tmp_path: Path) -> Evidence:
-    """The log of a good run."""
+    """Audit the log of a correct run."""
     return evidence_of(tmp_path, published(b"a"), fired(0), *settled(0, 1))
 
 
-def test_a_good_run_keeps_every_promise(whole: Evidence) -> None:
-    """And says how late things were."""
+def test_a_correct_run_meets_every_guarantee(whole: Evidence) -> None:
     report = make_report(good_run(), whole, 0)
     assert report.kept
     assert report.details == []
@@ -183,17 +174,15 @@ def test_a_good_run_keeps_every_promise(whole: Evidence) -> None:
 
 
 @pytest.mark.parametrize(("promise", "mutate"), list(mutants()))
-def test_each_broken_promise_of_delivery_is_named(
+def test_each_violated_delivery_guarantee_is_reported(
     whole: Evidence, promise: str, mutate: Callable[[Ledger], None]
 ) -> None:
-    """One thing goes wrong, and its promise is called broken."""
     ledger = good_run()
     mutate(ledger)
     assert promise in broken(ledger, whole)
 
 
-def test_each_broken_promise_of_the_log_is_named(whole: Evidence) -> None:
-    """Lost, altered, doubled, not fired, not settled, damaged; and an unclean stop."""
+def test_each_violated_storage_guarantee_is_reported(whole: Evidence) -> None:
     other = {"a": replace(whole.stored["a"], payload=b"other")}
     assert broken(good_run(), replace(whole, stored=other)) == {"in the log, every byte"}
     assert broken(good_run(), replace(whole, stored={})) >= {"in the log, every byte"}
@@ -205,15 +194,13 @@ def test_each_broken_promise_of_the_log_is_named(whole: Evidence) -> None:
 
 
 def test_a_second_delivery_before_the_ack_is_allowed(whole: Evidence) -> None:
-    """That is what at least once means; it is counted."""
     ledger = good_run()
     deliver(ledger, FakeDelivery(lateness_ms=6))
     assert ledger.again == 1
     assert broken(ledger, whole) == set()
 
 
-def test_only_what_the_kill_held_up_is_left_out() -> None:
-    """Due before the node was back and received after the kill: in the gap. All else is measured."""
+def test_only_deliveries_delayed_by_the_outage_are_excluded() -> None:
     ledger = Ledger()
     deliver(ledger, FakeDelivery("before", schedule_ts=1500), 1501)
     ledger.killed_ms, ledger.serving_ms = 2000, 3000
@@ -224,6 +211,5 @@ def test_only_what_the_kill_held_up_is_left_out() -> None:
 
 
 @pytest.mark.parametrize(("percent", "value"), [(50, 2), (51, 3), (75, 3), (99, 4), (100, 4)])
-def test_percentiles_are_values_that_occurred(percent: float, value: int) -> None:
-    """Nearest rank: no interpolation between measurements."""
+def test_percentiles_use_the_nearest_rank(percent: float, value: int) -> None:
     assert percentile([4, 1, 3, 2], percent) == value

@@ -1,4 +1,4 @@
-"""`chronos log` on real files: what it finds, and what it prints of a record."""
+"""`chronos log verify` and `chronos log dump` on real files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LOG_ID = bytes(range(16))
 
 
 def write_log(directory: Path) -> Path:
-    """A log of two batches (three events and one) and the start of an epoch."""
+    """Write a batch of three events, a batch of one and an epoch record."""
     log = Log.open(OsDisk(), str(directory), LogOptions(), log_id=LOG_ID)
     rows = [Row(b"id-%d" % n, 1000 + n, b"", b"", b"payload-%d" % n) for n in range(4)]
     for batch in (rows[:3], rows[3:]):
@@ -45,38 +45,37 @@ def damage(log: Path) -> None:
 
 @pytest.fixture
 def printed(capsys: pytest.CaptureFixture[str]) -> Read:
-    """The JSON objects on stdout."""
+    """Return a function that parses stdout as JSON lines."""
     return lambda: [json.loads(line) for line in capsys.readouterr().out.splitlines()]
 
 
 @pytest.fixture
 def data_dir(tmp_path: Path) -> Path:
-    """A node's data directory with two partitions."""
+    """Create a data directory with two partitions."""
     for partition in ("1-0", "1-1"):
         write_log(tmp_path / "partitions" / partition)
     return tmp_path
 
 
 def test_verify_walks_a_whole_data_directory(data_dir: Path, printed: Read) -> None:
-    """Each log has a report; whole logs are exit code 0."""
     assert run(["log", "verify", str(data_dir), "--json"]) == Exit.OK
     reports = printed()
     assert [(report["ok"], report["records"]) for report in reports] == [(True, 3)] * 2
     assert [Path(report["directory"]).name for report in reports] == ["1-0", "1-1"]
 
 
-def test_verify_reports_damage(data_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A flipped bit is found, named, and exit code 1; the other log is reported as whole."""
+def test_verify_reports_only_the_corrupt_log(
+    data_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     damage(data_dir / "partitions" / "1-1")
     assert run(["log", "verify", str(data_dir)]) == Exit.ERROR
     out, err = capsys.readouterr()
     assert "DAMAGED:" in out
     assert "\nok\n" in out
-    assert err.startswith("error: damage in 1 of 2 logs")
+    assert err.startswith("error: corruption in 1 of 2 logs")
 
 
-def test_a_log_that_lost_its_oldest_segments_is_whole(tmp_path: Path, printed: Read) -> None:
-    """Verify and dump begin where the log does; below that there is nothing to print."""
+def test_verify_and_dump_start_at_the_first_retained_segment(tmp_path: Path, printed: Read) -> None:
     options = LogOptions(segment_bytes=1024, max_record_bytes=512)
     log = Log.open(OsDisk(), str(tmp_path), options, log_id=LOG_ID)
     for n in range(20):
@@ -94,10 +93,9 @@ def test_a_log_that_lost_its_oldest_segments_is_whole(tmp_path: Path, printed: R
     assert run(["log", "dump", str(tmp_path), "--from-offset", "0"]) == Exit.ERROR
 
 
-def test_a_log_may_lose_its_oldest_segments_while_it_is_verified(
+def test_verify_tolerates_concurrent_segment_deletion(
     tmp_path: Path, printed: Read, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As beside a node with retention: what is left is whole, and that is no error."""
     options = LogOptions(segment_bytes=1024, max_record_bytes=512)
     log = Log.open(OsDisk(), str(tmp_path), options, log_id=LOG_ID)
     for n in range(20):
@@ -119,10 +117,9 @@ def test_a_log_may_lose_its_oldest_segments_while_it_is_verified(
     log.close()
 
 
-def test_a_topic_may_be_deleted_while_its_log_is_verified(
+def test_verify_tolerates_concurrent_topic_deletion(
     data_dir: Path, printed: Read, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By a running node: the logs of the others are looked at all the same."""
     open_file = OsDisk.open
 
     def delete(disk: OsDisk, path: str, *, create: bool, writable: bool = True) -> Any:
@@ -138,7 +135,6 @@ def test_a_topic_may_be_deleted_while_its_log_is_verified(
 
 
 def test_verify_changes_nothing(data_dir: Path) -> None:
-    """The files are the same afterwards, byte for byte."""
 
     def content() -> dict[str, bytes]:
         return {str(path): path.read_bytes() for path in data_dir.rglob("*") if path.is_file()}
@@ -149,7 +145,6 @@ def test_verify_changes_nothing(data_dir: Path) -> None:
 
 
 def test_dump_prints_each_record(tmp_path: Path, printed: Read) -> None:
-    """Header and body, in log order."""
     assert run(["log", "dump", str(write_log(tmp_path)), "--json"]) == Exit.OK
     first, second, epoch = printed()
     assert first["kind"] == second["kind"] == "publish"
@@ -159,7 +154,6 @@ def test_dump_prints_each_record(tmp_path: Path, printed: Read) -> None:
 
 
 def test_dump_shows_payloads_when_asked(tmp_path: Path, printed: Read) -> None:
-    """--payload adds what was published."""
     run(["log", "dump", str(write_log(tmp_path)), "--json", "--payload", "--limit", "1"])
     (record,) = printed()
     assert [event["payload"] for event in record["events"]] == [
@@ -170,27 +164,24 @@ def test_dump_shows_payloads_when_asked(tmp_path: Path, printed: Read) -> None:
 
 
 @pytest.mark.parametrize(("offset", "first"), [(0, 0), (2, 0), (3, 3)])
-def test_dump_begins_where_it_is_told(
+def test_dump_starts_at_the_record_containing_the_offset(
     offset: int, first: int, tmp_path: Path, printed: Read
 ) -> None:
-    """The first record printed is the one that adds the offset."""
     argv = ["log", "dump", str(write_log(tmp_path)), "--from-offset", str(offset), "--limit", "1"]
     run([*argv, "--json"])
     assert [record["offset"] for record in printed()] == [first]
 
 
-def test_dump_is_one_line_a_record_for_people(
+def test_dump_prints_one_text_line_per_record(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Place, time and kind first."""
     run(["log", "dump", str(write_log(tmp_path))])
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 3
     assert lines[0].split()[:3] == ["0", "1970-01-01T00:00:00.500Z", "publish"]
 
 
-def test_dump_stops_at_damage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Wrong bytes are never printed; the line says where to look further."""
+def test_dump_stops_at_corruption(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     log = write_log(tmp_path)
     damage(log)
     assert run(["log", "dump", str(log)]) == Exit.ERROR
@@ -199,10 +190,9 @@ def test_dump_stops_at_damage(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert "chronos log verify" in err
 
 
-def test_an_offset_that_is_not_there_is_an_error(
+def test_dump_rejects_an_offset_outside_the_log(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The line names the offsets there are."""
     assert run(["log", "dump", str(write_log(tmp_path)), "--from-offset", "99"]) == Exit.ERROR
     assert "offset 99 is outside the log, 0 to 4" in capsys.readouterr().err
 
@@ -211,13 +201,13 @@ def test_an_offset_that_is_not_there_is_an_error(
 def test_a_directory_without_a_log_is_not_found(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Exit code 3: it is the wrong directory, not an empty log."""
     assert run(["log", command, str(tmp_path)]) == Exit.NOT_FOUND
     assert "there is no log in" in capsys.readouterr().err
 
 
-def test_dump_wants_one_log(data_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Of a directory with several it names them."""
+def test_dump_lists_the_choices_if_there_are_several_logs(
+    data_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["log", "dump", str(data_dir)]) == Exit.USAGE
     err = capsys.readouterr().err
     assert "holds 2 logs; name one:" in err
