@@ -23,10 +23,10 @@ from chronosdb.wal import LogClosed, OutOfRange, WalError
 
 logger = logging.getLogger(__name__)
 
-#: Indexing starts when no event was stored for `_QUIET_S`, or after that many such waits: a short
-#: burst of publishes has the interpreter to itself.
+#: Indexing starts when the log has not grown for `_QUIET_S`, or after that many such waits: a short
+#: burst of publishes or deliveries has the interpreter to itself.
 _QUIET_S: Final = 0.25
-_WAITS_MAX: Final = 12
+_WAITS_MAX: Final = 20
 #: An indexer that is up to date pauses after each step; one that is behind runs several at a time.
 _PAUSE_S: Final = 0.001
 _HURRIED_STEPS: Final = 16
@@ -80,15 +80,16 @@ class Indexer:
             self._shared.indexes.remove(index)
 
     async def _wait_for_quiet(self) -> bool:
-        """Wait for a pause in publishing or for a reader's need; False if neither came."""
+        """Wait for a pause in writing or for a reader's need; tell whether to index the tail too."""
+        index = self._index
+        events_lsn = index.events_lsn
         for _ in range(_WAITS_MAX):
-            events_lsn = self._index.events_lsn
+            end_lsn = index.log.end_lsn
             await self._free_space()
             await trio.sleep(_QUIET_S)
-            if self._index.missed or self._index.events_lsn == events_lsn:
+            if index.missed or index.log.end_lsn == end_lsn:
                 return True
-        self._wake.set()
-        return False
+        return index.events_lsn == events_lsn
 
     async def _catch_up(self, *, tail: bool) -> None:
         index = self._index
