@@ -227,7 +227,7 @@ async def test_groups_with_a_backlog_have_their_turns_one_by_one(
 ) -> None:
     """However many they are, as after a restart; none of them waits for the end of another."""
     monkeypatch.setattr(dispatcher, "_TURN", 100)
-    monkeypatch.setattr(dispatcher, "_STEP", 100)
+    monkeypatch.setattr(dispatcher, "_SOLE_STEP", 100)
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):
         for batch in range(2):
             await client.publish(*(event(f"{batch}-{i}", START_MS + 1000 + i) for i in range(200)))

@@ -33,6 +33,8 @@ from chronosdb.wire.messages import Deliver
 
 #: Events leased between two checks of a member's capacity.
 _STEP: Final = 256
+#: The same for a group's only member, which has no others to share with.
+_SOLE_STEP: Final = 1024
 #: Events handled for one group before the next group gets a turn: a few milliseconds of work.
 _TURN: Final = 4096
 #: Copying a slice into a frame counts for this many events of a turn.
@@ -420,7 +422,7 @@ class Dispatcher:
         end = self._committer.end_position if group.letter_bytes < _LETTER_BYTES_MAX else 0
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
-        taken = 0
+        taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP
         while group.queue.has_work(end, now_ms):
             member = None if group.reader.waiting else group.next_member()
             if member is None:
@@ -429,7 +431,7 @@ class Dispatcher:
                 self.wake()
                 return True
             sieve = ExpiryFilter(log_ms, now_ms)
-            grants = group.queue.take(member.id, min(_STEP, member.capacity()), end, now_ms)
+            grants = group.queue.take(member.id, min(step, member.capacity()), end, now_ms)
             upto = sum(grant.stop - grant.start for grant in grants)
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.untake(grants, 0, now_ms)

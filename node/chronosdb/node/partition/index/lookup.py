@@ -21,6 +21,8 @@ from chronosdb.wal import CorruptRecord, OutOfRange
 
 #: Events in one read, at most.
 EVENTS_MAX: Final = 65_536
+#: A longer read in log order saves nothing, and no longer fits the processor's caches.
+_IN_ORDER_EVENTS: Final = 8192
 #: A page is encoded without a break for other threads, and freed as a whole.
 _PAGE_EVENTS: Final = 1024
 #: Records stay in memory until their events are copied to a page: this much of them at most.
@@ -68,6 +70,7 @@ class Lookup:
             budget = _Budget(2 * nbytes if count > 1 else np.inf)
             try:
                 if self._is_in_log_order(offsets[:count]):
+                    count = min(count, _IN_ORDER_EVENTS)
                     return list(_log_pages(reader, offsets[:count], budget))
                 return self._gather(reader, offsets[:count], budget)
             except (_OverBudget, OutOfRange, CorruptRecord):

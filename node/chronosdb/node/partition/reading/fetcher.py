@@ -45,6 +45,11 @@ class Fetcher:
         """An estimate of the size of an event."""
         return self._lookup.event_bytes
 
+    @property
+    def index_files(self) -> int:
+        """The number of files that a scattered read may have to open."""
+        return len(self._state.index.files)
+
     def close(self) -> None:
         """Cache nothing more: the next leader's log may differ."""
         self._closed = True

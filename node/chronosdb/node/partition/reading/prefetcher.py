@@ -21,12 +21,18 @@ from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.runtime.clock import Clock, Signal
 from chronosdb.wal import WalError
 
-#: One read covers `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.
+#: One read covers up to `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.
 _LEAD_MS: Final = 1000
 _SPAN_MS: Final = 1000
 #: A page is kept this long after its last event was due.
 _KEEP_MS: Final = 250
-_PAUSE_S: Final = 0.1
+#: Pauses when there is nothing to read, and between reads.
+_IDLE_S: Final = 0.1
+_PAUSE_S: Final = 0.005
+#: A reading thread competes with deliveries for the interpreter, so reads are as short as they can
+#: be while each index file still yields enough events to be worth opening.
+_EVENTS_MIN: Final = 1024
+_EVENTS_PER_FILE: Final = 128
 #: Up to this many events are not worth a read if their records are cached.
 _FEW: Final = 256
 
@@ -77,11 +83,13 @@ class Prefetcher:
                 self._drop_outdated(now_ms)
                 next_ms = self._timers.next_wakeup_ms() if self._is_wanted() else None
                 start_ms = None if next_ms is None else max(next_ms, self._until_ms) - _LEAD_MS
-                if start_ms is not None and start_ms <= now_ms:
-                    await self._load(max(now_ms, start_ms + _LEAD_MS))
-                elif not self._buffer.pages:
+                if start_ms is not None and start_ms <= now_ms and (limit := self._limit()):
+                    await self._load(max(now_ms, start_ms + _LEAD_MS), limit)
+                    await trio.sleep(_PAUSE_S)
+                    continue
+                if not self._buffer.pages:
                     await self._clock.wait(self._wake, start_ms)
-                await trio.sleep(_PAUSE_S)
+                await trio.sleep(_IDLE_S)
         finally:
             self._buffer.clear()
 
@@ -93,18 +101,23 @@ class Prefetcher:
         while buffer.pages and buffer.pages[0].due.due_ms[-1] < now_ms - _KEEP_MS:
             buffer.drop_first()
 
-    async def _load(self, start_ms: int) -> None:
+    def _limit(self) -> int:
+        """Return how many events to read next; 0 if there is no memory for them."""
         fetcher = self._fetcher
-        limit = min(EVENTS_MAX, fetcher.resources.share() // fetcher.event_bytes)
-        if not limit:
-            return
+        wanted = min(EVENTS_MAX, max(_EVENTS_MIN, _EVENTS_PER_FILE * fetcher.index_files))
+        return min(wanted, fetcher.resources.share() // fetcher.event_bytes)
+
+    async def _load(self, start_ms: int, limit: int) -> None:
+        fetcher = self._fetcher
         self._until_ms = start_ms + _SPAN_MS
         due = self._timers.upcoming(start_ms, self._until_ms, limit)
         if due.size <= _FEW and all(map(fetcher.cached.event, due.offsets.tolist())):
             return
+        nbytes = min(limit, due.size) * fetcher.event_bytes
         # The delivery that needs an unreadable event reports it.
-        with suppress(WalError), fetcher.resources.reserve(due.size * fetcher.event_bytes) as size:
+        with suppress(WalError), fetcher.resources.reserve(nbytes) as granted:
             due = await fetcher.in_thread(due.ordered)
-            count = self._buffer.extend(await fetcher.pages(due.offsets, size), due, due.offsets)
-            if count < due.size or count >= limit:
+            pages = await fetcher.pages(due.offsets[:limit], granted)
+            count = self._buffer.extend(pages, due, due.offsets)
+            if count < due.size or count == limit:
                 self._until_ms = max(start_ms + 1, int(due.due_ms[count - 1]))
