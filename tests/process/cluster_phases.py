@@ -31,12 +31,12 @@ class Phases:
         cls, logs: Iterable[Path], victim: str, name: str, killed_s: float, acked_s: float
     ) -> Self:
         """Of the partition `name`, whose leader `victim` was killed; times since the Unix epoch."""
-        marks = (f"node {victim} is fenced", f"{name}: epoch ", f"{name}: served here")
+        marks = (f"node {victim} is fenced", f"{name}: leading epoch ", f"{name}: serving from")
         said = [
             (at_s, text)
             for log in logs
             for at_s, text in _lines(log)
-            if killed_s <= at_s <= acked_s and "is over here" not in text
+            if killed_s <= at_s <= acked_s
         ]
         ends, reached_s = [], killed_s
         for mark in marks:

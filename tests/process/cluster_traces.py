@@ -16,7 +16,7 @@ from tests.proof.history import Recorder
 
 _LINE: Final = re.compile(
     r"(?P<at>\S+ \S+) INFO +chronosdb\.node\.replication\.leader: (?P<topic>\S+)/(?P<partition>\d+):"
-    r" (?:epoch (?P<epoch>\d+) begins here|served here from lsn (?P<lsn>\d+))"
+    r" (?:leading epoch (?P<epoch>\d+)|serving from lsn (?P<lsn>\d+))"
 )
 
 

@@ -48,7 +48,7 @@ async def test_flipped_bytes_are_mended_by_the_others(tmp_path: Path) -> None:
         await cluster.start(leader)
 
         async def mended() -> bool:
-            return node.log_text().count("put right as node") == 2
+            return node.log_text().count("repaired the corrupt record") == 2
 
         await _until(mended)
         async with connect(cluster.servers, timeout=30) as db:

@@ -49,7 +49,7 @@ class Tracer:
         """Of this copy: one that was given up has lost its files, and the next knows nothing of it."""
         assert computer.node is not None
         assert isinstance(computer.node.mode, ClusterMode)
-        copy = computer.node.mode.replica_manager._copies[identity.topic_id, identity.partition]
+        copy = computer.node.mode.replica_manager._replicas[identity.topic_id, identity.partition]
         last, number = self._seen.get((computer.name, identity), (None, 0))
         if copy is not last:
             number += 1

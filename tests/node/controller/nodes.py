@@ -1,4 +1,4 @@
-"""Nodes with a real heart and controller, and copies of partitions that are two numbers each."""
+"""Test nodes with real heartbeats, metadata and controller, and fake replicas."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ OPTIONS = ControllerOptions()
 
 
 class FakeReplicas:
-    """What is on a node's disk of each partition, and what it promised."""
+    """A fake replica manager that stores only log positions and fencing epochs."""
 
     def __init__(self) -> None:
         self.positions: dict[tuple[int, int], ReplicaPosition] = {}
-        self.promises: dict[tuple[int, int], int] = {}
-        #: Whether it answers.
+        self.fenced_epochs: dict[tuple[int, int], int] = {}
+        #: Whether fence requests get positions.
         self.answers = True
-        self.hands_over = True
+        self.accepts_transfers = True
         #: Whether it catches up with leaders.
-        self.level = True
+        self.caught_up = True
         self.asked: list[TransferRequest] = []
 
     async def fence(self, fence: FenceRequest) -> FenceResponse:
@@ -47,16 +47,16 @@ class FakeReplicas:
         rows = []
         for topic_id, partition, epoch in fence.wants if self.answers else []:
             key = topic_id, partition
-            self.promises[key] = max(epoch, self.promises.get(key, 0))
+            self.fenced_epochs[key] = max(epoch, self.fenced_epochs.get(key, 0))
             rows.append((*key, *self.positions.get(key, (0, 0))[:2]))
         return FenceResponse(rows)
 
-    async def prepare_transfer(self, prepare_transfer: TransferRequest) -> bool:
+    async def prepare_transfer(self, request: TransferRequest) -> bool:
         await trio.lowlevel.checkpoint()
-        self.asked.append(prepare_transfer)
-        return self.hands_over
+        self.asked.append(request)
+        return self.accepts_transfers
 
-    async def ready(self, _prepare_transfer: TransferRequest) -> bool:
+    async def ready(self, _request: TransferRequest) -> bool:
         await trio.lowlevel.checkpoint()
         return True
 
@@ -68,14 +68,14 @@ class FakeReplicas:
 
 
 class Controlled(Machine):
-    """One node's host."""
+    """A machine that also runs a controller and heartbeats."""
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         #: Survives crashes, as a disk does.
         self.replica_manager = FakeReplicas()
         self.controllers: list[Controller] = []
-        self.hearts: list[HeartbeatSender] = []
+        self.senders: list[HeartbeatSender] = []
         self.envs: list[Environment] = []
 
     @property
@@ -84,10 +84,10 @@ class Controlled(Machine):
 
     @property
     def heartbeats(self) -> HeartbeatSender:
-        return self.hearts[-1]
+        return self.senders[-1]
 
     def set_clock_ahead(self, ms: int) -> None:
-        """Of what it should be."""
+        """Skew the node's wall clock by `ms`."""
         env = self.envs[-1]
         env.clock.now_ms = lambda: START_MS + ms + round(1000 * trio.current_time())  # type: ignore[method-assign]
 
@@ -102,7 +102,7 @@ class Controlled(Machine):
         )
         self.envs.append(env)
         self.controllers.append(controller)
-        self.hearts.append(heartbeats)
+        self.senders.append(heartbeats)
 
         proposer = IsrProposer(metadata)
 
@@ -120,7 +120,7 @@ class Controlled(Machine):
         return controller.run, proposer.run, live, lead
 
     async def _lead(self, metadata: Metadata, proposer: IsrProposer) -> None:
-        """As a leader does: whoever runs is level at once, whoever is to leave is let go."""
+        """Maintain ISRs like a leader whose running followers catch up instantly."""
         async with trio.open_nursery() as nursery:
             for topic in metadata.view.topics.values():
                 for p, leader in enumerate(topic.leaders):
@@ -133,20 +133,20 @@ class Controlled(Machine):
         up = {
             m.name
             for m in self.world.running
-            if isinstance(m, Controlled) and m.replica_manager.level
+            if isinstance(m, Controlled) and m.replica_manager.caught_up
         }
         stay = (up | {*topic.isrs[p]}) - {*topic.leaving(p)}
         isr = [node for node in topic.replicas[p] if node in stay]
         for node in isr:
             machine = self.world.machines.get(node)
-            if isinstance(machine, Controlled) and machine.replica_manager.level:
+            if isinstance(machine, Controlled) and machine.replica_manager.caught_up:
                 ours = self.replica_manager.positions.get((topic.id, p), ReplicaPosition(0, 0))
                 machine.replica_manager.positions[topic.id, p] = ours
         return tuple(isr)
 
 
 class Nodes:
-    """A cluster of them."""
+    """A cluster of `Controlled` machines."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -157,18 +157,17 @@ class Nodes:
         return machine
 
     def add(self, name: str) -> None:
-        """A host for a node that joins; `world.start` starts it."""
+        """Add the machine of a joining node; `world.start` starts it."""
         others = [machine.name for machine in self.world.running]
         self.world.add(name).set_up(others, joins=True)
 
     @property
     def operations(self) -> Operations:
-        """Of some node."""
         return Operations(self.running[0].metadata)
 
     @property
     def view(self) -> ClusterView:
-        """The newest one."""
+        """The newest metadata view of any running node."""
         return max((n.metadata.view for n in self.running), key=lambda view: view.version)
 
     @property
@@ -176,17 +175,16 @@ class Nodes:
         return [self[machine.name] for machine in self.world.running]
 
     async def raft_leader(self) -> Controlled:
-        """Whoever leads the metadata."""
         return self[(await self.world.leader()).name]
 
     async def alive(self) -> None:
-        """Wait until all that run may lead."""
+        """Wait until every running node holds its lease."""
         with trio.fail_after(30):
             while not all(node.heartbeats.held for node in self.running):  # noqa: ASYNC110
                 await trio.sleep(0.05)
 
     async def topic(self, partitions: int = 1, replication: int = 3, name: str = "t") -> TopicInfo:
-        """Create one, everywhere level."""
+        """Create a topic whose replicas all have the same log position."""
         node = self.running[0]
         settings = {"replication": replication}
         await node.metadata.submit(CreateTopic(name, partitions, settings))
@@ -197,25 +195,25 @@ class Nodes:
         return topic
 
     def now(self, name: str = "t") -> TopicInfo:
-        """A topic as it is."""
+        """Return a topic's current metadata."""
         return self.view.topics[name]
 
     def state(self, name: str) -> NodeState:
         return self.view.nodes[name].state
 
     async def until(self, condition: object, within_s: float = 10) -> float:
-        """Wait for a condition; how long it took."""
+        """Wait for a condition, and return the elapsed seconds."""
         assert callable(condition)
         began_s = trio.current_time()
         with trio.fail_after(within_s):
-            while not condition():  # noqa: ASYNC110 - no event says so
+            while not condition():  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(0.01)
         return trio.current_time() - began_s
 
 
 @asynccontextmanager
 async def nodes(clock: MockClock, *names: str, seed: int = 0) -> AsyncIterator[Nodes]:
-    """A cluster of these nodes, all of them alive."""
+    """Start a cluster and wait until all its nodes hold leases."""
     async with world(clock, *names, seed=seed, kind=Controlled) as cluster:
         them = Nodes(cluster)
         await them.alive()

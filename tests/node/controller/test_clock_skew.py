@@ -1,4 +1,4 @@
-"""A clock that seems wrong for a moment costs nobody anything: perhaps it was the controller's own step."""
+"""Clock skew is confirmed after a delay, since the controller's own clock may have stepped."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OPTIONS = ControllerOptions()
 
 
 class Metadata:
-    """Led by this node alone."""
+    """Fake metadata of a Raft leader."""
 
     is_leader = True
     ready = True
@@ -35,7 +35,7 @@ class Metadata:
 
 class Calls:
     def serve(self, name: str, method: object) -> None:
-        """It is not asked."""
+        pass
 
 
 def _controller() -> Controller:
@@ -46,17 +46,16 @@ def _controller() -> Controller:
 
 
 def _hear(controller: Controller, **ahead_ms: int) -> dict[str, bool]:
-    """Who is taken to be wrong after these heartbeats."""
+    """Deliver heartbeats with the given clock offsets, and return which nodes count as skewed."""
     for node, ms in ahead_ms.items():
         controller.hear(node, Heartbeat(1, "a", ClockReading(-ms, 1), 0, False, []))
-    controller._judge_clocks()
+    controller._check_clocks()
     return {node: health.is_skewed for node, health in controller.heard().items()}
 
 
-async def test_one_that_seems_wrong_is_only_suspected_at_first(
+async def test_skew_is_confirmed_only_after_all_nodes_report_new_readings(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
 ) -> None:
-    """Until all have read the controller's clock again; then the odd one out is known."""
     controller = _controller()
     nobody = dict.fromkeys("abc", False)
     assert _hear(controller, a=0, b=0, c=0) == nobody

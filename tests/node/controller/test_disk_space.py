@@ -1,4 +1,4 @@
-"""A node of a cluster whose disk is full: it says that others should lead, once, and once that it may again."""
+"""A node with a full disk yields leadership until it has space again."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from chronosdb.testing.memory_disk import MemoryDisk
 
 
 @pytest.mark.usefixtures("autojump_clock")
-async def test_others_are_to_lead_while_there_is_no_room() -> None:
-    """What is free may go up and down a little without leaders going to and fro."""
+async def test_a_full_disk_yields_leadership_with_hysteresis() -> None:
     disk, said = MemoryDisk(10_000), list[bool]()
     disk.mkdir("/d")
     async with trio.open_nursery() as nursery:
@@ -29,8 +28,7 @@ async def test_others_are_to_lead_while_there_is_no_room() -> None:
 
 
 @pytest.mark.usefixtures("autojump_clock")
-async def test_without_a_reserve_no_disk_is_full() -> None:
-    """The log itself finds out."""
+async def test_no_disk_counts_as_full_without_a_reserve() -> None:
     disk, said = MemoryDisk(0), list[bool]()
     disk.mkdir("/d")
     with trio.move_on_after(5):

@@ -1,4 +1,4 @@
-"""Whoever is elected has everything that was ever committed, whatever happened to whom."""
+"""An elected leader always has every committed record."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NODES = ("a", "b", "c", "d", "e")
 
 
 class Model:
-    """One partition on several nodes: their logs, who leads, and what was committed."""
+    """A model of one partition: its replicas' logs, its leader and its committed records."""
 
     def __init__(self, isr: tuple[str, ...]) -> None:
         self.isr = isr
@@ -24,12 +24,12 @@ class Model:
         self.committed: list[int] = []
 
     def append(self) -> None:
-        """The leader writes, unless it knows that it is none any more."""
+        """Append a record at the leader, unless it is fenced."""
         if self.promised[self.leader] <= self.epoch:
             self.logs[self.leader].append(self.epoch)
 
     def replicate(self, node: str) -> None:
-        """A follower takes all that the leader has, unless it has promised not to."""
+        """Copy the leader's log to a follower, unless either is fenced."""
         if max(self.promised[node], self.promised[self.leader]) <= self.epoch:
             self.logs[node] = list(self.logs[self.leader])
             self._commit()
@@ -50,7 +50,7 @@ class Model:
         leader = winner(self.isr, positions, fit)
         if leader is not None:
             self.leader, self.epoch = leader, self.epoch + 1
-            # What it begins with: the record of its own epoch.
+            # The EPOCH record.
             self.logs[leader].append(self.epoch)
 
 
@@ -63,10 +63,9 @@ _steps = st.one_of(
 
 @given(st.integers(1, 5), st.lists(_steps, max_size=40), st.integers(1, 5))
 @settings(max_examples=150, deadline=None)
-def test_what_was_committed_is_with_every_leader(
+def test_every_leader_has_all_committed_records(
     size: int, steps: list[tuple[object, ...]], fit: int
 ) -> None:
-    """Also if only few of those who answer may lead, whoever is preferred."""
     model = Model(NODES[:size])
     for step in steps:
         match step:
@@ -80,18 +79,16 @@ def test_what_was_committed_is_with_every_leader(
         assert ours[: len(model.committed)] == model.committed
 
 
-def test_enough_must_answer() -> None:
-    """So many that no quorum can be without all of them."""
-    level = ReplicaPosition(3, 100)
+def test_an_election_needs_responses_that_intersect_every_quorum() -> None:
+    caught_up = ReplicaPosition(3, 100)
     for size, enough in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
         isr = NODES[:size]
         for answers in range(size + 1):
-            positions = dict.fromkeys(isr[:answers], level)
+            positions = dict.fromkeys(isr[:answers], caught_up)
             assert (winner(isr, positions, isr) is not None) == (answers >= enough)
 
 
-def test_the_preferred_one_of_equals_leads() -> None:
-    """And a newer epoch counts more than a longer log."""
+def test_logs_rank_by_epoch_then_length_then_preference() -> None:
     positions = {
         "a": ReplicaPosition(3, 100),
         "b": ReplicaPosition(3, 100),
@@ -102,10 +99,10 @@ def test_the_preferred_one_of_equals_leads() -> None:
 
 
 @pytest.mark.parametrize(("fit", "leader"), [(("b", "c"), "b"), (("c",), None), ((), None)])
-def test_who_has_most_but_may_not_lead_can_be_done_without(
+def test_an_ineligible_best_log_can_be_skipped_if_all_respond(
     fit: tuple[str, ...], leader: str | None
 ) -> None:
-    """If all answer: then what only one has was not committed."""
+    """Records that only one of three replicas has were never committed."""
     positions = {
         "a": ReplicaPosition(3, 100),
         "b": ReplicaPosition(3, 90),
@@ -114,8 +111,7 @@ def test_who_has_most_but_may_not_lead_can_be_done_without(
     assert winner(("a", "b", "c"), positions, fit) == leader
 
 
-def test_a_long_log_that_was_overruled_is_not_enough() -> None:
-    """However few of the others may lead: what it lacks was committed after it."""
+def test_a_longer_log_of_an_older_epoch_cannot_win() -> None:
     positions = {
         "a": ReplicaPosition(1, 900),
         "b": ReplicaPosition(2, 100),
@@ -125,8 +121,7 @@ def test_a_long_log_that_was_overruled_is_not_enough() -> None:
     assert winner(("a", "b", "c"), positions, ("a", "c")) == "c"
 
 
-def test_who_is_not_in_sync_has_no_say() -> None:
-    """However long its log is."""
+def test_replicas_outside_the_isr_do_not_count() -> None:
     assert winner(("a",), {"b": ReplicaPosition(9, 900)}, ("a", "b")) is None
     assert (
         winner(("a",), {"a": ReplicaPosition(1, 0), "b": ReplicaPosition(9, 900)}, ("b", "a"))

@@ -1,4 +1,4 @@
-"""Changes of in-sync sets: many in one command, and each answered when it is decided for good."""
+"""ISR proposals are batched, and each completes only when its outcome is final."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.node.metadata.cluster import World, world
 
 @asynccontextmanager
 async def proposing(clock: MockClock) -> AsyncIterator[tuple[World, IsrProposer, TopicInfo]]:
-    """A topic of 200 partitions on three nodes, and the proposer of one that follows."""
+    """Start three nodes with a topic of 200 partitions, and a proposer on a Raft follower."""
     async with world(clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         for name in "abc":
@@ -37,18 +37,17 @@ async def proposing(clock: MockClock) -> AsyncIterator[tuple[World, IsrProposer,
             nursery.cancel_scope.cancel()
 
 
-async def test_many_proposals_are_few_commands(autojump_clock: MockClock) -> None:
-    """As when a node dies, and each leader of 200 wants it out of its in-sync set."""
+async def test_proposals_are_batched(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
         before = (await cluster.leader()).metadata._replica.applied_index
         answers: list[TopicInfo | None] = []
 
         async def propose(p: int) -> None:
             isr = topic.isrs[p][:2]
-            answer = await proposer.propose("t", topic.id, p, topic.versions[p], isr)
-            assert answer is not None
-            assert answer.isrs[p] == isr
-            answers.append(answer)
+            response = await proposer.propose("t", topic.id, p, topic.versions[p], isr)
+            assert response is not None
+            assert response.isrs[p] == isr
+            answers.append(response)
 
         async with trio.open_nursery() as nursery:
             for p in range(200):
@@ -57,8 +56,7 @@ async def test_many_proposals_are_few_commands(autojump_clock: MockClock) -> Non
         assert (await cluster.leader()).metadata._replica.applied_index - before <= 6
 
 
-async def test_one_that_is_too_late_spoils_no_other(autojump_clock: MockClock) -> None:
-    """It gets to know what the partition has become instead."""
+async def test_a_stale_proposal_does_not_fail_its_batch(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
         replicas, version = topic.replicas[0], topic.versions[0]
         taken = PartitionChange("t", 0, version, replicas[1], replicas, replicas)
@@ -78,13 +76,12 @@ async def test_one_that_is_too_late_spoils_no_other(autojump_clock: MockClock) -
         assert late is not None
         assert late.leaders[0] == replicas[1]
         assert late.isrs[0] == replicas
-        for p, answer in ((1, one), (2, two)):
-            assert answer is not None
-            assert answer.isrs[p] == topic.isrs[p][:2]
+        for p, response in ((1, one), (2, two)):
+            assert response is not None
+            assert response.isrs[p] == topic.isrs[p][:2]
 
 
-async def test_one_that_makes_no_sense_spoils_no_other(autojump_clock: MockClock) -> None:
-    """It is answered with what is: the partition still has that version."""
+async def test_an_invalid_proposal_does_not_fail_its_batch(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (_, proposer, topic):
         outcomes: dict[int, TopicInfo | None] = {}
 
@@ -101,10 +98,7 @@ async def test_one_that_makes_no_sense_spoils_no_other(autojump_clock: MockClock
         assert good.isrs[1] == topic.isrs[1][:1]
 
 
-async def test_it_waits_for_as_long_as_nobody_leads_the_metadata(
-    autojump_clock: MockClock,
-) -> None:
-    """A leader must not act on a change that may or may not come to be."""
+async def test_a_proposal_waits_while_there_is_no_raft_leader(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
         down = [m for m in cluster.running if m.metadata is not proposer._metadata]
         for machine in down:
@@ -120,13 +114,12 @@ async def test_it_waits_for_as_long_as_nobody_leads_the_metadata(
             await trio.sleep(40)
             assert outcomes == []
             await cluster.start()
-        (answer,) = outcomes
-        assert answer is not None
-        assert answer.isrs[0] == topic.isrs[0][:2]
+        (response,) = outcomes
+        assert response is not None
+        assert response.isrs[0] == topic.isrs[0][:2]
 
 
-async def test_a_topic_that_is_gone_is_gone(autojump_clock: MockClock) -> None:
-    """Also if another has its name by then."""
+async def test_a_proposal_does_not_apply_to_a_recreated_topic(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
         metadata = (await cluster.leader()).metadata
         await metadata.submit(DeleteTopic("t"))
@@ -135,8 +128,7 @@ async def test_a_topic_that_is_gone_is_gone(autojump_clock: MockClock) -> None:
         assert await proposer.propose("t", topic.id, 0, topic.versions[0], ()) is None
 
 
-async def test_who_has_lost_patience_is_forgotten(autojump_clock: MockClock) -> None:
-    """A leader asks again every few seconds, also where the others are gone for days."""
+async def test_cancelled_proposals_do_not_accumulate(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
         for machine in [m for m in cluster.running if m.metadata is not proposer._metadata]:
             await machine.crash()

@@ -1,4 +1,4 @@
-"""A node's heartbeats by themselves, with a controller that answers as the test says."""
+"""The heartbeat sender and the node lease, against a fake controller."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OPTIONS = ControllerOptions()
 
 
 class Metadata:
-    """That of a node "a" which follows "b"."""
+    """Fake metadata of node a, whose Raft leader is b."""
 
     leader = "b"
     is_leader = False
@@ -40,23 +40,22 @@ class Metadata:
         return self.view.version
 
     def do(self, command: Command) -> None:
-        """Have something decided that this node hears of now."""
+        """Apply a command and signal the change."""
         self.machine.do(command)
         self.changed.set()
         self.changed = trio.Event()
 
 
 class Calls:
-    """To a controller."""
+    """A fake RPC endpoint that responds as the controller."""
 
     def __init__(self) -> None:
         self.beats: list[Heartbeat] = []
         self.delay_s = 0.0
         #: How far its clock is ahead of ours.
         self.ahead_ms = 0
-        #: After so many answers there are none.
+        #: Requests fail once this reaches zero.
         self.answers_left = 1_000
-        #: Of its metadata.
         self.applied_index = 0
 
     async def request(self, peer: str, method: str, body: bytes) -> bytes:
@@ -81,11 +80,10 @@ def _heartbeats(calls: Calls, machine: Machine | None = None) -> HeartbeatSender
     )
 
 
-async def test_a_lease_counts_from_when_the_question_was_sent(
+async def test_a_lease_runs_from_when_the_heartbeat_was_sent(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
     nursery: trio.Nursery,
 ) -> None:
-    """However long the answer took: its giver counts from then, too."""
     calls = Calls()
     calls.delay_s, calls.answers_left = 0.2, 1
     heartbeats = _heartbeats(calls)
@@ -102,7 +100,6 @@ async def test_a_reading_takes_the_round_trip_into_account(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
     nursery: trio.Nursery,
 ) -> None:
-    """The other clock was read half way, give or take that half."""
     calls = Calls()
     calls.delay_s, calls.ahead_ms = 0.1, 700
     nursery.start_soon(_heartbeats(calls).run, 1)
@@ -113,11 +110,10 @@ async def test_a_reading_takes_the_round_trip_into_account(
     assert 100 <= reading.error_ms <= 102
 
 
-async def test_a_slow_controller_is_not_heaped_upon(
+async def test_at_most_two_heartbeats_wait_for_a_slow_controller(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
     nursery: trio.Nursery,
 ) -> None:
-    """Two heartbeats at most wait for an answer, and no longer than a lease."""
     calls = Calls()
     calls.delay_s = 100
     nursery.start_soon(_heartbeats(calls).run, 1)
@@ -127,11 +123,10 @@ async def test_a_slow_controller_is_not_heaped_upon(
     assert len(calls.beats) == 4
 
 
-async def test_what_was_refused_is_said_in_portions(
+async def test_election_requests_are_capped_and_end_with_their_epoch(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
     nursery: trio.Nursery,
 ) -> None:
-    """And no more once it is over."""
     calls, machine = Calls(), Machine()
     machine.do(RegisterNode("a", "h:1", 1))
     machine.do(CreateTopic("t", REFUSED_MAX + 9))
@@ -147,10 +142,9 @@ async def test_what_was_refused_is_said_in_portions(
     assert calls.beats[-1].refused == [(1, 5, 2)]
 
 
-async def test_who_saw_that_there_was_no_lease_is_told_of_the_next(
+async def test_watchers_learn_of_a_lease_that_expired_and_was_granted_again(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
-    """Also where it ran out and came back before anybody else had looked."""
     calls = Calls()
     calls.answers_left = 1
     heartbeats = _heartbeats(calls)
@@ -166,11 +160,10 @@ async def test_who_saw_that_there_was_no_lease_is_told_of_the_next(
     assert told == [True, True]
 
 
-async def test_who_had_no_lease_leads_again_when_it_knows_who_was_elected_meanwhile(
+async def test_a_new_lease_waits_for_current_metadata_but_a_renewal_does_not(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
     nursery: trio.Nursery,
 ) -> None:
-    """It would answer from its old log; but what is decided while it leads need not be known at once."""
     calls, machine = Calls(), Machine()
     machine.do(RegisterNode("a", "h:1", 1))
     calls.applied_index = machine.state.view.version + 1

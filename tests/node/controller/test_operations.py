@@ -1,4 +1,4 @@
-"""A cluster as its operators see and handle it, at any node."""
+"""Cluster status and administration on whole in-process nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NAMES = ["n1", "n2", "n3"]
 
 @asynccontextmanager
 async def machines(clock: MockClock, *names: str) -> AsyncIterator[Cluster]:
-    """The machines of a cluster, on which nothing runs yet."""
+    """Provide a cluster's machines, stopped and with empty disks."""
     async with cluster(clock, *names) as nodes:
         await nodes.stop()
         for node in nodes.nodes.values():
@@ -36,7 +36,7 @@ async def machines(clock: MockClock, *names: str) -> AsyncIterator[Cluster]:
 
 
 async def state(node: Node, topic: str | None = None) -> m.ClusterReply:
-    """The cluster as a node describes it."""
+    """Fetch a node's description of the cluster."""
     client = await node.connect()
     reply: m.ClusterReply = await client.call(m.DescribeCluster, topic)
     await client.close()
@@ -44,7 +44,7 @@ async def state(node: Node, topic: str | None = None) -> m.ClusterReply:
 
 
 async def until_healthy(db: Client, count: int) -> m.ClusterState:
-    """Wait until so many nodes are alive, and every partition is led and in sync."""
+    """Wait until `count` nodes are alive, and every partition has a leader and a full ISR."""
     with trio.fail_after(60):
         while True:
             found = await db.cluster.status()
@@ -55,7 +55,7 @@ async def until_healthy(db: Client, count: int) -> m.ClusterState:
 
 
 def latecomer(nodes: Cluster, name: str, **settings: Any) -> Node:
-    """A machine with a node that is to join."""
+    """Configure a node that joins the cluster, without starting it."""
     joining = {
         "node_id": name,
         "listen": Address(name, 9000),
@@ -73,11 +73,10 @@ def latecomer(nodes: Cluster, name: str, **settings: Any) -> Node:
 
 @pytest.mark.slow
 async def test_every_node_describes_the_same_cluster(clock: MockClock) -> None:
-    """Who is there, who votes, who leads, and that nothing is wrong."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=4)
         raft_leader = await nodes.raft_leader()
-        await trio.sleep(4)  # a node says where its peers reach it again, if that was lost
+        await trio.sleep(4)  # allows for a retried enrollment
         for node in nodes.running:
             found = (await state(node)).cluster
             assert found.answered_by == node.name
@@ -94,8 +93,7 @@ async def test_every_node_describes_the_same_cluster(clock: MockClock) -> None:
                 assert abs(one.ahead_ms) < 100
 
 
-async def test_a_topics_copies_are_described_by_their_leaders(clock: MockClock) -> None:
-    """Where they are, whether they are in sync, and how far behind."""
+async def test_every_node_reports_replica_placement_and_lag(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=2)
         for node in nodes.running:
@@ -110,8 +108,7 @@ async def test_a_topics_copies_are_described_by_their_leaders(clock: MockClock) 
 
 
 @pytest.mark.slow
-async def test_a_dead_node_is_shown_as_such(clock: MockClock) -> None:
-    """Silent at once, fenced soon; what it holds counts as missing."""
+async def test_status_shows_a_dead_node_as_fenced(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=3)
         await nodes["n3"].kill()
@@ -126,8 +123,7 @@ async def test_a_dead_node_is_shown_as_such(clock: MockClock) -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_is_added_and_takes_part(clock: MockClock) -> None:
-    """Admitted first, started then; topics made after that may be on it."""
+async def test_an_added_node_serves_requests_and_receives_replicas(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 3)
         await db.cluster.add("n4", "n4:9001", rack="r2")
@@ -142,8 +138,7 @@ async def test_a_node_is_added_and_takes_part(clock: MockClock) -> None:
         assert any("n4" in replicas for replicas in nodes.any.view.topics["wide"].replicas)
 
 
-async def test_a_node_that_was_alone_becomes_a_cluster(clock: MockClock) -> None:
-    """It keeps what it has; a second node joins, and topics get a second copy."""
+async def test_a_standalone_node_becomes_a_cluster_and_keeps_its_data(clock: MockClock) -> None:
     async with machines(clock, "n1") as nodes:
         first = nodes["n1"]
         first.settings = {
@@ -180,7 +175,6 @@ async def test_a_node_that_was_alone_becomes_a_cluster(clock: MockClock) -> None
 
 @pytest.mark.slow
 async def test_a_node_moves_to_another_address(clock: MockClock) -> None:
-    """The others are told where to find it, and do; then it starts there."""
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 3)
         mover = nodes["n3"]
@@ -196,7 +190,6 @@ async def test_a_node_moves_to_another_address(clock: MockClock) -> None:
 
 
 async def test_a_node_that_lost_its_disk_is_replaced_by_another(clock: MockClock) -> None:
-    """It cannot come back under its name; the dead one is removed by force, and nothing is lost."""
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 2)
         await nodes.wait_for_leaders("t")
@@ -213,15 +206,13 @@ async def test_a_node_that_lost_its_disk_is_replaced_by_another(clock: MockClock
         assert {event.message_id async for event in db.replay("t", by="offset")} == ids
 
 
-async def test_a_node_says_which_rack_it_is_in(clock: MockClock) -> None:
-    """By its own settings; copies of a partition go to different racks."""
+async def test_a_node_registers_its_configured_rack(clock: MockClock) -> None:
     async with cluster(clock, "n1", "n2", "n3", "n4", "n5", rack="west") as nodes:
         found = (await state(nodes.any)).cluster
         assert {node.rack for node in found.nodes} == {"west"}
 
 
-async def test_a_node_that_stops_hands_over_first(clock: MockClock) -> None:
-    """Others lead before it is gone: nobody has to wait until it is missed."""
+async def test_a_node_transfers_leadership_before_it_stops(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=6)
         raft_leader = await nodes.raft_leader()
@@ -233,8 +224,7 @@ async def test_a_node_that_stops_hands_over_first(clock: MockClock) -> None:
         assert (await nodes.raft_leader()).name != raft_leader.name
 
 
-async def test_a_leader_is_moved_to_another_node(clock: MockClock) -> None:
-    """A partition's, and that of the metadata."""
+async def test_partition_and_raft_leadership_can_be_transferred(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         info = await nodes.topic(partitions=1)
         to = next(name for name in NAMES if name != info.leaders[0])
@@ -244,16 +234,15 @@ async def test_a_leader_is_moved_to_another_node(clock: MockClock) -> None:
                 await nodes.any.mode.metadata.changed.wait()
         await db.publish("t", b"x")
         raft_leader = await nodes.raft_leader()
-        heir = next(name for name in NAMES if name != raft_leader.name)
-        await db.cluster.transfer(heir)
-        assert (await nodes.raft_leader()).name == heir
-        with pytest.raises(InvalidArgument, match="holds no copy"):
+        successor = next(name for name in NAMES if name != raft_leader.name)
+        await db.cluster.transfer(successor)
+        assert (await nodes.raft_leader()).name == successor
+        with pytest.raises(InvalidArgument, match="holds no replica"):
             await db.cluster.transfer("n9", topic="t")
 
 
 @pytest.mark.slow
 async def test_a_node_is_drained_and_removed(clock: MockClock) -> None:
-    """Its copies move to the others, one by one; nothing is lost, and its name is not used again."""
     async with cluster(clock, "n1", "n2", "n3", "n4") as nodes, nodes.library() as db:
         await db.create_topic("t", 4)
         await nodes.wait_for_leaders("t")
@@ -271,16 +260,14 @@ async def test_a_node_is_drained_and_removed(clock: MockClock) -> None:
             await db.cluster.add("n4", "n4:9001")
 
 
-async def test_what_would_lose_copies_is_not_drained(clock: MockClock) -> None:
-    """Three copies need three nodes; the sentence says what can be done."""
+async def test_removal_is_refused_if_it_would_lose_replicas(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 1)
         with pytest.raises(Conflict, match="add a node"):
             await db.cluster.remove("n3")
 
 
-async def test_a_slip_removes_nobody(clock: MockClock) -> None:
-    """The operator is told so, and the name is free for a node that comes later."""
+async def test_removing_an_unknown_node_fails_and_keeps_its_name_free(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         for force in (False, True):
             with pytest.raises(NotFound, match="no node 'n4'"):
@@ -288,8 +275,7 @@ async def test_a_slip_removes_nobody(clock: MockClock) -> None:
         await db.cluster.add("n4", "n4:9001")
 
 
-async def test_no_counter_falls_when_another_node_leads_a_partition(clock: MockClock) -> None:
-    """Nor when it is back: else whoever draws rates would take the node for one that began anew."""
+async def test_no_counter_falls_across_leadership_transfers(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         info = await nodes.topic(partitions=4)
         one = max(nodes.running, key=lambda node: info.leaders.count(node.name))
@@ -305,13 +291,12 @@ async def test_no_counter_falls_when_another_node_leads_a_partition(clock: MockC
         before = await published()
         for to in (other, one):
             await db.cluster.transfer(to.name, topic="t", partition=moving)
-            while (await nodes.wait_for_leaders()).leaders[moving] != to.name:  # noqa: ASYNC110 - no event says so
+            while (await nodes.wait_for_leaders()).leaders[moving] != to.name:  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(0.1)
             assert await published() == before > 0
 
 
-async def test_a_node_alone_describes_itself_and_moves_nothing(clock: MockClock) -> None:
-    """It is a cluster of one."""
+async def test_a_standalone_node_describes_itself_and_refuses_rebalancing(clock: MockClock) -> None:
     async with topic_broker(clock, partitions=2) as (_, client):
         found = (await client.call(m.DescribeCluster, "t")).cluster
         [node] = found.nodes
@@ -321,42 +306,40 @@ async def test_a_node_alone_describes_itself_and_moves_nothing(clock: MockClock)
             await client.call(m.Rebalance, False)
 
 
-async def test_every_figure_is_documented(clock: MockClock) -> None:
-    """docs/metrics.md has a row for each, as a scrape shows it, and for no other."""
+async def test_every_cluster_metric_is_documented(clock: MockClock) -> None:
     table = read("docs/metrics.md").split("\nA node in a cluster has")[1].split("\nA node with ")[0]
     rows = re.findall(r"^\| `chronosdb_(\w+)` \| (\w+) \|([^|]*)\| (.*?) \|$", table, re.MULTILINE)
     documented = {
         name: (kind, re.findall(r"\w+", labels), text) for name, kind, labels, text in rows
     }
     async with cluster(clock) as nodes:
-        figures = await nodes.any.mode.metrics()
+        metrics = await nodes.any.mode.metrics()
     assert documented == {
         one.name + "_total" * one.counts: (
             "counter" if one.counts else "gauge",
             list(one.labels),
             one.text,
         )
-        for one in figures
+        for one in metrics
     }
 
 
-async def test_figures_tell_what_a_node_holds_and_leads(clock: MockClock) -> None:
-    """The metrics of a healthy cluster."""
+async def test_metrics_report_replicas_and_leaderships(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=6)
         raft_leader = await nodes.raft_leader()
         for node in nodes.running:
-            figures = {one.name: one for one in await node.mode.metrics()}
+            metrics = {one.name: one for one in await node.mode.metrics()}
             led = info.leaders.count(node.name)
-            assert dict(figures["copies"].samples) == {
+            assert dict(metrics["copies"].samples) == {
                 ("leader",): led,
                 ("follower",): 6 - led,
                 ("opening",): 0,
                 ("damaged",): 0,
             }
-            assert set(figures["copy_lag_bytes"].labels) == {"topic", "partition", "node"}
-            assert [nbytes for _, nbytes in figures["copy_lag_bytes"].samples] == [0] * 2 * led
-            values = {name: one.samples[0][1] for name, one in figures.items() if not one.labels}
+            assert set(metrics["copy_lag_bytes"].labels) == {"topic", "partition", "node"}
+            assert [nbytes for _, nbytes in metrics["copy_lag_bytes"].samples] == [0] * 2 * led
+            values = {name: one.samples[0][1] for name, one in metrics.items() if not one.labels}
             assert values["copies_in_sync"] == values["copies_wanted"] == 3 * led
             assert values["metadata_leads"] == (node is raft_leader)
             assert values["leaderships"] == led

@@ -1,4 +1,4 @@
-"""Plans and their steps, played through on the real state machine with leaders that do their part."""
+"""Reassignment plans, executed on the real metadata state machine with simulated leaders."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ IN_FLIGHT = 3
 
 
 class Cluster(Machine):
-    """Nodes by name, in racks by the names' first letters."""
+    """A metadata state machine. A node's rack is the first letter of its name (x: no rack)."""
 
     def __init__(self, nodes: list[str], partitions: int, replication: int) -> None:
         super().__init__()
@@ -74,25 +74,26 @@ class Cluster(Machine):
         return result
 
     def controller(self) -> bool:
-        """One round; whether there was anything to do."""
+        """Run one controller round, and return whether it had work."""
         view, eligibility = self.state.view, self.eligibility
         moves = reassignment_plan.needed_moves(view)
         steps = next_steps(view, eligibility, IN_FLIGHT)
-        seats = {
-            seat.key: seat for seat in (*leaders_to_relieve(view, eligibility), *steps.transfers)
+        leaderships = {
+            leadership.key: leadership
+            for leadership in (*leaders_to_relieve(view, eligibility), *steps.transfers)
         }
         for move in moves:
             self.done(PlanMoves((move,)))
         for change in steps.changes:
             self.done(AlterPartitions((change,)))
-        for seat in seats.values():
-            if self.topic.versions[seat.partition] == seat.version:
-                assert seat.wanted in seat.isr
-                self.done(AlterPartitions((leader_change(seat, seat.wanted),)))
-        return bool(moves or steps.changes or seats)
+        for leadership in leaderships.values():
+            if self.topic.versions[leadership.partition] == leadership.version:
+                assert leadership.wanted in leadership.isr
+                self.done(AlterPartitions((leader_change(leadership, leadership.wanted),)))
+        return bool(moves or steps.changes or leaderships)
 
-    def leaders(self, chance: Random | None = None) -> bool:
-        """Each leader takes one more in, or lets one go; whether there was anything to do."""
+    def leaders(self, rng: Random | None = None) -> bool:
+        """Let each leader make one ISR change, and return whether any was needed."""
         did = False
         for p, leader in enumerate(self.topic.leaders):
             replicas, isr = self.topic.replicas[p], self.topic.isrs[p]
@@ -103,14 +104,14 @@ class Cluster(Machine):
             if after == isr or leader not in self.eligibility.able:
                 continue
             did = True
-            if chance is None or chance.random() < 0.5:
+            if rng is None or rng.random() < 0.5:
                 now = self.topic.versions[p]
                 change = replace(taken_as_is(self.topic, p), isr=after, version=now)
                 self.done(AlterPartitions((change,)))
         return did
 
     def check(self) -> None:
-        """What must hold at every moment."""
+        """Assert the invariants that hold after every step."""
         t = self.topic
         for p in range(t.partitions):
             assert len(t.isrs[p]) >= self.floor[p]
@@ -122,14 +123,14 @@ class Cluster(Machine):
         ]
         assert len(coming) <= IN_FLIGHT
 
-    def play(self, chance: Random | None = None) -> None:
-        """Until nothing is left to do."""
+    def play(self, rng: Random | None = None) -> None:
+        """Run rounds until no work is left."""
         copies = self.topic.settings["replication"]
         self.floor = [min(copies, len(isr)) for isr in self.topic.isrs]
         for _ in range(1_000):
             did = self.controller()
             self.check()
-            did |= self.leaders(chance)
+            did |= self.leaders(rng)
             self.check()
             if not did:
                 return
@@ -140,7 +141,7 @@ def taken_as_is(topic: TopicInfo, p: int) -> PartitionChange:
     return replace(leader_change(leadership_of(topic, p), topic.leaders[p]), anew=False)
 
 
-_chances = st.integers(0, 99).map(Random)
+_rngs = st.integers(0, 99).map(Random)
 _names = st.lists(
     st.sampled_from(["a1", "a2", "a3", "b1", "b2", "c1", "x1", "x2"]),
     min_size=3,
@@ -149,17 +150,16 @@ _names = st.lists(
 )
 
 
-@given(_names, st.integers(1, 4), st.integers(1, 3), _chances)
+@given(_names, st.integers(1, 4), st.integers(1, 3), _rngs)
 @settings(max_examples=30, deadline=None)
-def test_a_drained_node_gives_up_nothing_too_early(
-    names: list[str], partitions: int, replication: int, chance: Random
+def test_draining_never_reduces_redundancy(
+    names: list[str], partitions: int, replication: int, rng: Random
 ) -> None:
-    """And everything in the end, if there are nodes enough; others keep what they had."""
     c = Cluster(names, partitions, replication)
     before, node = c.topic, names[0]
     stuck = reassignment_plan.immovable(c.state.view, node)
     c.mark(node, NodeState.DRAINING)
-    c.play(chance)
+    c.play(rng)
     t = c.topic
     for p in range(partitions):
         assert len(t.isrs[p]) == len(t.replicas[p]) == min(replication, len(names))
@@ -176,21 +176,18 @@ def test_a_drained_node_gives_up_nothing_too_early(
         assert node not in t.leaders
 
 
-@given(_names, st.integers(1, 6), st.integers(1, 3), _chances)
+@given(_names, st.integers(1, 6), st.integers(1, 3), _rngs)
 @settings(max_examples=30, deadline=None)
-def test_rebalancing_moves_what_must_and_nothing_else(
-    names: list[str], partitions: int, replication: int, chance: Random
+def test_rebalancing_moves_replicas_only_to_the_new_node(
+    names: list[str], partitions: int, replication: int, rng: Random
 ) -> None:
-    """From the old nodes only new ones take anything. It ends where all would have been placed; what
-    has one copy, wherever it was, in even shares.
-    """
     old, new = names[:-1], names[-1]
     c = Cluster(old, partitions, replication)
     before = c.topic
     c.join(new)
     for move in reassignment_plan.rebalanced(c.state.view):
         c.done(PlanMoves((move,)))
-    c.play(chance)
+    c.play(rng)
     expected = Cluster(names, partitions, replication).topic
     t = c.topic
     for p in range(partitions):
@@ -205,16 +202,15 @@ def test_rebalancing_moves_what_must_and_nothing_else(
     assert reassignment_plan.rebalanced(c.state.view) == []
 
 
-@given(_names, st.integers(1, 3), st.integers(1, 3), st.integers(1, 3), _chances)
+@given(_names, st.integers(1, 3), st.integers(1, 3), st.integers(1, 3), _rngs)
 @settings(max_examples=30, deadline=None)
-def test_copies_come_and_go_with_the_replication(
-    names: list[str], partitions: int, first: int, then: int, chance: Random
+def test_a_replication_change_keeps_the_leader_and_moves_no_replica(
+    names: list[str], partitions: int, first: int, then: int, rng: Random
 ) -> None:
-    """The leader stays; of those in sync none goes that others could go for."""
     c = Cluster(names, partitions, first)
     before = c.topic
     c.done(SetReplication("t", then))
-    c.play(chance)
+    c.play(rng)
     t = c.topic
     for p in range(partitions):
         assert len(t.replicas[p]) == len(t.isrs[p]) == then
@@ -223,16 +219,15 @@ def test_copies_come_and_go_with_the_replication(
         assert some <= more
 
 
-@given(_names, st.integers(1, 3), _chances)
+@given(_names, st.integers(1, 3), _rngs)
 @settings(max_examples=30, deadline=None)
-def test_racks_stay_as_even_as_they_can_be(
-    names: list[str], replication: int, chance: Random
+def test_replacement_replicas_keep_racks_balanced(
+    names: list[str], replication: int, rng: Random
 ) -> None:
-    """A copy that is made up for is not put beside another without need."""
     c = Cluster(names, 4, replication)
     c.mark(names[0], NodeState.DRAINING)
     before = c.topic
-    c.play(chance)
+    c.play(rng)
     for p in range(4):
         for came in set(c.topic.replicas[p]) - set(before.replicas[p]):
             rest = [n for n in c.topic.replicas[p] if n != came]
@@ -242,8 +237,7 @@ def test_racks_stay_as_even_as_they_can_be(
                 assert came[0] == "x" or used.count(came[0]) <= used.count(other[0])
 
 
-def test_a_node_that_is_away_for_long_gets_nothing_more() -> None:
-    """What was on its way there goes elsewhere; what it has it keeps."""
+def test_a_target_that_is_down_for_long_is_replaced() -> None:
     c = Cluster(["x1", "x2", "x3"], 6, 2)
     for node in ("x4", "x5"):
         c.join(node)
@@ -261,8 +255,7 @@ def test_a_node_that_is_away_for_long_gets_nothing_more() -> None:
     assert not c.topic.targets
 
 
-def test_a_topic_that_says_nothing_gets_more_but_never_fewer() -> None:
-    """What the cluster wants may change; nobody asked for the loss of copies."""
+def test_the_default_replication_adds_replicas_but_never_removes_them() -> None:
     c = Cluster(["x1"], 1, 1)
     c.do(CreateTopic("u", 2))
     for node in ("x2", "x3"):
@@ -279,8 +272,7 @@ def test_a_topic_that_says_nothing_gets_more_but_never_fewer() -> None:
     assert reassignment_plan.needed_moves(c.state.view) == []
 
 
-def test_a_topic_that_says_nothing_has_as_many_copies_after_a_move() -> None:
-    """Those on their way are no wish for more; nor are they when the move is cancelled."""
+def test_a_move_does_not_raise_the_default_replica_count() -> None:
     c = Cluster(["x1"], 1, 1)
     c.do(CreateTopic("u", 1))
     c.join("x2")
@@ -291,8 +283,7 @@ def test_a_topic_that_says_nothing_has_as_many_copies_after_a_move() -> None:
     assert reassignment_plan.cancelled(c.state.view) == [Move("u", 0, ("x1",))]
 
 
-def test_a_topic_made_before_there_were_nodes_is_placed_when_there_are() -> None:
-    """It is empty: all of its copies are in sync at once."""
+def test_a_topic_created_without_nodes_is_placed_later() -> None:
     c = Cluster([], 2, 2)
     assert not any(c.topic.replicas)
     for node in ("x1", "x2", "x3"):
@@ -305,8 +296,7 @@ def test_a_topic_made_before_there_were_nodes_is_placed_when_there_are() -> None
     assert reassignment_plan.initial_placements(c.state.view, {"x1", "x2"}) == []
 
 
-def test_nothing_is_copied_from_nobody_or_to_who_is_away() -> None:
-    """It waits; what others wait for is not held up by it."""
+def test_a_move_needs_a_live_leader_a_live_target_and_a_free_slot() -> None:
     c = Cluster(["x1", "x2"], 1, 1)
     (leader,) = set(c.topic.leaders)
     other = {"x1": "x2", "x2": "x1"}[leader]
@@ -321,26 +311,24 @@ def test_nothing_is_copied_from_nobody_or_to_who_is_away() -> None:
     assert len(next_steps(c.state.view, c.eligibility, 1).changes) == 1
 
 
-def test_leaderships_return_to_the_most_preferred_that_has_settled() -> None:
-    """Not from one that is better, not to one that is not in sync, and not while a partition moves."""
+def test_leadership_returns_to_the_most_preferred_settled_in_sync_replica() -> None:
     c = Cluster(["x1", "x2", "x3"], 1, 3)
     first, second, third = c.topic.replicas[0]
     everyone = {first, second, third}
     assert leaders_to_return(c.state.view, c.eligibility, everyone) == []
     c.done(AlterPartitions((replace(taken_as_is(c.topic, 0), leader=third),)))
-    (seat,) = leaders_to_return(c.state.view, c.eligibility, everyone)
-    assert (seat.leader, seat.wanted) == (third, first)
-    (seat,) = leaders_to_return(c.state.view, c.eligibility, {second, third})
-    assert seat.wanted == second
+    (leadership,) = leaders_to_return(c.state.view, c.eligibility, everyone)
+    assert (leadership.leader, leadership.wanted) == (third, first)
+    (leadership,) = leaders_to_return(c.state.view, c.eligibility, {second, third})
+    assert leadership.wanted == second
     assert leaders_to_return(c.state.view, c.eligibility, {third}) == []
     c.done(AlterPartitions((replace(taken_as_is(c.topic, 0), isr=(second, third)),)))
-    (seat,) = leaders_to_return(c.state.view, c.eligibility, everyone)
-    assert seat.wanted == second
+    (leadership,) = leaders_to_return(c.state.view, c.eligibility, everyone)
+    assert leadership.wanted == second
 
 
 @pytest.mark.parametrize("in_sync", [True, False])
-def test_what_only_a_lost_node_had_is_given_up_and_nothing_else(in_sync: bool) -> None:
-    """By an unclean change to an old copy, if there is one."""
+def test_evacuation_is_unclean_only_without_another_in_sync_replica(in_sync: bool) -> None:
     c = Cluster(["x1", "x2", "x3"], 1, 2)
     lost, other = c.topic.replicas[0]
     if not in_sync:
@@ -365,8 +353,7 @@ def test_what_only_a_lost_node_had_is_given_up_and_nothing_else(in_sync: bool) -
 
 
 @pytest.mark.parametrize("state", [NodeState.FENCED, NodeState.DRAINING])
-def test_a_copy_whose_node_is_away_is_not_given_up_with_another(state: NodeState) -> None:
-    """It lacks only what the lost node had alone; one that had just begun to be made lacks more."""
+def test_evacuation_prefers_an_offline_replica_to_a_new_one(state: NodeState) -> None:
     c = Cluster(["x1", "x2", "x3", "x4"], 1, 2)
     lost, away = c.topic.replicas[0]
     comes = next(node for node in ("x1", "x2", "x3", "x4") if node not in {lost, away})
@@ -382,8 +369,7 @@ def test_a_copy_whose_node_is_away_is_not_given_up_with_another(state: NodeState
     assert (loss.leader, loss.replicas, loss.isr) == (away, (away, comes), (away,))
 
 
-def test_moves_whose_source_is_away_keep_no_others_waiting() -> None:
-    """Nothing is copied there until it is back, which may be never: another node can be drained meanwhile."""
+def test_moves_with_an_offline_source_do_not_block_others() -> None:
     c = Cluster(["x1", "x2", "x3"], 12, 1)
     away = [p for p in range(12) if c.topic.leaders[p] == "x1"][:IN_FLIGHT]
     c.done(PlanMoves(tuple(Move("t", p, ("x2",)) for p in away)))

@@ -1,4 +1,4 @@
-"""A replica that has the whole log, and has yet to compute what it says, as after its views were lost."""
+"""Leadership avoids a replica that has the whole log but is still rebuilding its views."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.support.in_cluster import Cluster, Node, cluster
 from tests.support.raw_client import event
 
 
-async def test_leaderships_return_to_a_node_when_it_could_lead_at_once(clock: MockClock) -> None:
-    """Until then nobody would lead: for a large log that takes minutes."""
+async def test_leadership_returns_only_after_the_rebuild(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         preferred = nodes[info.leaders[0]]
@@ -21,7 +20,7 @@ async def test_leaderships_return_to_a_node_when_it_could_lead_at_once(clock: Mo
         await preferred.kill()
         preferred.views.discard()
         await nodes.wait_for_leaders()
-        with preferred.threads.held("_some"):
+        with preferred.threads.held("_read_batch"):
             await preferred.start()
             for second in range(20):
                 await trio.sleep(1)
@@ -33,14 +32,13 @@ async def test_leaderships_return_to_a_node_when_it_could_lead_at_once(clock: Mo
                 await trio.sleep(0.1)
 
 
-async def test_another_one_is_elected_when_the_leader_dies(clock: MockClock) -> None:
-    """Though it comes after it in the order of the replicas, and both have everything."""
+async def test_failover_skips_a_rebuilding_replica(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         first, second, third = (await nodes.topic(partitions=1)).replicas[0]
         await _publish_much(nodes)
         await nodes[second].kill()
         nodes[second].views.discard()
-        with nodes[second].threads.held("_some"):
+        with nodes[second].threads.held("_read_batch"):
             await nodes[second].start()
             await _until_in_sync(nodes[first], second)
             await nodes[first].kill()
@@ -49,22 +47,21 @@ async def test_another_one_is_elected_when_the_leader_dies(clock: MockClock) -> 
                 await publish(nodes, 0, event("s"))
 
 
-async def test_another_one_is_elected_when_all_start_again(clock: MockClock) -> None:
-    """Nobody knows then how much of its log is committed."""
+async def test_a_cluster_restart_skips_a_rebuilding_replica(clock: MockClock) -> None:
+    """After a restart, no replica knows how much of its log is committed."""
     async with cluster(clock) as nodes:
         first, *_ = (await nodes.topic(partitions=1)).replicas[0]
         await _publish_much(nodes)
         await nodes.stop()
         nodes[first].views.discard()
-        with nodes[first].threads.held("_some"):
+        with nodes[first].threads.held("_read_batch"):
             await nodes.start()
             assert (await nodes.wait_for_leaders()).leaders != (first,)
             with trio.fail_after(5):
                 await publish(nodes, 0, event("s"))
 
 
-async def test_who_leads_before_it_can_gives_way_to_one_that_can(clock: MockClock) -> None:
-    """Nobody else was there when it was elected; then the leader of before comes back."""
+async def test_a_rebuilding_leader_yields_to_a_ready_replica(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         first, *others = (await nodes.topic(partitions=1)).replicas[0]
         await _publish_much(nodes)
@@ -85,11 +82,11 @@ async def test_who_leads_before_it_can_gives_way_to_one_that_can(clock: MockCloc
 
 
 def _slow_down(node: Node) -> None:
-    """It needs minutes for each step of applying its log."""
+    """Make each batch that the node applies take minutes."""
     run = node.threads.run
 
     async def slowly(function: Any, *args: Any) -> Any:
-        if function.__name__ == "_some":
+        if function.__name__ == "_read_batch":
             await trio.sleep(300)
         return await run(function, *args)
 
@@ -97,7 +94,7 @@ def _slow_down(node: Node) -> None:
 
 
 async def _publish_much(nodes: Cluster) -> None:
-    """More than a copy may have yet to apply when it is to lead."""
+    """Publish more than a ready replica may have unapplied."""
     for number in range(6):
         await publish(nodes, 0, event(f"e{number}", payload=bytes(3_000_000)))
     await trio.sleep(1)

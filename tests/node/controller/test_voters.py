@@ -1,4 +1,4 @@
-"""Nodes come and go while another one is down: who votes on the metadata, and who is found again."""
+"""Voter changes and peer discovery while nodes are down or have moved."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from tests.node.controller.test_operations import latecomer, until_healthy
 from tests.support.in_cluster import Cluster, cluster
 
 
-async def test_a_voter_stays_while_the_others_could_not_do_without_it(clock: MockClock) -> None:
-    """One of three is down: without another one, nobody could change the metadata any more, or lead anything."""
+async def test_a_voter_needed_for_the_majority_cannot_be_removed(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.cluster.add("n4", "n4:9001")
         await latecomer(nodes, "n4").start()
@@ -30,7 +29,7 @@ async def test_a_voter_stays_while_the_others_could_not_do_without_it(clock: Moc
         with trio.fail_after(120):
             while await db.cluster.remove("n3", force=True):  # noqa: ASYNC110 - as an operator does
                 await trio.sleep(0.2)
-            while len(nodes["n2"].view.voters) < 3:  # noqa: ASYNC110 - no event says so
+            while len(nodes["n2"].view.voters) < 3:  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(0.2)
             while await db.cluster.remove("n1"):  # noqa: ASYNC110
                 await trio.sleep(0.2)
@@ -39,10 +38,7 @@ async def test_a_voter_stays_while_the_others_could_not_do_without_it(clock: Moc
 
 
 @pytest.mark.slow
-async def test_a_node_that_was_away_is_told_of_those_that_replaced_all_others(
-    clock: MockClock,
-) -> None:
-    """It knows none of them, and refused them for ever."""
+async def test_a_non_voter_rejoins_after_all_its_peers_were_replaced(clock: MockClock) -> None:
     new = ("n5", "n6", "n7")
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.cluster.add("n4", "n4:9001")
@@ -57,8 +53,7 @@ async def test_a_node_that_was_away_is_told_of_those_that_replaced_all_others(
 
 
 @pytest.mark.slow
-async def test_so_is_one_of_the_first_voters(clock: MockClock) -> None:
-    """Of three it would have to be removed before the others could be, of five it need not."""
+async def test_an_initial_voter_rejoins_after_all_its_peers_were_replaced(clock: MockClock) -> None:
     first, new = ("n1", "n2", "n3", "n4", "n5"), ("n6", "n7", "n8", "n9")
     async with cluster(clock, *first) as nodes, nodes.library() as db:
         await until_healthy(db, 5)
@@ -74,10 +69,7 @@ async def test_so_is_one_of_the_first_voters(clock: MockClock) -> None:
             await nodes["n1"].settled()
 
 
-async def test_a_node_that_was_told_wrong_addresses_may_be_told_the_right_ones(
-    clock: MockClock,
-) -> None:
-    """It went on with those of its first start, and never came to serve."""
+async def test_wrong_join_addresses_can_be_corrected(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.cluster.add("n4", "n4:9001")
         right = latecomer(nodes, "n4").settings["join"]
@@ -92,8 +84,7 @@ async def test_a_node_that_was_told_wrong_addresses_may_be_told_the_right_ones(
 
 
 @pytest.mark.slow
-async def test_a_cluster_that_has_moved_as_a_whole_finds_itself(clock: MockClock) -> None:
-    """Each knows where the others were. It is told where they are, and looks there, too."""
+async def test_a_cluster_reconnects_after_all_addresses_change(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await until_healthy(db, 3)
         await trio.sleep(20)  # by then each has noted where the others are
@@ -126,13 +117,13 @@ async def test_three_nodes_vote_as_soon_as_a_voter_is_removed(clock, dead):
 
 
 async def _replace(nodes: Cluster, db: Client, old: Sequence[str], new: Sequence[str]) -> None:
-    """As an operator does: first the new ones come, then the old ones go, one by one."""
+    """Add the `new` nodes, then remove the `old` ones one by one."""
     for name in new:
         await db.cluster.add(name, f"{name}:9001")
         await latecomer(nodes, name).start()
     async with nodes.library("other") as other:
         for name in old:
-            while await other.cluster.remove(name):  # noqa: ASYNC110 - no event says so
+            while await other.cluster.remove(name):  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(1)
             await nodes[name].end_process()
             await trio.sleep(10)

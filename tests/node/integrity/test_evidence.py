@@ -76,7 +76,7 @@ def test_a_file_keeps_its_identity_when_its_directory_moves_but_not_when_copied(
         ([Trust.WITNESS, Trust.INCOMPLETE, Trust.INCOMPLETE], None),
     ],
 )
-def test_unverified_replicas_count_only_when_nobody_is_left_to_wait_for(trusts, elected):
+def test_unverified_replicas_count_only_when_the_whole_isr_responds(trusts, elected):
     positions = {"abc"[n]: ReplicaPosition(1, n, trust) for n, trust in enumerate(trusts)}
     assert winner("abc", positions, "abc") == elected
 

@@ -1,4 +1,4 @@
-"""A cluster's metadata in one process: the real Metadata and Peers on hosts made of memory."""
+"""An in-process cluster of real Metadata and Peers, on in-memory disks and network."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Life:
                     for service in self.services:
                         nursery.start_soon(service)
         except Exception as error:  # noqa: BLE001 - whatever ended the node, the test looks at it
-            self.errors = list(_leaves(error))
+            self.errors = list(leaf_errors(error))
         finally:
             self.ended.set()
 
@@ -110,7 +110,7 @@ class Machine:
     def services(
         self, _env: Environment, _cluster: Cluster, _metadata: Metadata
     ) -> Sequence[Service]:
-        """What else runs on the node, once its metadata is ready."""
+        """Return additional services to start once the metadata is ready."""
         return ()
 
     async def crash(self) -> None:
@@ -124,7 +124,7 @@ class Machine:
         self.disk.crash()
 
     async def wipe(self) -> None:
-        """The disk is replaced by an empty one."""
+        """Replace the disk with an empty one."""
         if self.life is not None:
             await self.crash()
         self.disk = MemoryDisk()
@@ -166,14 +166,14 @@ class World:
         return [m for m in self.running if m.metadata.is_leader]
 
     async def leader(self) -> Machine:
-        """Wait until exactly one node believes to lead."""
+        """Wait until exactly one node considers itself the Raft leader."""
         with trio.fail_after(60):
-            while len(leaders := self.leaders()) != 1:  # noqa: ASYNC110 - no event says so
+            while len(leaders := self.leaders()) != 1:  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(0.05)
         return leaders[0]
 
     async def start(self) -> None:
-        """Start all that do not run, and wait until they are ready."""
+        """Start all stopped nodes, and wait until they are ready."""
         for machine in self.machines.values():
             if machine.life is None:
                 await machine.start()
@@ -198,7 +198,7 @@ async def world(
     options: Options | None = None,
     kind: type[Machine] = Machine,
 ) -> AsyncIterator[World]:
-    """A cluster of these voters, under virtual time: everything passes in moments."""
+    """Run a cluster with the named voters in virtual time."""
     schedule_by(seed)
     async with trio.open_nursery() as nursery:
         one = World(nursery, names, seed, options, kind)
@@ -210,9 +210,9 @@ async def world(
     assert failures == []
 
 
-def _leaves(error: Exception) -> Iterator[Exception]:
+def leaf_errors(error: Exception) -> Iterator[Exception]:
     if isinstance(error, ExceptionGroup):
         for inner in error.exceptions:
-            yield from _leaves(inner)
+            yield from leaf_errors(inner)
     else:
         yield error

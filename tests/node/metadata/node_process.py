@@ -2,9 +2,8 @@
 
     python -m tests.node.metadata.node_process DIRECTORY NAME PORT NAME=PORT ...
 
-It creates topics for ever, each under a name of its own, and prints "acked NAME" when a topic is
-there for good; "ready" when it knows what is committed, and "leads" when it begins to lead. What
-it is told on standard input: "pause", "go on", "view" (prints all topics in one line), "idle CPU".
+It creates topics in a loop and prints "acked NAME" after each commit. It also prints "ready",
+"leads" and "follows". Commands on stdin: "pause", "go on", "view" (list topics) and "measure".
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ def say(*words: object) -> None:
 
 
 class Member:
-    """The process."""
+    """Creates topics and handles commands from stdin."""
 
     def __init__(self, metadata: Metadata, name: str) -> None:
         self._metadata = metadata
@@ -87,7 +86,7 @@ class Member:
                     await self._measure()
 
     async def _measure(self) -> None:
-        """Sequential commits, and what an idle node costs."""
+        """Print the commit latency and the idle CPU use."""
         took_ms = []
         for _ in range(500):
             began = time.perf_counter()

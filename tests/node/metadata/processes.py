@@ -1,4 +1,4 @@
-"""Three real processes, killed with -9 again and again: what was acknowledged is never lost.
+"""Kills three metadata processes repeatedly, and checks that no acknowledged command is lost.
 
 python -m tests.node.metadata.processes --kills 30 [--measure]
 """
@@ -88,7 +88,7 @@ class Process:
 
 
 class Processes:
-    """The cluster."""
+    """A cluster of three metadata processes."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -135,7 +135,7 @@ class Processes:
 
 
 def torture(directory: Path, kills: int, seed: int) -> list[float]:
-    """Kill and restart; the seconds from each leader's death to the next acknowledgement."""
+    """Kill and restart nodes. Return the seconds from each leader kill to the next commit."""
     rng = random.Random(seed)
     cluster = Processes(directory)
     outages_s = []
@@ -165,7 +165,7 @@ def torture(directory: Path, kills: int, seed: int) -> list[float]:
 
 
 def _check(cluster: Processes) -> None:
-    """Every node shows every acknowledged topic, and all show the same."""
+    """Assert that all nodes list the same topics, including every acknowledged one."""
     cluster.all_tell("view")
     views = [set(process.answer().split()) for process in cluster.running.values()]
     acked = cluster.acked | {t for p in cluster.running.values() for _, t in p.acked}

@@ -1,4 +1,4 @@
-"""Barriers: shared, never too early, and passed on when whoever ran one is gone."""
+"""Callers share barrier rounds, never pass too early, and survive each other's cancellation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.wire.errors import Overloaded
 
 
 class Step:
-    """Takes a second, and is counted."""
+    """A step that takes one second and records its start times."""
 
     def __init__(self) -> None:
         self.begun_s: list[float] = []
@@ -24,8 +24,7 @@ class Step:
             raise Overloaded("no")
 
 
-async def test_who_comes_too_late_waits_for_the_next(autojump_clock: MockClock) -> None:
-    """A step that had begun before may not have seen what the caller wants to see."""
+async def test_a_caller_during_a_round_waits_for_the_next(autojump_clock: MockClock) -> None:
     step = Step()
     barriers = Barriers(step)
     began_s = autojump_clock.current_time()
@@ -43,8 +42,7 @@ async def test_who_comes_too_late_waits_for_the_next(autojump_clock: MockClock) 
     assert ended_s == pytest.approx([1.0, 2.0, 2.0, 2.0])
 
 
-async def test_a_failed_step_fails_all_who_shared_it(autojump_clock: MockClock) -> None:
-    """Each with an error of its own; the next one is tried anew."""
+async def test_a_failed_step_fails_every_caller_of_its_round(autojump_clock: MockClock) -> None:
     step = Step()
     step.fails = True
     barriers = Barriers(step)
@@ -65,7 +63,6 @@ async def test_a_failed_step_fails_all_who_shared_it(autojump_clock: MockClock) 
 
 
 async def test_a_cancelled_runner_leaves_the_round_to_another(autojump_clock: MockClock) -> None:
-    """Nobody waits for a step that will not end."""
     step = Step()
     barriers = Barriers(step)
     began_s = autojump_clock.current_time()

@@ -1,4 +1,4 @@
-"""Metadata of several voters, as nodes run it: elections, forwarding, reads, membership."""
+"""Metadata on several nodes: elections, forwarding, reads and membership changes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ from chronosdb.wire.errors import ChronosError, Conflict, Timeout
 from tests.node.metadata.cluster import World, world
 
 
-async def test_any_node_takes_commands_and_shows_what_they_did(autojump_clock: MockClock) -> None:
-    """A follower forwards, and answers once its own view has it."""
+async def test_any_node_accepts_commands_and_reads_its_own_writes(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         for machine in cluster.running:
             assert (await machine.metadata.submit(CreateTopic(machine.name, 1))).created
@@ -33,8 +34,7 @@ async def test_any_node_takes_commands_and_shows_what_they_did(autojump_clock: M
             assert set((await machine.metadata.read()).topics) == {"a", "b", "c"}
 
 
-async def test_the_leader_stamps_the_time(autojump_clock: MockClock) -> None:
-    """Clocks of followers that are wrong do not matter."""
+async def test_commands_get_the_leaders_timestamp(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         follower = next(m for m in cluster.running if m is not leader)
@@ -44,7 +44,6 @@ async def test_the_leader_stamps_the_time(autojump_clock: MockClock) -> None:
 
 
 async def test_a_dead_leader_is_replaced_within_seconds(autojump_clock: MockClock) -> None:
-    """Submits that were under way are answered by the next one, once."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         await leader.crash()
@@ -59,7 +58,6 @@ async def test_a_dead_leader_is_replaced_within_seconds(autojump_clock: MockCloc
 async def test_a_node_that_was_cut_off_does_not_depose_the_leader(
     autojump_clock: MockClock,
 ) -> None:
-    """It asked in vain whether it could win, and so its term is the old one."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         term = leader.metadata._replica.term
@@ -76,7 +74,6 @@ async def test_a_node_that_was_cut_off_does_not_depose_the_leader(
 async def test_a_leader_that_is_cut_off_steps_down_and_catches_up(
     autojump_clock: MockClock,
 ) -> None:
-    """Its own commands do not count, and it comes back as a follower."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         old = await cluster.leader()
         cluster.cut_off(old.name)
@@ -91,8 +88,7 @@ async def test_a_leader_that_is_cut_off_steps_down_and_catches_up(
         assert "kept" in (await old.metadata.read()).topics
 
 
-async def test_a_refusal_takes_no_earlier_attempt_back(autojump_clock: MockClock) -> None:
-    """Of the first nothing was heard, the second met a busy leader: only the third answer counts."""
+async def test_a_rejection_after_an_unknown_outcome_is_retried(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         await cluster.leader()
         metadata = cluster["a"].metadata
@@ -106,11 +102,12 @@ async def test_a_refusal_takes_no_earlier_attempt_back(autojump_clock: MockClock
         assert (await metadata.submit(CreateTopic("t", 1))).created
 
 
-async def test_what_a_leader_decided_ends_with_its_term(autojump_clock: MockClock) -> None:
-    """A command that is its alone is not handed to the next leader when the two meet again."""
+async def test_a_leader_only_command_is_not_forwarded_to_the_next_leader(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         old = await cluster.leader()
-        heir = next(m for m in cluster.running if m is not old)
+        successor = next(m for m in cluster.running if m is not old)
         refused = trio.Event()
 
         async def decide() -> None:
@@ -121,7 +118,7 @@ async def test_what_a_leader_decided_ends_with_its_term(autojump_clock: MockCloc
         async with trio.open_nursery() as nursery:
             cluster.cut_off(old.name)
             nursery.start_soon(decide)
-            await heir.metadata.submit(CreateTopic("first", 1))
+            await successor.metadata.submit(CreateTopic("first", 1))
             cluster.hosts.heal()
             await refused.wait()
         await trio.sleep(10)
@@ -129,10 +126,9 @@ async def test_what_a_leader_decided_ends_with_its_term(autojump_clock: MockCloc
 
 
 @pytest.mark.parametrize("from_leader", [True, False])
-async def test_a_one_way_cut_leaves_the_others_a_leader(
+async def test_the_majority_elects_a_leader_after_a_one_way_partition(
     autojump_clock: MockClock, from_leader: bool
 ) -> None:
-    """Whether the leader is not heard, or does not hear: the rest works within seconds."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         for other in cluster.running:
@@ -147,10 +143,7 @@ async def test_a_one_way_cut_leaves_the_others_a_leader(
         assert "t" in (await leader.metadata.read()).topics
 
 
-async def test_a_stalled_loop_reads_its_inbox_before_it_judges_the_leader(
-    autojump_clock: MockClock,
-) -> None:
-    """Nearly two seconds in which nothing ran cost nobody the leadership."""
+async def test_event_loop_stalls_cause_no_election(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         term = leader.metadata._replica.term
@@ -162,7 +155,6 @@ async def test_a_stalled_loop_reads_its_inbox_before_it_judges_the_leader(
 
 
 async def test_readers_share_barriers(autojump_clock: MockClock) -> None:
-    """A hundred readers at once cost two entries of the log, not a hundred."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         before = leader.metadata._replica.applied_index
@@ -172,8 +164,7 @@ async def test_readers_share_barriers(autojump_clock: MockClock) -> None:
         assert leader.metadata._replica.applied_index - before <= 2
 
 
-async def test_a_burst_of_commands_waits_its_turn(autojump_clock: MockClock) -> None:
-    """However many there are: no answer is forgotten before its request has it."""
+async def test_a_burst_of_commands_loses_no_result(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         follower = next(m for m in cluster.running if not m.metadata.is_leader)
         created = []
@@ -189,14 +180,13 @@ async def test_a_burst_of_commands_waits_its_turn(autojump_clock: MockClock) -> 
 
 
 async def test_leadership_can_be_transferred(autojump_clock: MockClock) -> None:
-    """Asked of any node, within a second."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
-        heir, third = (m for m in cluster.running if m is not leader)
+        successor, third = (m for m in cluster.running if m is not leader)
         began_s = trio.current_time()
-        await third.metadata.transfer(heir.name)
+        await third.metadata.transfer(successor.name)
         assert trio.current_time() - began_s < 1
-        assert cluster.leaders() == [heir]
+        assert cluster.leaders() == [successor]
 
 
 async def _join(cluster: World, name: str) -> None:
@@ -209,8 +199,7 @@ async def _join(cluster: World, name: str) -> None:
     await asked.change_voters(add=name)
 
 
-async def test_a_node_joins_votes_and_the_old_ones_can_go(autojump_clock: MockClock) -> None:
-    """Replacing every voter, one at a time, loses nothing and needs nobody of the first ones."""
+async def test_all_voters_can_be_replaced_one_by_one(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         await cluster["a"].metadata.submit(CreateTopic("t", 1))
         for old, new in zip("abc", "def", strict=True):
@@ -230,15 +219,14 @@ async def test_a_node_joins_votes_and_the_old_ones_can_go(autojump_clock: MockCl
         assert view.voters == ("d", "e", "f")
         assert "t" in view.topics
         assert view.nodes["a"].state is NodeState.LEFT
-        # None of them was there when another of them was set up; yet all can start at once.
+        # No bootstrap record lists the current members, yet all can restart at once.
         for machine in cluster.running:
             await machine.crash()
         await cluster.start()
         assert "t" in (await cluster["d"].metadata.read()).topics
 
 
-async def test_a_node_that_joins_need_not_be_told_who_leads(autojump_clock: MockClock) -> None:
-    """Of the others it hears who else is there, and then lets the leader in, and answers it."""
+async def test_a_joining_node_discovers_the_leader(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = (await cluster.leader()).name
         follower = next(name for name in "abc" if name != leader)
@@ -249,10 +237,9 @@ async def test_a_node_that_joins_need_not_be_told_who_leads(autojump_clock: Mock
         assert (await cluster["d"].metadata.submit(CreateTopic("t", 1))).created
 
 
-async def test_a_node_without_a_vote_that_was_cut_off_hears_of_a_leader_that_came_since(
+async def test_an_isolated_non_voter_discovers_a_leader_that_joined_later(
     autojump_clock: MockClock,
 ) -> None:
-    """It knew all there were, believes in the old leader, and holds no election that would tell it more."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         await cluster["a"].metadata.submit(AdmitNode("d", "d:1", ""))
         cluster.add("d").set_up("abc", joins=True)
@@ -265,14 +252,13 @@ async def test_a_node_without_a_vote_that_was_cut_off_hears_of_a_leader_that_cam
         cluster.machines["d"] = cut_off
         cluster.hosts.heal()
         with trio.fail_after(30):
-            while cut_off.metadata.leader != "e":  # noqa: ASYNC110 - no event says so
+            while cut_off.metadata.leader != "e":  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(0.05)
 
 
-async def test_a_node_that_was_away_hears_of_a_leader_that_came_since(
+async def test_a_restarted_node_discovers_a_leader_that_joined_later(
     autojump_clock: MockClock,
 ) -> None:
-    """It was there before that node was, and would refuse it for ever."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         while "c" not in cluster["a"].metadata.view.nodes:  # noqa: ASYNC110 - until it has enrolled
             await trio.sleep(0.05)
@@ -285,10 +271,7 @@ async def test_a_node_that_was_away_hears_of_a_leader_that_came_since(
         assert away.metadata.leader == "d"
 
 
-async def test_a_cluster_of_one_grows_to_three_and_shrinks_again(
-    autojump_clock: MockClock,
-) -> None:
-    """What it had is on all; then any one may die, and the last one is enough for itself."""
+async def test_a_cluster_of_one_grows_to_three_and_shrinks_again(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a") as cluster:
         await cluster["a"].metadata.submit(CreateTopic("t", 1))
         await _join(cluster, "b")
@@ -307,8 +290,7 @@ async def test_a_cluster_of_one_grows_to_three_and_shrinks_again(
         assert (await cluster["c"].metadata.submit(CreateTopic("v", 1))).created
 
 
-async def test_a_removed_node_that_starts_again_is_told(autojump_clock: MockClock) -> None:
-    """Its old directory is no way back in."""
+async def test_a_removed_node_cannot_restart(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         gone = next(m for m in cluster.running if m is not leader)
@@ -326,7 +308,7 @@ async def test_a_removed_node_that_starts_again_is_told(autojump_clock: MockCloc
 
 
 async def test_an_empty_disk_under_an_old_name_is_refused(autojump_clock: MockClock) -> None:
-    """It has forgotten its votes: it must come back under another name."""
+    """The node has forgotten its votes."""
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         await trio.sleep(2)
@@ -342,8 +324,7 @@ async def test_an_empty_disk_under_an_old_name_is_refused(autojump_clock: MockCl
         assert "another data directory" in str(error)
 
 
-async def test_a_node_gets_no_vote_before_it_is_level(autojump_clock: MockClock) -> None:
-    """A vote that cannot help to commit would only make every majority larger."""
+async def test_a_node_gets_no_vote_before_it_has_caught_up(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         await leader.metadata.submit(AdmitNode("d", "d:1", ""))
@@ -351,8 +332,7 @@ async def test_a_node_gets_no_vote_before_it_is_level(autojump_clock: MockClock)
             await leader.metadata.change_voters(add="d")
 
 
-async def test_a_leader_keeps_its_vote(autojump_clock: MockClock) -> None:
-    """It would count itself in a majority that it is no part of."""
+async def test_the_leader_cannot_be_removed(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         with pytest.raises(ChronosError, match="transfer the leadership first"):
@@ -361,8 +341,9 @@ async def test_a_leader_keeps_its_vote(autojump_clock: MockClock) -> None:
             await leader.metadata.submit(RemoveNode(leader.name))
 
 
-async def test_followers_without_a_vote_follow(autojump_clock: MockClock) -> None:
-    """A node that only joined has the view, takes commands, and is no part of a majority."""
+async def test_a_non_voter_accepts_commands_but_does_not_count_for_the_majority(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         await cluster["a"].metadata.submit(AdmitNode("d", "d:1", "r1"))
         cluster.add("d").set_up("abc", joins=True)
@@ -375,8 +356,7 @@ async def test_followers_without_a_vote_follow(autojump_clock: MockClock) -> Non
             await cluster["d"].metadata.submit(CreateTopic("u", 1))
 
 
-async def test_nodes_may_have_names_as_long_as_names_may_be(autojump_clock: MockClock) -> None:
-    """As hosts in a deep domain have."""
+async def test_the_longest_node_names_work(autojump_clock: MockClock) -> None:
     names = ["a" * NAME_CHARS_MAX, "b" * NAME_CHARS_MAX, "c" * NAME_CHARS_MAX]
     async with world(autojump_clock, *names) as cluster:
         for machine in cluster.running:

@@ -93,7 +93,7 @@ async def test_replication_can_change_before_finalizing(autojump_clock):
 
 
 async def test_an_unreachable_node_blocks_finalizing(autojump_clock):
-    """It may come back with the old version."""
+    """The node could come back with the old version."""
     async with mixed(autojump_clock, old=["n3"]) as nodes, nodes.library() as db:
         await roll(nodes, "n3")
         await nodes["n3"].kill()

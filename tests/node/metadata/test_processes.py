@@ -1,4 +1,4 @@
-"""Three real processes on real sockets and disks, killed with -9. More: tests.node.metadata.processes."""
+"""Metadata in three real processes. For longer runs, see tests.node.metadata.processes."""
 
 from __future__ import annotations
 
@@ -12,14 +12,12 @@ from tests.node.metadata.processes import NAMES, Processes, torture
 
 @pytest.mark.slow
 def test_kill_9_loses_nothing_acknowledged(tmp_path: Path) -> None:
-    """A follower, two leaders, and what was acknowledged meanwhile is on every node."""
     outages_s = torture(tmp_path, kills=2, seed=5)
     assert max(outages_s) < 10
 
 
 @pytest.mark.slow
-def test_bytes_from_strangers_get_nowhere(tmp_path: Path) -> None:
-    """On a real port: the connection is closed, and the cluster works on."""
+def test_garbage_on_the_peer_port_only_closes_the_connection(tmp_path: Path) -> None:
     cluster = Processes(tmp_path)
     try:
         for name in NAMES:

@@ -1,4 +1,4 @@
-"""Whole clusters of metadata through cuts and power cuts, under virtual time, by seed."""
+"""Seeded metadata clusters under network partitions and power cuts, in virtual time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LIFE_S = 45
 
 
 class Life:
-    """Producers on all nodes, and a nemesis."""
+    """Creates topics on all nodes while injecting faults."""
 
     def __init__(self, cluster: World, rng: Random) -> None:
         self.cluster = cluster
@@ -38,7 +38,7 @@ class Life:
                 await machine.metadata.submit(CreateTopic(name, 1))
             except ChronosError:
                 return
-            # A node that lost its power tells nobody anything.
+            # A node that has lost power cannot acknowledge.
             if machine.life is not None:
                 self.acked.add(name)
 
@@ -86,8 +86,7 @@ class Life:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-async def test_what_was_acknowledged_is_never_lost(autojump_clock: MockClock, seed: int) -> None:
-    """After everything is healed, every node has it, and the cluster works."""
+async def test_acknowledged_commands_are_never_lost(autojump_clock: MockClock, seed: int) -> None:
     options = Options(compact_entries=25)
     async with world(autojump_clock, "a", "b", "c", seed=seed, options=options) as cluster:
         await cluster["a"].metadata.submit(AdmitNode("d", "d:1", ""))

@@ -1,4 +1,4 @@
-"""`python -m tests.node.replication [--seeds N] [--first N]`: random lives of replicated partitions."""
+"""Runs seeded fault scenarios against a replicated partition."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.node.replication.scenarios import run
 
 
 def main() -> int:
-    """Run the lives; 0 if none went wrong."""
+    """Run the scenarios, and return 0 if all pass."""
     parser = argparse.ArgumentParser(prog="python -m tests.node.replication", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100, help="how many lives")
+    parser.add_argument("--seeds", type=int, default=100, help="number of scenarios")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("-v", action="store_true", help="show what the nodes log")
     options = parser.parse_args()
@@ -27,7 +27,7 @@ def main() -> int:
     failed: list[int] = []
     began_s = time.perf_counter()
     seeds = range(options.first, options.first + options.seeds)
-    for seed in track(seeds, description="lives", disable=not sys.stderr.isatty()):
+    for seed in track(seeds, description="scenarios", disable=not sys.stderr.isatty()):
         try:
             total += run(seed).counts
         except BaseException:  # noqa: BLE001 - whatever it is, the seed is what is needed
@@ -35,7 +35,7 @@ def main() -> int:
             click.echo(f"seed {seed} failed")
             traceback.print_exc()
     seconds = time.perf_counter() - began_s
-    click.echo(f"{options.seeds} lives in {seconds:.0f} s: {dict(sorted(total.items()))}")
+    click.echo(f"{options.seeds} scenarios in {seconds:.0f} s: {dict(sorted(total.items()))}")
     click.echo(f"failed: {failed or 'none'}")
     return 1 if failed else 0
 

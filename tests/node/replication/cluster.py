@@ -1,12 +1,11 @@
-"""Copies of partitions on several nodes in one process: real Copies, Peers and logs, on hosts of memory.
+"""An in-process cluster of real replicas, peers and logs, on in-memory disks and network.
 
-The metadata are an honest record here, and elections are held by whoever runs the test: `elect` does
-what a controller does.
+The metadata is a plain dictionary, and the test acts as the controller by calling `elect`.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any, Final
@@ -44,16 +43,16 @@ from chronosdb.wal import Log, LogOptions, MemoryKV, Record
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import Row, encode_batch
 from chronosdb.wire.errors import ChronosError
+from tests.node.metadata.cluster import SECRET, leaf_errors
 from tests.support.memory_network import MemoryHosts
 from tests.support.seeded_trio import schedule_by
 
-SECRET: Final = b"the secret of the tests"
 START_MS: Final = 1_800_000_000_000
 FIRST: Final = PartitionId("t", 1, 0)
 
 
 class Lease:
-    """Whether a node may lead; the test says."""
+    """A node lease that the test controls."""
 
     def __init__(self) -> None:
         self.held = True
@@ -123,7 +122,7 @@ class Life:
                             )
                     self.ready.set()
         except Exception as error:  # noqa: BLE001 - whatever ended the node, the test looks at it
-            self.errors = list(_leaves(error))
+            self.errors = list(leaf_errors(error))
         finally:
             self.ready.set()
             self.ended.set()
@@ -167,7 +166,7 @@ class Host:
         await self.life.ready.wait()
 
     async def stop(self) -> None:
-        """In good order."""
+        """Shut down cleanly."""
         assert self.life is not None
         await self.life.replica_manager.stop()
         await self._end(self.life)
@@ -187,7 +186,7 @@ class Host:
         self.world.hosts.listeners.pop(self.name, None)
 
     def log(self, identity: PartitionId = FIRST) -> Log:
-        """Its log, for reading."""
+        """Open the host's log read-only."""
         return Log.open(
             self.disk,
             f"/d/{identity.directory}",
@@ -200,7 +199,7 @@ class Host:
         return list(self.log(identity).scan())
 
     def flip(self, record: Record, at: int) -> bool:
-        """Let a byte of a record of the first partition go wrong; False: it is not on the disk yet."""
+        """Flip a bit in a record of the first partition. Return False if it is not synced yet."""
         base = max(s.start.lsn for s in self.log().segments() if s.start.lsn <= record.lsn)
         path = f"/d/{FIRST.directory}/{base:020d}.log"
         pos = 64 + record.lsn - base + at
@@ -212,7 +211,7 @@ class Host:
 
 
 class World:
-    """All hosts, their network, and what the metadata say."""
+    """The hosts, their network and the partition assignments."""
 
     def __init__(
         self, nursery: trio.Nursery, names: Sequence[str], seed: int, **set_up: Any
@@ -226,9 +225,10 @@ class World:
         self.options: ReplicationOptions = set_up.get("options", ReplicationOptions())
         self.min_insync: int = set_up.get("min_insync", 1)
         self.assignments: dict[PartitionId, Assignment] = {}
-        #: What becomes of proposals: "decided", "unknown" (decided, but nobody hears it), "lost", "refused".
+        #: The fate of ISR proposals: "decided", "unknown" (applied, response lost), "lost" or
+        #: "refused".
         self.proposals = "decided"
-        #: Nodes that the controller cannot reach, and that do not hear of what the metadata say.
+        #: Nodes that the controller cannot reach, and nodes that get no metadata updates.
         self.unheard: frozenset[str] = frozenset()
         self.deaf: frozenset[str] = frozenset()
         self.machines: dict[str, Host] = {}
@@ -243,7 +243,7 @@ class World:
         return [host for host in self.machines.values() if host.life is not None]
 
     def place(self, identity: PartitionId, *replicas: str, leader: str = "") -> None:
-        """A partition is made."""
+        """Create a partition's first assignment."""
         self.assignments[identity] = Assignment(
             leader or replicas[0],
             1,
@@ -254,14 +254,14 @@ class World:
         )
 
     def change(self, identity: PartitionId, **what: Any) -> Assignment:
-        """The metadata change, and all running nodes hear it."""
+        """Change a partition's assignment and notify its replicas."""
         old = self.assignments[identity]
         new = self.assignments[identity] = replace(old, version=old.version + 1, **what)
         self.tell(identity)
         return new
 
     def tell(self, identity: PartitionId) -> None:
-        """All running nodes that hold it hear what the metadata say."""
+        """Send a partition's assignment to its running replicas."""
         for host in self.running:
             if identity in host.replica_manager.held() and host.name not in self.deaf:
                 host.replica_manager.assign(identity, self.assignments[identity])
@@ -277,7 +277,7 @@ class World:
         return None if self.proposals in {"unknown", "lost"} else self.assignments[identity]
 
     async def fence(self, identity: PartitionId, epoch: int) -> dict[str, tuple[int, int]]:
-        """What the members of the ISR say when they are asked to refuse older leaders."""
+        """Fence the ISR at `epoch`, and return the witnesses' log positions."""
         answers: dict[str, tuple[int, int]] = {}
         fence = FenceRequest([(identity.topic_id, identity.partition, epoch)])
 
@@ -297,7 +297,7 @@ class World:
         return answers
 
     async def elect(self, identity: PartitionId = FIRST, *, prefer: str = "") -> str:
-        """What the controller does when a leader is gone; the new leader, "" if there can be none."""
+        """Hold an election, and return the new leader, or an empty string if none wins."""
         before = self.assignments[identity]
         answers = await self.fence(identity, before.epoch + 1)
         needed = len(before.isr) - quorum(len(before.isr)) + 1
@@ -308,19 +308,19 @@ class World:
         return winner
 
     def leading(self, identity: PartitionId = FIRST) -> list[tuple[Host, Partition]]:
-        """Who serves it, and the partition."""
+        """List the hosts that serve a partition, each with its Partition object."""
         found = [(host, host.replica_manager.leading(identity)) for host in self.running]
         return [(host, partition) for host, partition in found if partition is not None]
 
     async def leader(self, identity: PartitionId = FIRST, *, within_s: float = 30) -> Partition:
-        """Wait until exactly one node serves it."""
+        """Wait until exactly one node serves a partition."""
         with trio.fail_after(within_s):
-            while len(leading := self.leading(identity)) != 1:  # noqa: ASYNC110 - no event says so
+            while len(leading := self.leading(identity)) != 1:  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(0.01)
         return leading[0][1]
 
     async def settled(self, identity: PartitionId = FIRST, *, within_s: float = 60) -> int:
-        """Wait until all running copies are level, and have applied all; the end of their logs."""
+        """Wait until all running replicas have the same fully committed log; return its end."""
         with trio.fail_after(within_s):
             while True:
                 held = [h for h in self.running if identity in h.replica_manager.held()]
@@ -331,11 +331,11 @@ class World:
                 await trio.sleep(0.05)
 
     def cut_off(self, name: str) -> None:
-        """Nothing gets to a node, or from it to others."""
+        """Isolate a node in both directions."""
         self.hosts.isolate(name, [other for other in self.machines if other != name])
 
     def check(self) -> None:
-        """That no process died."""
+        """Raise the errors of any node that has crashed."""
         for host in self.running:
             if host.life is not None and host.life.errors:
                 raise ExceptionGroup(f"node {host.name} ended", host.life.errors)
@@ -346,7 +346,7 @@ def batch(*ids: str, due_ms: int = START_MS, payload: bytes = b"x") -> EventBatc
 
 
 async def publish(partition: Partition, *ids: str, **how: Any) -> Placement | ChronosError:
-    """Publish one batch; how it ended."""
+    """Publish one batch, and return its placement or error."""
     acks = how.pop("acks", None)
     reply = Future[Placement | ChronosError]()
     try:
@@ -357,7 +357,7 @@ async def publish(partition: Partition, *ids: str, **how: Any) -> Placement | Ch
 
 
 async def publish_to_all(world: World) -> tuple[Partition, list[Any]]:
-    """The leader, "a", and what comes of an event "one" that all are to have, but "c" cannot be reached."""
+    """Publish with acks=all while c is unreachable. Return the leader and the outcome list."""
     leader = await world.leader()
     await world.settled()
     world.hosts.cut("a", "c")
@@ -376,7 +376,7 @@ async def world(
     start: bool = True,
     **set_up: Any,
 ) -> AsyncIterator[World]:
-    """A cluster of nodes that all hold some partitions, the first of them leading."""
+    """Run a cluster in which every node holds all partitions and the first node leads."""
     schedule_by(seed)
     async with trio.open_nursery() as nursery:
         one = World(nursery, names, seed, **set_up)
@@ -390,11 +390,3 @@ async def world(
         finally:
             one.check()
         nursery.cancel_scope.cancel()
-
-
-def _leaves(error: Exception) -> Iterator[Exception]:
-    if isinstance(error, ExceptionGroup):
-        for inner in error.exceptions:
-            yield from _leaves(inner)
-    else:
-        yield error

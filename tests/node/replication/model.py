@@ -1,8 +1,8 @@
-"""The replication protocol in 150 lines: leaders, followers, fences, elections, changes of the ISR.
+"""A small model of replication: leaders, followers, fencing, elections and ISR changes.
 
-Only what decides whether a committed record can be lost: logs are lists of (epoch, number), a message is
-delivered or lost at the moment when it is sent, power cuts spare what is synced. The rules themselves
-are the product's (`quorum.py`, `epochs.py`); each can be broken, to see that it is needed.
+Logs are lists of (epoch, number). Messages are delivered or lost instantly, and synced records
+survive power cuts. The rules come from the product (`quorum.py`, `epochs.py`), and each can be
+disabled to show that it is needed.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from chronosdb.testing.random_source import Random
 
 Entry = tuple[int, int]
 
-#: Every rule that a committed record's life depends on; `Model(broken=…)` breaks one of them.
+#: The safety rules; `Model(broken=…)` disables one.
 RULES: Final = (
-    "followers refuse older epochs once they have promised",
-    "an election hears of every quorum",
+    "followers reject older epochs once they are fenced",
+    "an election intersects every quorum",
     "the longest log of the newest epoch wins",
     "a leader counts what is synced, not what is written",
     "a leader counts only with a record of its own epoch",
     "both ISRs count while a change of it is undecided",
-    "nobody leaves the ISR unless the rest has what is committed",
-    "nobody enters the ISR before it has what is committed",
+    "no replica leaves the ISR unless the rest has what is committed",
+    "no replica joins the ISR before it has what is committed",
     "a follower cuts back what its leader does not have",
     "an election leaves the ISR as it was",
 )
@@ -55,7 +55,7 @@ class Node:
 
 
 class Model:
-    """Some replicas and the metadata."""
+    """A partition's replicas and metadata, driven by random steps."""
 
     def __init__(self, names: str, random: Random, *, broken: str = "") -> None:
         assert broken in {"", *RULES}
@@ -79,7 +79,7 @@ class Model:
         return rule != self.broken
 
     def step(self) -> None:
-        """Anything that can happen next."""
+        """Perform one random action."""
         actions = [self.elect, self.crash, self.propose, self.decide]
         if self.restless:
             actions = [*[self.elect] * 3, self.send, self.sync, self.write]
@@ -92,7 +92,7 @@ class Model:
     def elect(self) -> None:
         heard = [n for n in self.isr if self.random.random() < 0.6]
         needed = len(self.isr) - quorum(len(self.isr)) + 1
-        if not self.keeps("an election hears of every quorum"):
+        if not self.keeps("an election intersects every quorum"):
             needed = 1
         epoch = self.epoch + 1
         for name in heard:
@@ -101,7 +101,7 @@ class Model:
             return
         winner = self.random.choice(heard)
         if self.keeps("the longest log of the newest epoch wins"):
-            winner = max(heard, key=lambda name: self._standing(self.nodes[name]))
+            winner = max(heard, key=lambda name: self._position(self.nodes[name]))
         self.epoch = epoch
         self.version += 1
         if not self.keeps("an election leaves the ISR as it was"):
@@ -109,7 +109,7 @@ class Model:
         self._lead(self.nodes[winner])
 
     def decide(self) -> None:
-        """A proposal gets to the metadata, perhaps late."""
+        """Apply a pending ISR proposal, unless it is stale."""
         if self.proposals:
             i = self.random.randint(0, len(self.proposals) - 1)
             version, isr = self.proposals.pop(i)
@@ -117,7 +117,7 @@ class Model:
                 self.isr = isr
                 self.version += 1
 
-    def _standing(self, node: Node) -> tuple[int, int]:
+    def _position(self, node: Node) -> tuple[int, int]:
         log = node.log[: node.synced]
         return (log[-1][0] if log else 0, len(log))
 
@@ -168,7 +168,7 @@ class Model:
     def propose(self) -> None:
         for node in self._leaders():
             if node.version != self.version and self.random.random() < 0.7:
-                # It hears of what the metadata are.
+                # The leader learns of the current metadata.
                 if self.epoch == node.epoch:
                     node.isr, node.version, node.proposed = self.isr, self.version, None
                 continue
@@ -176,11 +176,13 @@ class Model:
             others = [name for name in node.isr if name != node.name]
             matches = node.matches
             if self.random.random() < 0.5 and others:
-                if not self.keeps("nobody leaves the ISR unless the rest has what is committed"):
+                if not self.keeps(
+                    "no replica leaves the ISR unless the rest has what is committed"
+                ):
                     matches = dict.fromkeys(self.names, len(node.log))
                 wanted = shrunk(node.isr, [self.random.choice(others)], matches, high, 1)
             else:
-                if not self.keeps("nobody enters the ISR before it has what is committed"):
+                if not self.keeps("no replica joins the ISR before it has what is committed"):
                     matches = dict.fromkeys(self.names, len(node.log))
                 wanted = grown(node.isr, self.names, self.names, matches, high)
             wanted = node.proposed or wanted
@@ -191,7 +193,7 @@ class Model:
     # Followers.
 
     def send(self) -> None:
-        """A leader sends a follower some of what it lacks; the answer may be lost."""
+        """Replicate a few records to a follower. The response may be lost."""
         leaders = self._leaders()
         if not leaders:
             return
@@ -199,7 +201,7 @@ class Model:
         others = [name for name in self.names if name != leader.name]
         follower = self.nodes[self.random.choice(others)]
         if leader.epoch < follower.floor and self.keeps(
-            "followers refuse older epochs once they have promised"
+            "followers reject older epochs once they are fenced"
         ):
             self._depose(leader)
             return
@@ -218,9 +220,7 @@ class Model:
 
     def _see(self, node: Node, epoch: int) -> None:
         node.floor = max(node.floor, epoch)
-        if node.epoch < epoch and self.keeps(
-            "followers refuse older epochs once they have promised"
-        ):
+        if node.epoch < epoch and self.keeps("followers reject older epochs once they are fenced"):
             self._depose(node)
         node.synced = max(node.synced, 0)
 
@@ -229,7 +229,7 @@ class Model:
         node.synced = len(node.log)
 
     def crash(self) -> None:
-        """Power is lost, and comes back: what was synced is there, and some of what was not."""
+        """Cut a node's power, losing a random part of its unsynced records."""
         node = self.nodes[self.random.choice(self.names)]
         del node.log[self.random.randint(node.synced, len(node.log)) :]
         node.synced = len(node.log)
@@ -248,7 +248,7 @@ def _extent(log: list[Entry]) -> Extent:
 
 
 def run(seed: int, steps: int, *, broken: str = "") -> Model:
-    """A life of some steps. Raises Lost."""
+    """Run a seeded model for `steps` steps. Raises Lost."""
     random = Random(seed)
     model = Model(random.choice(["ab", "abc", "abc", "abcd", "abcde"]), random, broken=broken)
     model.elect()

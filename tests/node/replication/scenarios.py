@@ -1,7 +1,7 @@
-"""Random lives of a replicated partition, by seed: publishers, a controller, and everything that goes wrong.
+"""Seeded scenarios of a replicated partition, with publishers, elections and injected faults.
 
-Throughout, whatever any copy takes for committed is compared with what any copy took for it before (I10,
-I11); in the end everything heals, and what was acknowledged must be there, once, on all copies (I1).
+Replicas must always agree on committed records (I10, I11). After the faults heal, every replica
+must hold each acknowledged event exactly once (I1).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _HEAL_S: Final = 120.0
 
 @dataclass(slots=True)
 class Life:
-    """What happened."""
+    """The acknowledged events and fault counts of one scenario."""
 
     seed: int
     #: Message id → offset, of publishes that were acknowledged by a quorum or by all.
@@ -50,8 +50,8 @@ class Life:
     counts: Counter[str] = field(default_factory=Counter)
 
 
-class Witness:
-    """Has seen every record that any copy took for committed."""
+class CommitChecker:
+    """Checks that all replicas agree on every record that any of them considers committed."""
 
     def __init__(self, w: World) -> None:
         self._world = w
@@ -62,13 +62,11 @@ class Witness:
     def look(self) -> None:
         for host in self._world.running:
             assert host.life is not None
-            copy = host.life.replica_manager._copies.get((FIRST.topic_id, FIRST.partition))
-            if copy is None or copy.log is None:
+            replica = host.life.replica_manager._replicas.get((FIRST.topic_id, FIRST.partition))
+            if replica is None or replica.log is None:
                 continue
-            with suppress(
-                LogClosed, CorruptRecord
-            ):  # it is becoming something else, or is mended now
-                self._look_at(host, copy.log, copy.high_watermark)
+            with suppress(LogClosed, CorruptRecord):  # during a role change or a repair
+                self._look_at(host, replica.log, replica.high_watermark)
 
     def _look_at(self, host: Host, log: Log, high_watermark: int) -> None:
         key = host.name, id(log)
@@ -93,18 +91,17 @@ def _plain(record: Record) -> tuple[Any, ...]:
 
 
 class Chaos:
-    """One life."""
+    """Drives the workload and the faults of one scenario."""
 
     def __init__(self, w: World, life: Life) -> None:
         self.w = w
         self.life = life
         self.random = Random(life.seed * 7919 + 1)
-        self.witness = Witness(w)
+        self.checker = CommitChecker(w)
         self.calm = False
         #: Which process each leader was elected in.
         self.elected: dict[str, Any] = {}
         self.next_id = 0
-        self.now_busy = False
 
     # Publishers.
 
@@ -154,7 +151,7 @@ class Chaos:
         deaf = not self.calm and self.random.random() < 0.3
         self.w.unheard = frozenset([self.random.choice(names)] if deaf else [])
         if not self.calm and self.random.random() < 0.2:
-            # A controller that is lost half-way.
+            # The controller fails after fencing.
             await self.w.fence(FIRST, self.w.assignments[FIRST].epoch + 1)
             return
         winner = await self.w.elect(prefer=self.random.choice(names))
@@ -162,7 +159,7 @@ class Chaos:
         if winner:
             self.elected = {winner: self.w[winner].life}
 
-    # What goes wrong.
+    # Faults.
 
     async def nemesis(self) -> None:
         what: list[Callable[[], Any]] = [
@@ -234,7 +231,7 @@ class Chaos:
         return self.random.random() * pace
 
     async def rot(self) -> None:
-        """Let bytes go wrong in one node's log, of records that another one has, and was told are durable."""
+        """Corrupt synced records on one node, choosing those that another replica also has."""
         victim = self.w[self.random.choice(list(self.w.machines))]
         if self.random.random() < 0.5:
             return
@@ -251,12 +248,12 @@ class Chaos:
         has = {r.lsn: r for r in self.random.choice(others).records()}
         durable_lsn = mine[-1].synced_lsn if mine else 0
         common = [r for r in mine if has.get(r.lsn) == r and r.next_lsn <= durable_lsn]
-        # Towards the end: that is where who is started begins to read.
+        # Near the end of the log, which a restart reads.
         if common and victim.flip(self.random.choice(common[-40:]), self.random.randint(0, 39)):
             self.life.counts["flipped"] += 1
 
     async def retain(self) -> None:
-        """Let old segments go."""
+        """Run retention periodically."""
         while True:
             await trio.sleep(1 + self.random.random())
             for host, partition in self.w.leading():
@@ -266,10 +263,10 @@ class Chaos:
     async def watch(self) -> None:
         while True:
             await trio.sleep(0.05 + self.random.random() * 0.1)
-            self.witness.look()
+            self.checker.look()
             self.w.check()
 
-    # The end.
+    # Final checks.
 
     async def end(self) -> None:
         self.calm = True
@@ -294,18 +291,18 @@ class Chaos:
                 await trio.sleep(1)
         for host in self.w.running:
             repairs = host.replica_manager.repairs
-            self.life.counts["mended"] += repairs.records
-            self.life.counts["set aside"] += repairs.quarantined
-            # What the others deleted nobody has any more, and what was cut off nobody needs.
-            assert not repairs.quarantined or self.w.retention.nbytes, "it could have been mended"
-        self.witness.look()
-        # Somebody else may have been elected since.
+            self.life.counts["repaired"] += repairs.records
+            self.life.counts["quarantined"] += repairs.quarantined
+            # A repair can fail only if retention deleted the record on the other replicas.
+            assert not repairs.quarantined or self.w.retention.nbytes, "needless quarantine"
+        self.checker.look()
+        # The leader may have changed.
         self._judge(await self.w.leader(within_s=_HEAL_S))
 
     def _is_sound(self, host: Host) -> bool:
-        """Whether its copy has a log that can be read from end to end; who reads it sees to that."""
+        """Return whether a host's whole log is readable. A failed read triggers a repair."""
         assert host.life is not None
-        log = host.life.replica_manager._copies[FIRST.topic_id, FIRST.partition].log
+        log = host.life.replica_manager._replicas[FIRST.topic_id, FIRST.partition].log
         with suppress(CorruptRecord, OutOfRange, LogClosed):
             return log is not None and all(True for _ in log.scan())
         return False
@@ -314,7 +311,7 @@ class Chaos:
         for host in self.w.running:
             ids: dict[int, str] = {}
             for record in host.records():
-                self.witness.saw(host.name, record)
+                self.checker.saw(host.name, record)
                 if record.kind == Kind.PUBLISH:
                     for i, raw in enumerate(records.read_batch(record).ids()):
                         ids[record.offset + i] = raw.decode()
@@ -326,17 +323,17 @@ class Chaos:
         self._compare_views(leader)
 
     def _compare_views(self, leader: Partition) -> None:
-        """Who followed knows what the leader knows."""
+        """Assert that every follower's state matches the leader's."""
         wanted = leader.state.timers.pending.to_bytes()
         for host in self.w.running:
             assert host.life is not None
-            copy = host.life.replica_manager._copies[FIRST.topic_id, FIRST.partition]
-            assert copy._open is not None
-            state = copy._open.state
+            replica = host.life.replica_manager._replicas[FIRST.topic_id, FIRST.partition]
+            assert replica._open is not None
+            state = replica._open.state
             assert state.timers.pending.to_bytes() == wanted, host.name
-            start_lsn = max(copy._open.log.start_lsn, leader._log.start_lsn)
+            start_lsn = max(replica._open.log.start_lsn, leader._log.start_lsn)
             epoch_starts = [
-                [reign for reign in one.epochs.epoch_starts if reign.lsn > start_lsn]
+                [entry for entry in one.epochs.epoch_starts if entry.lsn > start_lsn]
                 for one in (state, leader.state)
             ]
             assert epoch_starts[0] == epoch_starts[1], host.name
@@ -370,7 +367,7 @@ def _set_up(random: Random) -> dict[str, Any]:
 
 
 async def live(clock: MockClock, seed: int, chaos_s: float) -> Life:
-    """One life from its beginning to its judgement."""
+    """Run one scenario and check its outcome."""
     random = Random(seed)
     life = Life(seed)
     names = random.choice(["abc", "abc", "abc", "ab", "abcde"])
@@ -393,7 +390,7 @@ async def live(clock: MockClock, seed: int, chaos_s: float) -> Life:
 
 
 def run(seed: int, chaos_s: float = _CHAOS_S) -> Life:
-    """A life under virtual time, with so many seconds of it in which things go wrong."""
+    """Run a scenario in virtual time, with `chaos_s` seconds of faults."""
     clock = MockClock(autojump_threshold=0)
     result: Life = trio.run(live, clock, seed, chaos_s, clock=clock)
     return result

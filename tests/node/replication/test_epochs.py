@@ -1,4 +1,4 @@
-"""Up to where two logs agree, against comparing them record by record."""
+"""Epoch histories find the same common prefix as a record-by-record comparison."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from chronosdb.node.partition.views.epochs import EpochHistory, Extent, common_p
 #: A record: its epoch, and a number that no other record has.
 _Log = list[tuple[int, int]]
 
-#: Who leads next, who of the others follows, how many records it writes, how many of them get through.
+#: Per epoch: the leader, its followers, records written, and records replicated.
 _TERMS = st.lists(
     st.tuples(st.integers(0, 3), st.sets(st.integers(0, 3)), st.integers(1, 4), st.integers(0, 4)),
     max_size=12,
@@ -18,7 +18,7 @@ _TERMS = st.lists(
 
 
 def _logs(terms: list[tuple[int, set[int], int, int]]) -> list[_Log]:
-    """Logs as leaders leave them that come one after the other, and reach some of the others."""
+    """Build the logs that a sequence of leaders leaves on four replicas."""
     logs: list[_Log] = [[], [], [], []]
     for epoch, (leader, followers, count, reached) in enumerate(terms, 1):
         logs[leader] += [(epoch, n) for n in range(count)]
@@ -45,10 +45,7 @@ def _extent(log: _Log, start: int = 0) -> Extent:
 
 @settings(deadline=None)
 @given(_TERMS)
-def test_the_agreement_is_the_common_prefix(
-    terms: list[tuple[int, set[int], int, int]],
-) -> None:
-    """Between any two logs that leaders and followers can have."""
+def test_epochs_determine_the_common_prefix(terms: list[tuple[int, set[int], int, int]]) -> None:
     logs = _logs(terms)
     for leader in logs:
         for follower in logs:
@@ -59,10 +56,9 @@ def test_the_agreement_is_the_common_prefix(
 
 @settings(deadline=None)
 @given(_TERMS, st.integers(0, 40), st.integers(0, 40))
-def test_logs_that_lost_their_oldest_part_agree_no_further(
+def test_trimming_never_extends_the_common_prefix(
     terms: list[tuple[int, set[int], int, int]], start: int, other_start: int
 ) -> None:
-    """What is not known is not taken for equal; what is committed, as every beginning is, may be."""
     logs = _logs(terms)
     for leader in logs:
         for follower in logs:
@@ -80,10 +76,9 @@ def test_logs_that_lost_their_oldest_part_agree_no_further(
 
 @settings(deadline=None)
 @given(_TERMS, st.integers(0, 40))
-def test_a_history_that_is_cut_is_that_of_the_cut_log(
+def test_a_truncated_history_matches_the_truncated_log(
     terms: list[tuple[int, set[int], int, int]], end: int
 ) -> None:
-    """As if it had been made of what is left."""
     for log in _logs(terms):
         history = EpochHistory(_extent(log).epoch_starts)
         history.truncate(end)
@@ -93,15 +88,14 @@ def test_a_history_that_is_cut_is_that_of_the_cut_log(
 
 @settings(deadline=None)
 @given(_TERMS, st.integers(0, 40))
-def test_a_history_that_loses_its_oldest_part_keeps_who_reigned_there(
+def test_a_trimmed_history_matches_the_trimmed_log(
     terms: list[tuple[int, set[int], int, int]], start: int
 ) -> None:
-    """The first reign may begin before the log does, or in its middle."""
     for log in _logs(terms):
         start = min(start, len(log))
         history = EpochHistory(_extent(log).epoch_starts)
         history.begin_at(start)
         kept = [(epoch, max(lsn, start)) for epoch, lsn in history.epoch_starts]
-        assert kept == [tuple(reign) for reign in _extent(log, start).epoch_starts] or start == len(
+        assert kept == [tuple(entry) for entry in _extent(log, start).epoch_starts] or start == len(
             log
         )

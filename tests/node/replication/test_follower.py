@@ -1,4 +1,4 @@
-"""A copy that follows: what it takes, what it refuses, and what it must not forget."""
+"""The follower role: appends, fencing, retention and lost files."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ from tests.node.replication.cluster import FIRST, START_MS, Host, World, publish
 SECOND: Final = PartitionId("t", 1, 1)
 
 
-async def _alone(w: World, *, records: int = 3) -> Host:
-    """A follower whose leader is gone, after some records."""
+async def _leaderless_follower(w: World, *, records: int = 3) -> Host:
+    """Replicate some records, crash the leader, and return the follower."""
     leader = await w.leader()
     for n in range(records):
         await publish(leader, f"{n}")
@@ -44,37 +44,35 @@ async def _alone(w: World, *, records: int = 3) -> Host:
 
 
 async def _begin(host: Host, epoch: int) -> int:
-    answer = await host.replica_manager._begin(BeginItem(1, 0, epoch))
-    assert answer.status is Status.OK
-    return answer.session
+    response = await host.replica_manager._begin(BeginItem(1, 0, epoch))
+    assert response.status is Status.OK
+    return response.session
 
 
 def _item(epoch: int, session: int, lsn: int, raw: bytes = b"", high: int = 0) -> AppendItem:
     return AppendItem(1, 0, epoch, session, lsn, high, 0, None, True, raw)
 
 
-async def test_an_append_from_before_a_beginning_does_nothing(autojump_clock: MockClock) -> None:
-    """However late it comes, and whatever it would take back."""
+async def test_an_append_from_an_earlier_session_is_rejected(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
-        host = await _alone(w)
+        host = await _leaderless_follower(w)
         end = host.log().end_lsn
         old = await _begin(host, 2)
         await _begin(host, 2)
-        answer = await host.replica_manager._append(_item(2, old, 0))
-        assert answer.status is Status.AGAIN
+        response = await host.replica_manager._append(_item(2, old, 0))
+        assert response.status is Status.AGAIN
         assert host.log().end_lsn == end
 
 
-async def test_the_same_append_twice_is_taken_once(autojump_clock: MockClock) -> None:
-    """The second does not fit any more: begin again."""
+async def test_a_duplicate_append_is_stored_once(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
-        host = await _alone(w)
+        host = await _leaderless_follower(w)
         log = host.log()
         last = host.records()[-1].lsn
         raw = log.raw(last, 1)
         # As if the last record were not there yet.
         session = await _begin(host, 2)
-        w["b"].replica_manager._copies[1, 0]._follower.high_watermark = last  # type: ignore[union-attr]
+        w["b"].replica_manager._replicas[1, 0]._follower.high_watermark = last  # type: ignore[union-attr]
         item = _item(2, session, last, raw)
         assert (await host.replica_manager._append(item)).end_lsn == log.end_lsn
         assert (await host.replica_manager._append(item)).status is Status.AGAIN
@@ -82,10 +80,9 @@ async def test_the_same_append_twice_is_taken_once(autojump_clock: MockClock) ->
         assert host.log().end_lsn == log.end_lsn
 
 
-async def test_records_that_leave_a_gap_are_not_taken(autojump_clock: MockClock) -> None:
-    """Nor those that are not what they should be."""
+async def test_records_at_the_wrong_lsn_are_rejected(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
-        host = await _alone(w)
+        host = await _leaderless_follower(w)
         log = host.log()
         end = log.end_lsn
         raw = log.raw(0, 1)
@@ -100,16 +97,17 @@ async def test_records_that_leave_a_gap_are_not_taken(autojump_clock: MockClock)
         assert host.log().end_lsn == end
 
 
-async def test_an_older_epoch_is_refused_with_the_newer_one(autojump_clock: MockClock) -> None:
-    """By whoever has promised, also after its power was cut."""
+async def test_a_fence_rejects_older_epochs_even_after_a_power_cut(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
-        host = await _alone(w)
+        host = await _leaderless_follower(w)
         session = await _begin(host, 1)
         fenced = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
         end = host.log().end_lsn
         assert fenced.positions == [(1, 0, 1, end)]
-        answer = await host.replica_manager._append(_item(1, session, end))
-        assert answer == AppendResult(Status.STALE, 5)
+        response = await host.replica_manager._append(_item(1, session, end))
+        assert response == AppendResult(Status.STALE, 5)
         await host.crash()
         await host.start()
         begun = await host.replica_manager._begin(BeginItem(1, 0, 4))
@@ -117,10 +115,11 @@ async def test_an_older_epoch_is_refused_with_the_newer_one(autojump_clock: Mock
         await _begin(host, 5)
 
 
-async def test_a_fence_is_answered_again_as_before(autojump_clock: MockClock) -> None:
-    """Also one for less than was promised; about a partition that is not held, nothing is said."""
+async def test_fencing_is_idempotent_and_omits_unknown_partitions(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b") as w:
-        host = await _alone(w)
+        host = await _leaderless_follower(w)
         first = await host.replica_manager.fence(FenceRequest([(1, 0, 5), (9, 9, 2)]))
         again = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
         less = await host.replica_manager.fence(FenceRequest([(1, 0, 2)]))
@@ -128,32 +127,29 @@ async def test_a_fence_is_answered_again_as_before(autojump_clock: MockClock) ->
         assert len(first.positions) == 1
 
 
-async def test_a_fence_that_cannot_be_written_is_not_promised(autojump_clock: MockClock) -> None:
-    """On a full disk."""
+async def test_a_fence_that_cannot_be_written_is_not_confirmed(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
-        host = await _alone(w)
+        host = await _leaderless_follower(w)
         host.disk.capacity = host.disk.used_bytes
         assert (await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))).positions == []
 
 
-async def test_what_is_not_held_is_absent(autojump_clock: MockClock) -> None:
-    """Until it is."""
+async def test_an_unknown_partition_is_reported_absent(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         host = w["b"]
         begun = await host.replica_manager._begin(BeginItem(7, 0, 1))
-        answer = await host.replica_manager._append(
+        response = await host.replica_manager._append(
             AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b"")
         )
-        assert (begun.status, answer.status) == (Status.ABSENT, Status.ABSENT)
+        assert (begun.status, response.status) == (Status.ABSENT, Status.ABSENT)
 
 
-async def test_a_copy_never_takes_back_what_was_committed(autojump_clock: MockClock) -> None:
-    """A leader without it is a mistake, which is noticed before anything is written (test_repair.py)."""
+async def test_a_follower_never_discards_committed_records(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
-        host = await _alone(w)
+        host = await _leaderless_follower(w)
         end = host.log().end_lsn
         session = await _begin(host, 2)
-        follower: Any = host.replica_manager._copies[1, 0]._follower
+        follower: Any = host.replica_manager._replicas[1, 0]._follower
         with pytest.raises(CommittedLost, match="was committed"):
             await follower.append(_item(2, session, 0))
         reset = PlainPoint(0, 0, 0, 0)
@@ -163,8 +159,7 @@ async def test_a_copy_never_takes_back_what_was_committed(autojump_clock: MockCl
         assert host.log().end_lsn == end
 
 
-async def test_a_failed_disk_ends_the_node_of_a_follower(autojump_clock: MockClock) -> None:
-    """The others go on (I15)."""
+async def test_a_disk_failure_stops_only_the_followers_node(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w.settled()
@@ -178,10 +173,9 @@ async def test_a_failed_disk_ends_the_node_of_a_follower(autojump_clock: MockClo
         assert await publish(leader, "two") == Placement(1)
 
 
-async def test_a_full_disk_makes_a_follower_lag_and_nothing_else(
+async def test_a_follower_with_a_full_disk_lags_and_then_catches_up(
     autojump_clock: MockClock,
 ) -> None:
-    """When there is space it goes on."""
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w.settled()
@@ -219,8 +213,9 @@ async def _fill(w: World, count: int) -> None:
             await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
 
 
-async def test_followers_let_go_what_their_leader_lets_go(autojump_clock: MockClock) -> None:
-    """A pending event that was carried forward is known to them."""
+async def test_followers_apply_the_leaders_retention_and_keep_pending_events(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         await publish(await w.leader(), "far", due_ms=START_MS + 10_000_000)
         await _fill(w, 60)
@@ -238,8 +233,7 @@ async def test_followers_let_go_what_their_leader_lets_go(autojump_clock: MockCl
         assert len(leader.state.timers.pending) == 1
 
 
-async def test_a_copy_that_was_away_for_too_long_is_copied_anew(autojump_clock: MockClock) -> None:
-    """It begins where its leader's log does now, and knows all that is alive."""
+async def test_a_replica_behind_the_leaders_log_start_is_reset(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         leader = await w.leader()
         await publish(leader, "far", due_ms=START_MS + 10_000_000)
@@ -269,14 +263,15 @@ async def test_a_copy_that_was_away_for_too_long_is_copied_anew(autojump_clock: 
 
 
 def _lose_files(host: Host) -> None:
-    """Of the first partition."""
+    """Delete the first partition's directory."""
     for name in host.disk.listdir("/d/1-0"):
         host.disk.unlink(f"/d/1-0/{name}")
     host.disk._directories.discard("/d/1-0")
 
 
-async def test_a_copy_that_is_not_whole_is_no_witness(autojump_clock: MockClock) -> None:
-    """Whoever lost its files must not help to elect a leader without what it had."""
+async def test_a_replica_that_lost_its_files_is_no_witness_until_it_catches_up(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w["c"].crash()
@@ -299,10 +294,9 @@ async def test_a_copy_that_is_not_whole_is_no_witness(autojump_clock: MockClock)
         assert len(await w.fence(FIRST, 9)) == 3
 
 
-async def test_who_was_elected_without_being_whole_is_a_witness_from_then_on(
+async def test_an_incomplete_replica_becomes_a_witness_after_an_unclean_election(
     autojump_clock: MockClock,
 ) -> None:
-    """What it lacked was given up; what it acknowledged since is found by every later election."""
     async with world(autojump_clock, "a") as w:
         await publish(await w.leader(), "given up")
         await w["a"].crash()
@@ -319,8 +313,7 @@ async def test_who_was_elected_without_being_whole_is_a_witness_from_then_on(
         assert await publish(await w.leader(), "one") == Placement(0, [0], [True])
 
 
-async def test_a_copy_that_never_was_is_a_witness(autojump_clock: MockClock) -> None:
-    """A partition is made while two of three are away, and its first leader goes: those two elect."""
+async def test_a_new_empty_replica_is_a_witness(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         await w["b"].crash()
         await w["c"].crash()
@@ -334,21 +327,21 @@ async def test_a_copy_that_never_was_is_a_witness(autojump_clock: MockClock) -> 
 
 
 async def test_followers_do_not_pile_up_timers_that_have_fired(autojump_clock: MockClock) -> None:
-    """Their wheel loses them when the views are saved."""
     commit = CommitOptions(checkpoint_interval_ms=5000)
     async with world(autojump_clock, "a", "b", commit=commit) as w:
         leader = await w.leader()
         for n in range(50):
             await publish(leader, f"{n}", due_ms=START_MS + 3000 + n)
         await trio.sleep(20)
-        copy = w["b"].replica_manager._copies[1, 0]._open
-        assert copy is not None
-        assert len(copy.state.timers.pending) == 0
-        assert copy.state.timers.wheel.next_wakeup_ms() is None
+        replica = w["b"].replica_manager._replicas[1, 0]._open
+        assert replica is not None
+        assert len(replica.state.timers.pending) == 0
+        assert replica.state.timers.wheel.next_wakeup_ms() is None
 
 
-async def test_a_copy_that_is_dropped_is_closed_and_forgotten(autojump_clock: MockClock) -> None:
-    """Also what it had promised: who holds it again hears of the newest epoch first."""
+async def test_a_dropped_replica_is_closed_and_removed_from_the_fences(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b") as w:
         await w.leader()
         host = w["b"]
@@ -361,8 +354,7 @@ async def test_a_copy_that_is_dropped_is_closed_and_forgotten(autojump_clock: Mo
         assert host.replica_manager.held() == [FIRST]
 
 
-def test_promises_that_cannot_be_read_stop_the_node() -> None:
-    """Whoever forgot what it promised must not take part."""
+def test_an_unreadable_fences_file_stops_the_node() -> None:
     disk = MemoryDisk()
     disk.mkdir("/d")
     for body in (b"rubbish", b'{"format":2,"epochs":{},"parts":[]}'):
@@ -372,14 +364,12 @@ def test_promises_that_cannot_be_read_stop_the_node() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x91\x91\x93\x01\x02\xe0", b"\x92\x01\x02"])
-def test_what_makes_no_sense_is_no_message(body: bytes) -> None:
-    """Wrong shapes, negative numbers, rubbish."""
+def test_malformed_messages_are_rejected(body: bytes) -> None:
     with pytest.raises(BadMessage):
         decode(body, FenceRequest)
 
 
-async def test_a_peer_that_makes_no_sense_harms_nobody(autojump_clock: MockClock) -> None:
-    """It is answered with nothing."""
+async def test_a_malformed_request_gets_an_empty_response(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         await w.leader()
         assert w["a"].life is not None
@@ -387,8 +377,7 @@ async def test_a_peer_that_makes_no_sense_harms_nobody(autojump_clock: MockClock
             assert await w["a"].life.calls.request("b", method, b"rubbish") == b""
 
 
-async def test_a_leader_that_is_dropped_waits_for_nobody(autojump_clock: MockClock) -> None:
-    """A deleted topic may be gone from the others already."""
+async def test_a_dropped_leader_does_not_wait_for_followers(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         deposed: list[object] = []
@@ -408,10 +397,7 @@ async def test_a_leader_that_is_dropped_waits_for_nobody(autojump_clock: MockClo
         assert deposed == [leader]
 
 
-async def test_a_copy_without_space_to_begin_anew_waits_for_some(
-    autojump_clock: MockClock,
-) -> None:
-    """It stays what it is until then."""
+async def test_a_log_reset_waits_for_disk_space(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         leader = await w.leader()
         await publish(leader, "one")

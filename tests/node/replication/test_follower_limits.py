@@ -7,7 +7,8 @@ from chronosdb.node.partition.writing import checkpointer
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from tests.node.replication.cluster import FIRST, START_MS, publish, world
-from tests.node.replication.test_full_disk import _SET_UP, _fill
+from tests.node.replication.test_follower import SMALL
+from tests.node.replication.test_full_disk import _fill
 
 
 @pytest.mark.parametrize("interval_ms", [500, 3_600_000])
@@ -15,7 +16,7 @@ async def test_an_idle_follower_deletes_what_its_leader_deleted(autojump_clock, 
     commit = CommitOptions(
         dedup_window_ms=1000, checkpoint_interval_ms=interval_ms, group_bytes=1024
     )
-    async with world(autojump_clock, "a", "b", **_SET_UP | {"commit": commit}) as w:
+    async with world(autojump_clock, "a", "b", **SMALL | {"commit": commit}) as w:
         await _fill(w, "x", 40)
         await trio.sleep(4)
         # The deletion ends after the follower has heard of the last commit.
@@ -34,13 +35,11 @@ async def test_a_follower_with_lagging_checkpoints_commits_and_can_take_over(
         await w.settled()
         with w["b"].life.env.threads.held("write"):
             await _fill(w, "x", 30)
-            assert w["b"].replica_manager._copies[1, 0].opened.state.dedup.unsaved < 10
+            assert w["b"].replica_manager._replicas[1, 0].opened.state.dedup.unsaved < 10
             w.change(FIRST, leader="b", epoch=2)
             await trio.sleep(1)
         await trio.sleep(1)
         leader = await w.leader()
-        await publish(
-            leader, "y"
-        )  # refused: the new leader has applied the rest without a checkpoint
+        await publish(leader, "y")  # rejected: the new leader's checkpoint still lags
         await trio.sleep(0.1)
         assert isinstance(await publish(leader, "y"), Placement)

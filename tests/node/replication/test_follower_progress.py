@@ -1,4 +1,4 @@
-"""What one follower of one partition is sent, when there is no log any more that it could come from."""
+"""FollowerProgress when the leader's epoch ends before a send."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from chronosdb.wal import Log, LogOptions
 from tests.node.replication.cluster import FIRST
 
 
-async def test_what_a_log_had_that_was_closed_is_not_sent() -> None:
-    """A term may end while its feed waits to be sent: nothing fails, and the next begins anew."""
+async def test_a_closed_log_ends_the_session_without_an_error() -> None:
     log = Log.open(MemoryDisk(), "/log", LogOptions(), log_id=bytes(16))
     log.append([records.epoch_start("a", 0, 1)])
     term = SimpleNamespace(
@@ -27,9 +26,9 @@ async def test_what_a_log_had_that_was_closed_is_not_sent() -> None:
         high_watermark=0,
         begun=lambda _node, _lsn: None,
     )
-    feed = FollowerProgress(cast("LeaderEpoch", term), "b", piece_bytes=1024)
-    feed.begun(BeginResult(Status.OK, 1, session=7))
-    assert feed.backlog > 0
+    progress = FollowerProgress(cast("LeaderEpoch", term), "b", piece_bytes=1024)
+    progress.begun(BeginResult(Status.OK, 1, session=7))
+    assert progress.backlog > 0
     log.close()
-    assert await feed.append_item(1024, InlineThreads()) is None
-    assert feed.must_begin
+    assert await progress.append_item(1024, InlineThreads()) is None
+    assert progress.must_begin

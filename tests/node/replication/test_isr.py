@@ -1,4 +1,4 @@
-"""Who counts for what is committed: out after lagging for too long, in when level, never by surprise."""
+"""Quorum rules, and how replicas leave and join the ISR."""
 
 from __future__ import annotations
 
@@ -20,10 +20,9 @@ _ISR = st.sets(st.sampled_from(_NODES), min_size=1).map(sorted)
 
 
 @given(_ISR, _SYNCED)
-def test_what_is_committed_is_on_a_quorum_and_on_the_leader(
+def test_the_watermark_is_the_highest_lsn_on_a_quorum_and_the_leader(
     isr: list[str], synced: dict[str, int]
 ) -> None:
-    """And nothing more could be."""
     leader = isr[0]
     lsn = quorum.watermark([isr], synced, leader)
     having = [node for node in isr if synced.get(node, 0) >= lsn]
@@ -34,20 +33,18 @@ def test_what_is_committed_is_on_a_quorum_and_on_the_leader(
 
 
 @given(_ISR, _ISR, _SYNCED)
-def test_what_is_committed_while_the_isr_changes_is_so_in_both(
+def test_the_watermark_holds_for_both_isrs_during_a_change(
     isr: list[str], other: list[str], synced: dict[str, int]
 ) -> None:
-    """Whichever of them an election sees."""
     both = quorum.watermark([isr, other], synced, isr[0])
     assert both <= quorum.watermark([isr], synced, isr[0])
     assert quorum.holds(other, synced, both)
 
 
 @given(_ISR, st.permutations(_NODES), _SYNCED, st.integers(0, 9), st.integers(1, 3))
-def test_whoever_leaves_can_be_spared(
+def test_shrinking_keeps_min_insync_and_a_quorum(
     isr: list[str], lagging: list[str], synced: dict[str, int], high: int, min_insync: int
 ) -> None:
-    """The rest is large enough, and has what is committed."""
     rest = quorum.shrunk(isr, lagging, synced, high, min_insync)
     assert rest == tuple(isr) or (
         len(rest) >= min_insync and quorum.holds(rest, synced, high) and set(rest) < set(isr)
@@ -55,10 +52,9 @@ def test_whoever_leaves_can_be_spared(
 
 
 @given(_ISR, _SYNCED, st.sets(st.sampled_from(_NODES)), st.integers(0, 9))
-def test_whoever_comes_has_what_is_committed(
+def test_growing_adds_one_replica_that_has_all_committed_records(
     isr: list[str], synced: dict[str, int], level: set[str], high: int
 ) -> None:
-    """One at a time, and the larger ISR has it, too."""
     larger = quorum.grown(isr, tuple(_NODES), level, synced, high)
     if larger != tuple(isr):
         (new,) = set(larger) - set(isr)
@@ -68,19 +64,19 @@ def test_whoever_comes_has_what_is_committed(
 
 
 @pytest.mark.parametrize(("copies", "smallest"), [(1, 1), (2, 1), (3, 2), (4, 3), (5, 3), (7, 4)])
-def test_by_default_half_of_the_copies_may_be_lost_and_no_more(copies: int, smallest: int) -> None:
-    """But of two, one: else the second would only make it less available."""
-    assert quorum.default_min_insync(copies) == smallest
+def test_min_insync_defaults_to_a_majority_except_with_two_replicas(
+    replicas: int, smallest: int
+) -> None:
+    assert quorum.default_min_insync(replicas) == smallest
 
 
 def _isr(w: World) -> tuple[str, ...]:
     return w.assignments[FIRST].isr
 
 
-async def test_a_dead_follower_leaves_and_comes_back_when_it_is_level(
+async def test_a_dead_follower_leaves_the_isr_and_rejoins_after_catching_up(
     autojump_clock: MockClock,
 ) -> None:
-    """Not before it has lagged for long; an idle partition does not make it lag."""
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w.settled()
@@ -98,10 +94,9 @@ async def test_a_dead_follower_leaves_and_comes_back_when_it_is_level(
         assert _isr(w) == ("a", "b", "c")
 
 
-async def test_two_copies_go_on_with_one_when_one_is_lost_for_long(
+async def test_two_replicas_continue_with_one_after_the_lag_limit(
     autojump_clock: MockClock,
 ) -> None:
-    """Until then nothing is committed."""
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         await w["b"].crash()
@@ -112,27 +107,25 @@ async def test_two_copies_go_on_with_one_when_one_is_lost_for_long(
         assert _isr(w) == ("a",)
 
 
-async def test_the_isr_does_not_become_too_small(autojump_clock: MockClock) -> None:
-    """Rather nothing is committed."""
+async def test_commits_stop_rather_than_shrink_below_min_insync(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", min_insync=2) as w:
         leader = await w.leader()
         await w["c"].crash()
         await publish(leader, "one")
         await trio.sleep(12)
         await w["b"].crash()
-        with trio.move_on_after(60) as patience:
+        with trio.move_on_after(60) as timeout:
             await publish(leader, "two")
-        assert patience.cancelled_caught
+        assert timeout.cancelled_caught
         assert _isr(w) == ("a", "b")
         await w["b"].start()
         with trio.fail_after(5):
             assert await publish(leader, "three") == Placement(2)
 
 
-async def test_copies_that_are_being_made_keep_nobody_from_publishing(
+async def test_new_replicas_do_not_block_publishing_until_they_are_in_sync(
     autojump_clock: MockClock,
 ) -> None:
-    """Nor does a single one that is to have company; once so many are in sync, no fewer count."""
     async with world(autojump_clock, "a", "b", "c", min_insync=2) as w:
         w.change(FIRST, replicas=("a",), isr=("a",))
         leader = await w.leader()
@@ -146,26 +139,25 @@ async def test_copies_that_are_being_made_keep_nobody_from_publishing(
         await trio.sleep(1)
         assert _isr(w) == ("a", "b")
         await w["b"].crash()
-        with trio.move_on_after(60) as patience:
+        with trio.move_on_after(60) as timeout:
             await publish(leader, "two")
-        assert patience.cancelled_caught
+        assert timeout.cancelled_caught
         assert _isr(w) == ("a", "b")
 
 
 @pytest.mark.parametrize("fate", ["unknown", "lost"])
-async def test_while_nobody_knows_which_isr_it_is_both_count(
+async def test_both_isrs_count_while_a_proposal_is_undecided(
     autojump_clock: MockClock, fate: str
 ) -> None:
-    """A proposal is repeated until it is decided."""
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         await w.settled()
         w.proposals = fate
         told, w.deaf = w.deaf, frozenset("a")
         w.cut_off("b")
-        with trio.move_on_after(40) as patience:
+        with trio.move_on_after(40) as timeout:
             await publish(leader, "one")
-        assert patience.cancelled_caught
+        assert timeout.cancelled_caught
         assert _isr(w) == (("a",) if fate == "unknown" else ("a", "b"))
         w.proposals, w.deaf = "decided", told
         w.tell(FIRST)
@@ -174,10 +166,7 @@ async def test_while_nobody_knows_which_isr_it_is_both_count(
         assert _isr(w) == ("a",)
 
 
-async def test_a_proposal_that_is_refused_for_good_is_made_again_later(
-    autojump_clock: MockClock,
-) -> None:
-    """Meanwhile the ISR is what it was."""
+async def test_a_rejected_proposal_is_retried(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         w.proposals = "refused"
@@ -191,26 +180,22 @@ async def test_a_proposal_that_is_refused_for_good_is_made_again_later(
         assert _isr(w) == ("a", "b")
 
 
-async def test_a_new_replica_comes_in_though_one_of_the_isr_is_dead(
-    autojump_clock: MockClock,
-) -> None:
-    """Else what stands still for want of a dead one could not be healed."""
+async def test_a_new_replica_joins_an_isr_with_a_dead_member(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", min_insync=2) as w:
         w.change(FIRST, replicas=("a", "b"), isr=("a", "b"))
         leader = await w.leader()
         await publish(leader, "one")
         await w["b"].crash()
-        with trio.move_on_after(1) as patience:
+        with trio.move_on_after(1) as timeout:
             await publish(leader, "two")
-        assert patience.cancelled_caught
+        assert timeout.cancelled_caught
         w.change(FIRST, replicas=("a", "b", "c"))
         with trio.fail_after(5):
             assert await publish(leader, "three") == Placement(2)
         assert "c" in _isr(w)
 
 
-async def test_a_replica_that_is_to_go_leaves_the_isr(autojump_clock: MockClock) -> None:
-    """As soon as the others have what is committed, though it does not lag."""
+async def test_a_reassigned_replica_leaves_the_isr(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await publish(leader, "one")
@@ -226,10 +211,7 @@ async def test_a_replica_that_is_to_go_leaves_the_isr(autojump_clock: MockClock)
         assert list(status.lag) == ["c"]
 
 
-async def test_what_is_copied_anew_does_not_take_more_than_its_share(
-    autojump_clock: MockClock,
-) -> None:
-    """A copy out of sync gets so many bytes a second; one in sync, all it takes."""
+async def test_catch_up_is_rate_limited(autojump_clock: MockClock) -> None:
     options = ReplicationOptions(
         catch_up_bytes_per_s=10_000, lag_max_ms=500, append_bytes=1000, piece_bytes=10_000
     )
@@ -246,10 +228,9 @@ async def test_what_is_copied_anew_does_not_take_more_than_its_share(
         assert 9 < trio.current_time() - began < 30
 
 
-async def test_a_partition_in_order_is_left_alone(
+async def test_an_idle_healthy_partition_is_not_polled(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node has many, and most are so most of the time; the next record makes it look again."""
     looks: list[float] = []
     wanted = IsrTracker._wanted
 

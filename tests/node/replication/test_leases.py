@@ -1,4 +1,4 @@
-"""A leader that may not lead just now, and one that makes room for another."""
+"""A leader that loses its node lease, transfers leadership, or has a full disk."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ from chronosdb.wal import LogOptions
 from tests.node.replication.cluster import FIRST, START_MS, publish, world
 
 
-async def test_a_leader_without_a_lease_serves_nothing_until_it_has_one_again(
+async def test_a_leader_without_a_lease_commits_but_does_not_serve(
     autojump_clock: MockClock,
 ) -> None:
-    """What was under way is committed all the same: that never rests on leases."""
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         assert w["a"].life is not None
@@ -28,8 +27,7 @@ async def test_a_leader_without_a_lease_serves_nothing_until_it_has_one_again(
         assert leader.dispatcher.may_send()
 
 
-async def test_a_leader_without_a_lease_has_nothing_to_do(autojump_clock: MockClock) -> None:
-    """What is due to be sent again does not keep it busy; it is looked at when there is a lease."""
+async def test_a_leader_without_a_lease_does_not_busy_loop(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         looked = 0
@@ -50,15 +48,16 @@ async def test_a_leader_without_a_lease_has_nothing_to_do(autojump_clock: MockCl
         assert looked >= 10
 
 
-async def test_a_leader_hands_over_to_a_follower_that_is_level(autojump_clock: MockClock) -> None:
-    """It writes nothing more for a moment; if nobody else is elected, it goes on."""
+async def test_a_transfer_pauses_writes_briefly_and_needs_a_caught_up_target(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await publish(leader, "one")
-        copies = w["a"].replica_manager
-        assert not await copies.prepare_transfer(TransferRequest(1, 0, 7, "b"))
-        assert not await copies.prepare_transfer(TransferRequest(1, 0, 1, "nobody"))
-        assert await copies.prepare_transfer(TransferRequest(1, 0, 1, "b"))
+        replicas = w["a"].replica_manager
+        assert not await replicas.prepare_transfer(TransferRequest(1, 0, 7, "b"))
+        assert not await replicas.prepare_transfer(TransferRequest(1, 0, 1, "nobody"))
+        assert await replicas.prepare_transfer(TransferRequest(1, 0, 1, "b"))
         placed: list[object] = []
         async with trio.open_nursery() as nursery:
 
@@ -69,7 +68,7 @@ async def test_a_leader_hands_over_to_a_follower_that_is_level(autojump_clock: M
             await trio.sleep(0.5)
             assert placed == []
         assert placed == [Placement(1)]
-        assert await copies.prepare_transfer(TransferRequest(1, 0, 1, "b"))
+        assert await replicas.prepare_transfer(TransferRequest(1, 0, 1, "b"))
         assert await w.elect(prefer="b") == "b"
         assert await publish(await w.leader(), "three") == Placement(2)
         w.cut_off("c")
@@ -78,8 +77,7 @@ async def test_a_leader_hands_over_to_a_follower_that_is_level(autojump_clock: M
             assert not await w["b"].replica_manager.prepare_transfer(TransferRequest(1, 0, 2, "c"))
 
 
-async def test_a_handover_that_is_broken_off_stops_nothing(autojump_clock: MockClock) -> None:
-    """Whoever asked has gone before the other was level: the leader writes on."""
+async def test_a_cancelled_transfer_resumes_writes(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         w.cut_off("c")
@@ -92,10 +90,9 @@ async def test_a_handover_that_is_broken_off_stops_nothing(autojump_clock: MockC
 
 
 @pytest.mark.parametrize("free", [0, 100_000], ids=["nothing", "records"])
-async def test_who_has_no_room_to_begin_a_term_lets_others_lead(
+async def test_a_leader_without_space_for_its_epoch_record_steps_down(
     autojump_clock: MockClock, free: int
 ) -> None:
-    """Be it that no log can be made, or only no record written; with room again it may lead."""
     options = LogOptions(disk_floor_bytes=1 << 20)
     async with world(autojump_clock, "a", "b", "c", log_options=options, start=False) as w:
         w["a"].disk.capacity = free
@@ -113,10 +110,7 @@ async def test_who_has_no_room_to_begin_a_term_lets_others_lead(
         assert await publish(await w.leader(), "two") == Placement(1)
 
 
-async def test_who_alone_can_lead_does_so_as_soon_as_there_is_room(
-    autojump_clock: MockClock,
-) -> None:
-    """It is not elected in vain meanwhile."""
+async def test_a_sole_replica_is_elected_once_it_has_disk_space(autojump_clock: MockClock) -> None:
     options = LogOptions(disk_floor_bytes=1 << 20)
     async with world(autojump_clock, "a", log_options=options, start=False) as w:
         w["a"].disk.capacity = 100_000

@@ -1,4 +1,4 @@
-"""Copies whose logs begin at different places: each lets go its oldest part when it can."""
+"""Replicas whose logs start at different LSNs, because each trims at its own pace."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.node.replication.test_follower import SMALL
 
 
 class _Member:
-    """Takes whatever there is."""
+    """A group member that records the positions delivered to it."""
 
     id = 1
     subscription = 1
@@ -45,7 +45,7 @@ async def begin_group(partition: Partition, name: str) -> None:
 
 
 async def _lead_with_a_longer_log(w: World) -> Partition:
-    """What retention has deleted at the first leader is still there at the second: a group begins in it."""
+    """Elect b, and start a group at records that retention has already deleted on a."""
     leader = await w.leader()
     for n in range(40):
         assert await publish(leader, f"{n}", payload=bytes(200)) == Placement(n)
@@ -67,15 +67,14 @@ def _join(partition: Partition) -> _Member:
 
 
 @pytest.mark.parametrize("full", [False, True])
-async def test_a_group_that_began_in_what_the_next_leader_has_not_any_more(
+async def test_a_group_skips_events_that_the_new_leader_has_deleted(
     autojump_clock: MockClock, *, full: bool
 ) -> None:
-    """It goes on with the first event that is stored there, also without room on the disk to note that."""
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         await _lead_with_a_longer_log(w)
         if full:
             w["a"].disk.capacity = w["a"].disk.used_bytes
-        # Nobody would be elected without room for a promise; who was before is all the same.
+        # Set the leader directly: fencing would fail on a full disk.
         w.change(FIRST, leader="a", epoch=3)
         await trio.sleep(1)
         third = await w.leader()
@@ -89,10 +88,9 @@ async def test_a_group_that_began_in_what_the_next_leader_has_not_any_more(
             assert third.state.groups["g"].cursor.low == first
 
 
-async def test_damage_in_what_the_next_leader_has_let_go_keeps_nobody_from_leading(
+async def test_corruption_below_the_leaders_log_start_needs_no_repair(
     autojump_clock: MockClock,
 ) -> None:
-    """No other copy can mend it, and nobody needs it."""
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         second = await _lead_with_a_longer_log(w)
         damaged = next(record for record in w["b"].records() if record.kind == Kind.FIRE)
@@ -115,10 +113,10 @@ async def test_damage_in_what_the_next_leader_has_let_go_keeps_nobody_from_leadi
         assert isinstance(await publish(await w.leader(), "last"), Placement)
 
 
-async def test_what_a_leader_has_let_go_stays_with_who_has_not_caught_up(
+async def test_a_follower_delays_retention_until_it_has_caught_up(
     autojump_clock: MockClock,
 ) -> None:
-    """What was stored again of it comes last: should that leader be lost, there is no other copy."""
+    """Until the rewritten events arrive, the old segments hold the follower's only copy."""
     options = ReplicationOptions(append_bytes=600, catch_up_bytes_per_s=600)
     set_up = {**SMALL, "retention": RetentionLimits(nbytes=20_000), "options": options}
     async with world(autojump_clock, "a", "b", **set_up) as w:
@@ -141,8 +139,9 @@ async def test_what_a_leader_has_let_go_stays_with_who_has_not_caught_up(
         assert (await w.leader()).find(b"far") is not None
 
 
-async def test_a_copy_that_goes_on_alone_delivers_what_it_has(autojump_clock: MockClock) -> None:
-    """It was being made anew, from where its leader's log began: of what fired, some was published before that."""
+async def test_a_partly_copied_replica_delivers_its_events_after_an_unclean_election(
+    autojump_clock: MockClock,
+) -> None:
     options = ReplicationOptions(append_bytes=600, catch_up_bytes_per_s=600)
     set_up = {**SMALL, "retention": RetentionLimits(nbytes=20_000), "options": options}
     async with world(autojump_clock, "a", "b", **set_up) as w:
@@ -170,10 +169,9 @@ async def test_a_copy_that_goes_on_alone_delivers_what_it_has(autojump_clock: Mo
 
 
 @pytest.mark.parametrize(("name", "place"), [("b", 0), ("a", -1)])
-async def test_damage_that_letting_go_meets_ends_no_node(
+async def test_corruption_found_by_dedup_expiry_crashes_no_node(
     autojump_clock: MockClock, name: str, place: int
 ) -> None:
-    """Ids are read that leave the dedup window just then. It is mended, or goes, too."""
     commit = CommitOptions(dedup_window_ms=10_000, checkpoint_interval_ms=5000, group_bytes=1024)
     async with world(autojump_clock, "a", "b", **{**SMALL, "commit": commit}) as w:
         leader = await w.leader()

@@ -1,4 +1,4 @@
-"""`fsync = "periodic"` in a cluster: a power cut of all nodes takes the last interval, whoever leads next."""
+"""With periodic fsync, a power cut of all nodes loses at most the last interval."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.node.replication.test_older_logs import begin_group
 
 
 async def _only_b_comes_back(w: World) -> None:
-    """After the power of both is cut."""
+    """Cut the power of both nodes, then restart and elect b."""
     for name in "ab":
         await w[name].crash()
     await w["b"].start()
@@ -26,10 +26,7 @@ async def _only_b_comes_back(w: World) -> None:
     assert await w.elect() == "b"
 
 
-async def test_what_was_acked_an_interval_ago_is_on_the_disks_of_followers(
-    autojump_clock: MockClock,
-) -> None:
-    """Also if nothing was published after it."""
+async def test_an_idle_follower_syncs_within_the_interval(autojump_clock: MockClock) -> None:
     commit = CommitOptions(fsync="periodic", fsync_interval_ms=50)
     async with world(autojump_clock, "a", "b", commit=commit) as w:
         placed = await publish(await w.leader(), "one", due_ms=START_MS + 1_000_000)
@@ -39,10 +36,9 @@ async def test_what_was_acked_an_interval_ago_is_on_the_disks_of_followers(
         assert (await w.leader()).find(b"one") is not None
 
 
-async def test_what_a_follower_deletes_is_on_its_disk_where_it_was_said_again(
+async def test_a_follower_syncs_rewritten_state_before_deleting_segments(
     autojump_clock: MockClock,
 ) -> None:
-    """Else that cut would take what groups had done, and events of long ago."""
     set_up: dict[str, Any] = {
         **SMALL,
         "commit": replace(SMALL["commit"], fsync="periodic", fsync_interval_ms=3_600_000),

@@ -1,4 +1,4 @@
-"""A flipped byte in one copy: the others have the right one, and nothing is lost, doubled or doubted."""
+"""Corrupt records are repaired from other replicas, or the log is quarantined."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.node.replication.cluster import FIRST, START_MS, Host, World, publish
 
 #: Several segments after some publishes.
 SMALL: Final = LogOptions(segment_bytes=16 * 1024, max_record_bytes=4096, index_interval_bytes=1024)
-#: As these, on a disk of which each byte counts.
+#: The same with small allocations, for tests with a nearly full disk.
 TIGHT: Final = replace(
     SMALL, allocate_min_bytes=1024, allocate_max_bytes=1024, disk_reserve_bytes=0
 )
@@ -35,19 +35,18 @@ async def _filled(w: World, events: int = 200) -> None:
 
 
 def _flip(host: Host, record: Record, at: int = 40) -> None:
-    """One byte of a record is not what was written any more."""
     assert host.flip(record, at)
 
 
 def _ruin(host: Host) -> str:
-    """No record can mend its log any more; the name of the file."""
+    """Corrupt a segment header, which cannot be repaired, and return the file's name."""
     first = min(name for name in host.disk.listdir(DIRECTORY) if name.endswith(".log"))
     host.disk.damage(f"{DIRECTORY}/{first}", 8, bytes(16))
     return first
 
 
 async def _whole(host: Host, records: list[Record]) -> None:
-    """Wait until a copy has these records, and follows or leads again."""
+    """Wait until a replica holds `records` and is no longer marked as damaged."""
     with trio.fail_after(30):
         while host.replica_manager.status(FIRST).role == "damaged" or not _reads(host, records):  # type: ignore[union-attr]  # noqa: ASYNC110
             await trio.sleep(0.1)
@@ -60,8 +59,9 @@ def _reads(host: Host, records: list[Record]) -> bool:
         return False
 
 
-async def test_what_a_reader_meets_on_the_leader_is_mended(autojump_clock: MockClock) -> None:
-    """The reader is told; whoever reads a moment later gets the right bytes. It leads on."""
+async def test_corruption_found_by_a_reader_is_repaired_without_failover(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
         leader, records = await w.leader(), w["a"].records()
@@ -76,10 +76,9 @@ async def test_what_a_reader_meets_on_the_leader_is_mended(autojump_clock: MockC
 
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("place", [3, -20])
-async def test_damage_is_mended_when_a_copy_is_opened(
+async def test_corruption_is_repaired_when_a_replica_opens(
     autojump_clock: MockClock, name: str, place: int
 ) -> None:
-    """In a sealed segment and in the last one, of who led and of who followed."""
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
         host, records = w[name], w["c"].records()
@@ -98,10 +97,7 @@ async def test_damage_is_mended_when_a_copy_is_opened(
         assert set(w.assignments[FIRST].isr) == {"a", "b", "c"}
 
 
-async def test_a_follower_that_cannot_apply_goes_on_when_it_is_mended(
-    autojump_clock: MockClock,
-) -> None:
-    """It takes what comes meanwhile, and stays in sync."""
+async def test_a_follower_resumes_applying_after_a_repair(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w, 60)
         records = w["a"].records()
@@ -114,17 +110,14 @@ async def test_a_follower_that_cannot_apply_goes_on_when_it_is_mended(
         assert await publish(await w.leader(), "one more") == Placement(60)
         end_lsn = await w.settled()
         await trio.sleep(3)
-        follower: Any = w["c"].replica_manager._copies[1, 0]._follower
-        assert follower._copy.state.applied_lsn == end_lsn
+        follower: Any = w["c"].replica_manager._replicas[1, 0]._follower
+        assert follower._opened.state.applied_lsn == end_lsn
         assert w["c"].replica_manager.repairs.records == 1
         assert w["c"].records() == w["a"].records()
         assert w.assignments[FIRST].isr == ("a", "b", "c")
 
 
-async def test_a_leader_that_must_read_what_is_damaged_steps_down_until_it_is_mended(
-    autojump_clock: MockClock,
-) -> None:
-    """Whoever waits is told to ask the next leader; nobody is sent other bytes."""
+async def test_a_leader_that_needs_a_corrupt_record_steps_down(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
         leader, records = await w.leader(), w["a"].records()
@@ -140,7 +133,7 @@ async def test_a_leader_that_must_read_what_is_damaged_steps_down_until_it_is_me
             await trio.sleep(0.1)
             with pytest.raises(CorruptRecord) as met:
                 w["a"].log().read(records[20].lsn)
-            w["a"].replica_manager._copies[1, 0].leadership.report_corruption(met.value)  # type: ignore[union-attr]
+            w["a"].replica_manager._replicas[1, 0].leadership.report_corruption(met.value)  # type: ignore[union-attr]
         assert isinstance(outcomes[0], NotLeader)
         await _whole(w["a"], records)
         assert (1, 0, 1) in w["a"].life.lease.refusals  # type: ignore[union-attr]
@@ -148,8 +141,9 @@ async def test_a_leader_that_must_read_what_is_damaged_steps_down_until_it_is_me
         assert await publish(await w.leader(), "after") == Placement(200)
 
 
-async def test_a_damaged_copy_that_nobody_can_mend_waits(autojump_clock: MockClock) -> None:
-    """It touches nothing, and is no witness for what was committed, until another copy is back."""
+async def test_a_corrupt_replica_waits_unchanged_for_a_repair_source(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
         records = w["a"].records()
@@ -171,10 +165,9 @@ async def test_a_damaged_copy_that_nobody_can_mend_waits(autojump_clock: MockClo
         assert set(await w.fence(FIRST, w.assignments[FIRST].epoch)) == {"a", "b", "c"}
 
 
-async def test_a_log_that_cannot_be_mended_is_set_aside_and_copied_anew(
+async def test_an_unrepairable_log_is_quarantined_and_replicated_again(
     autojump_clock: MockClock,
 ) -> None:
-    """Only at the word of a leader that has all that was committed; no byte is thrown away."""
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
         host, records = w["b"], w["a"].records()
@@ -189,10 +182,10 @@ async def test_a_log_that_cannot_be_mended_is_set_aside_and_copied_anew(
         assert set(await w.fence(FIRST, 1)) == {"a", "b", "c"}
 
 
-async def test_a_copy_is_no_witness_before_it_has_what_its_leader_has_yet_to_commit_again(
+async def test_a_stale_high_watermark_does_not_make_a_replica_a_witness(
     autojump_clock: MockClock,
 ) -> None:
-    """After a restart a leader knows only of its last checkpoint; all that was acknowledged is more (I1)."""
+    """A restarted leader's high watermark starts at its last checkpoint (I1)."""
     async with world(autojump_clock, "a", "b", "c", log_options=TIGHT) as w:
         w.cut_off("b")
         leader = await w.leader()
@@ -213,10 +206,9 @@ async def test_a_copy_is_no_witness_before_it_has_what_its_leader_has_yet_to_com
         assert await w.elect() == "a"
 
 
-async def test_a_copy_that_is_copied_anew_counts_for_what_it_has(
+async def test_a_quarantined_replica_loses_credit_for_its_old_log(
     autojump_clock: MockClock,
 ) -> None:
-    """Not for what it had: if somebody is to leave the ISR it is this one, and who has everything stays."""
     async with world(autojump_clock, "a", "b", "c", log_options=TIGHT, min_insync=2) as w:
         await _filled(w)
         await w["c"].crash()
@@ -233,10 +225,9 @@ async def test_a_copy_that_is_copied_anew_counts_for_what_it_has(
         assert await w.elect() == "b"
 
 
-async def test_a_copy_whose_leader_lost_what_was_committed_is_set_aside(
+async def test_a_log_with_commits_that_the_leader_lost_is_quarantined(
     autojump_clock: MockClock,
 ) -> None:
-    """As after an election of who was not in sync: it follows that leader, and keeps what it had."""
     async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
         await _filled(w)
         host = w["b"]
@@ -255,10 +246,7 @@ async def test_a_copy_whose_leader_lost_what_was_committed_is_set_aside(
         assert await w.fence(FIRST, 2) == {}
 
 
-async def test_who_leads_again_after_its_log_was_set_aside_delivers_what_is_in_the_new_one(
-    autojump_clock: MockClock,
-) -> None:
-    """Not what it remembers of the events that had the same offsets and positions before."""
+async def test_no_cached_events_survive_a_quarantine(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         await w.settled()
         w.cut_off("b")
@@ -267,7 +255,7 @@ async def test_who_leads_again_after_its_log_was_set_aside_delivers_what_is_in_t
         w.change(FIRST, leader="b", epoch=2, isr=("b",))
         assert await publish(await w.leader(), "new", due_ms=START_MS + 2) == Placement(0)
         w.hosts.heal()
-        while w.assignments[FIRST].isr != ("a", "b"):  # noqa: ASYNC110 - no event says so
+        while w.assignments[FIRST].isr != ("a", "b"):  # noqa: ASYNC110 - no event to wait on
             await trio.sleep(0.1)
         assert w["a"].replica_manager.repairs.quarantined == 1
         assert await w.elect(prefer="a") == "a"
@@ -276,8 +264,8 @@ async def test_who_leads_again_after_its_log_was_set_aside_delivers_what_is_in_t
         assert leader.events.reader().fired([(0, 1)]).due_ms.tolist() == [START_MS + 2]
 
 
-async def test_what_a_leader_lost_is_kept_if_a_newer_one_comes(autojump_clock: MockClock) -> None:
-    """Which may have it."""
+async def test_a_newer_epoch_cancels_a_pending_quarantine(autojump_clock: MockClock) -> None:
+    """The newer leader may have the records."""
     async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
         await _filled(w)
         host = w["b"]
@@ -286,7 +274,7 @@ async def test_what_a_leader_lost_is_kept_if_a_newer_one_comes(autojump_clock: M
         begun = await host.replica_manager._begin(BeginItem(1, 0, 2))
         item = AppendItem(1, 0, 2, begun.session, records[50].lsn, 0, 0, None, True, b"")
         await host.replica_manager._append(item)
-        host.replica_manager._copies[1, 0].see(3)
+        host.replica_manager._replicas[1, 0].see(3)
         await trio.sleep(5)
         assert host.records() == records
         assert host.replica_manager.status(FIRST).role == "follower"  # type: ignore[union-attr]
@@ -295,10 +283,7 @@ async def test_what_a_leader_lost_is_kept_if_a_newer_one_comes(autojump_clock: M
         ].next_lsn
 
 
-async def test_a_copy_that_finds_no_room_for_its_log_is_opened_when_there_is(
-    autojump_clock: MockClock,
-) -> None:
-    """Its node goes on meanwhile, and the others too."""
+async def test_a_replica_opens_once_there_is_disk_space(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL, start=False) as w:
         w["c"].disk.capacity = 10
         for name in "abc":
@@ -314,17 +299,16 @@ async def test_a_copy_that_finds_no_room_for_its_log_is_opened_when_there_is(
 @pytest.mark.parametrize(
     ("epoch_starts", "committed", "lsn", "believed"),
     [
-        ([(1, 0), (2, 500)], 0, 300, True),  # equal, and further than the record
-        ([(1, 0), (3, 500)], 0, 550, False),  # they part before it
-        ([(1, 0), (3, 500)], 900, 500, True),  # they part where it begins, and it is committed
-        ([(1, 0), (3, 500)], 590, 500, False),  # it is not
+        ([(1, 0), (2, 500)], 0, 300, True),  # the logs agree beyond the record
+        ([(1, 0), (3, 500)], 0, 550, False),  # they diverge before the record
+        ([(1, 0), (3, 500)], 900, 500, True),  # they diverge at a committed record
+        ([(1, 0), (3, 500)], 590, 500, False),  # they diverge at an uncommitted record
         ([(3, 0)], 900, 300, False),  # they have nothing in common
     ],
 )
-def test_who_is_believed(
+def test_a_repair_source_must_share_the_records_history(
     epoch_starts: list[tuple[int, int]], committed: int, lsn: int, believed: bool
 ) -> None:
-    """A log of epochs 1 and 2, up to 700; a record of 100 bytes."""
     mine = Extent(0, 700, [(1, 0), (2, 500)])
-    answer = RecordResponse(0, 900, epoch_starts, committed, True, bytes(100))
-    assert is_valid_source(answer, mine, lsn, lsn + 100) is believed
+    response = RecordResponse(0, 900, epoch_starts, committed, True, bytes(100))
+    assert is_valid_source(response, mine, lsn, lsn + 100) is believed

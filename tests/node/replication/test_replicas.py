@@ -1,4 +1,4 @@
-"""Three copies of a partition: publishing, a leader that is lost, two that think they lead."""
+"""A replicated partition: publishing, failover and competing leaders."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from chronosdb.wire.errors import ChronosError, NotLeader
 from tests.node.replication.cluster import FIRST, START_MS, batch, publish, publish_to_all, world
 
 
-async def test_what_is_published_is_on_every_copy(autojump_clock: MockClock) -> None:
-    """Byte for byte."""
+async def test_all_replicas_store_identical_records(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         for n in range(20):
@@ -32,8 +31,9 @@ async def test_what_is_published_is_on_every_copy(autojump_clock: MockClock) -> 
         assert len(logs[0]) == 1 + 2 * 20
 
 
-async def test_the_next_leader_has_what_was_acknowledged(autojump_clock: MockClock) -> None:
-    """At once, and knows an id that was published before; who was lost comes back into the ISR."""
+async def test_the_next_leader_has_all_acknowledged_events_and_ids(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         for n in range(20):
@@ -52,8 +52,7 @@ async def test_the_next_leader_has_what_was_acknowledged(autojump_clock: MockClo
         assert w.assignments[FIRST].isr == ("a", "b", "c")
 
 
-async def test_what_only_the_old_leader_wrote_is_cut_back(autojump_clock: MockClock) -> None:
-    """Whoever waited for it is told to ask again; the id is free."""
+async def test_an_old_leaders_uncommitted_records_are_truncated(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         assert await publish(leader, "before") == Placement(0)
@@ -83,7 +82,6 @@ async def test_what_only_the_old_leader_wrote_is_cut_back(autojump_clock: MockCl
 
 
 async def test_nothing_is_visible_before_it_is_committed(autojump_clock: MockClock) -> None:
-    """Neither events nor positions, not on the leader either (I11); what is due waits with it."""
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         assert await publish(leader, "seen", due_ms=START_MS + 3_600_000) == Placement(0)
@@ -100,15 +98,14 @@ async def test_nothing_is_visible_before_it_is_committed(autojump_clock: MockClo
 
 
 @pytest.mark.parametrize(("acks", "copies"), [(Acks.LEADER, 1), (Acks.QUORUM, 2), (Acks.ALL, 3)])
-async def test_a_publisher_waits_for_as_many_copies_as_it_wants(
-    autojump_clock: MockClock, acks: Acks, copies: int
+async def test_a_publish_waits_for_exactly_the_requested_acks(
+    autojump_clock: MockClock, acks: Acks, replicas: int
 ) -> None:
-    """Not for one more."""
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w.settled()
         for enough in (False, True):
-            reached = copies if enough else copies - 1
+            reached = replicas if enough else replicas - 1
             for name in "bc"[max(0, reached - 1) :]:
                 w.hosts.cut("a", name)
             placed = None
@@ -119,10 +116,7 @@ async def test_a_publisher_waits_for_as_many_copies_as_it_wants(
             await w.settled()
 
 
-async def test_who_publishes_again_waits_for_as_many_copies_as_before(
-    autojump_clock: MockClock,
-) -> None:
-    """An event that all copies are to have is not acknowledged sooner because it is a duplicate."""
+async def test_a_duplicate_publish_waits_for_its_acks_too(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader, outcomes = await publish_to_all(w)
         leader.publish(batch("one"), outcomes.append, Acks.ALL)
@@ -134,20 +128,18 @@ async def test_who_publishes_again_waits_for_as_many_copies_as_before(
         assert outcomes == [Placement(0), Placement(0, [0], [True])]
 
 
-async def test_a_topic_may_say_what_its_publishers_wait_for(autojump_clock: MockClock) -> None:
-    """Unless they say it themselves."""
+async def test_a_publisher_can_override_the_topics_default_acks(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", commit=CommitOptions(acks=Acks.LEADER)) as w:
         leader = await w.leader()
         w.cut_off("b")
         with trio.fail_after(1):
             assert await publish(leader, "one") == Placement(0)
-        with trio.move_on_after(1) as patience:
+        with trio.move_on_after(1) as timeout:
             await publish(leader, "two", acks=int(Acks.QUORUM))
-        assert patience.cancelled_caught
+        assert timeout.cancelled_caught
 
 
-async def test_of_two_that_think_they_lead_one_commits(autojump_clock: MockClock) -> None:
-    """The other is refused, and leads no more, before the metadata have told it."""
+async def test_a_fenced_leader_with_stale_metadata_cannot_commit(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         old = await w.leader()
         w.deaf = w.unheard = frozenset("a")
@@ -165,7 +157,7 @@ async def test_of_two_that_think_they_lead_one_commits(autojump_clock: MockClock
 async def test_a_leader_that_was_restarted_does_not_lead_its_old_epoch(
     autojump_clock: MockClock,
 ) -> None:
-    """What it sent in it may be on other disks, and not on its own."""
+    """The leader may have sent records of that epoch which it never synced."""
     async with world(autojump_clock, "a", "b", "c") as w:
         await w.leader()
         await w["a"].crash()
@@ -177,10 +169,9 @@ async def test_a_leader_that_was_restarted_does_not_lead_its_old_epoch(
         await w.leader()
 
 
-async def test_who_is_elected_in_an_epoch_that_it_promised_before_a_restart_asks_for_another(
+async def test_a_replica_elected_in_an_epoch_fenced_before_its_restart_requests_another(
     autojump_clock: MockClock,
 ) -> None:
-    """It cannot know that it has not led it, and nobody else would find out that it does not."""
     async with world(autojump_clock, "a", "b", "c") as w:
         await w.leader()
         await w.fence(FIRST, 2)
@@ -193,10 +184,9 @@ async def test_who_is_elected_in_an_epoch_that_it_promised_before_a_restart_asks
         assert (1, 0, 2) in w["b"].life.lease.refusals
 
 
-async def test_a_restarted_leader_whose_metadata_are_old_does_not_lead_again(
+async def test_a_restarted_leader_with_stale_metadata_does_not_reuse_its_epoch(
     autojump_clock: MockClock,
 ) -> None:
-    """It had promised the epoch that it was elected for."""
     async with world(autojump_clock, "a", "b", "c") as w:
         await w.leader()
         assert await w.elect(prefer="a") == "a"
@@ -211,8 +201,7 @@ async def test_a_restarted_leader_whose_metadata_are_old_does_not_lead_again(
         assert w.leading() == []
 
 
-async def test_who_follows_knows_what_the_leader_knows(autojump_clock: MockClock) -> None:
-    """Timers that fire with the next leader at their time, positions, ids, groups."""
+async def test_timers_positions_and_groups_survive_failover(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await publish(leader, "now")
@@ -236,7 +225,6 @@ async def test_who_follows_knows_what_the_leader_knows(autojump_clock: MockClock
 
 
 async def test_a_follower_that_lags_does_not_stop_the_others(autojump_clock: MockClock) -> None:
-    """Its disk hangs; then it catches up."""
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         assert w["c"].life is not None
@@ -249,7 +237,6 @@ async def test_a_follower_that_lags_does_not_stop_the_others(autojump_clock: Moc
 
 
 async def test_a_record_larger_than_a_message_is_sent_in_pieces(autojump_clock: MockClock) -> None:
-    """And arrives whole, also where it begins again in the middle."""
     options = ReplicationOptions(append_bytes=1000, piece_bytes=700)
     async with world(autojump_clock, "a", "b", "c", options=options) as w:
         leader = await w.leader()
@@ -264,10 +251,9 @@ async def test_a_record_larger_than_a_message_is_sent_in_pieces(autojump_clock: 
         assert len({tuple(bytes(r.body) for r in host.records()) for host in w.running}) == 1
 
 
-async def test_a_follower_that_was_restarted_hears_what_is_committed(
+async def test_a_restarted_follower_of_an_idle_partition_learns_the_high_watermark(
     autojump_clock: MockClock,
 ) -> None:
-    """Though nothing new is written; so it is ready to lead."""
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         await publish(leader, "one", due_ms=START_MS + 3_600_000)
@@ -276,13 +262,12 @@ async def test_a_follower_that_was_restarted_hears_what_is_committed(
         await trio.sleep(5)
         await w["b"].start()
         end = await w.settled(within_s=5)
-        copy = w["b"].replica_manager._copies[1, 0]._open
-        assert copy is not None
-        assert copy.state.applied_lsn == end
+        replica = w["b"].replica_manager._replicas[1, 0]._open
+        assert replica is not None
+        assert replica.state.applied_lsn == end
 
 
-async def test_idle_partitions_say_nothing(autojump_clock: MockClock) -> None:
-    """However many there are."""
+async def test_idle_partitions_send_no_requests(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", partitions=50) as w:
         await w.leader()
         await trio.sleep(3)
@@ -300,8 +285,7 @@ async def test_idle_partitions_say_nothing(autojump_clock: MockClock) -> None:
         assert asked == []
 
 
-async def test_a_batch_of_many_partitions_shares_a_call(autojump_clock: MockClock) -> None:
-    """A leader that begins fifty terms asks a few times."""
+async def test_appends_of_many_partitions_share_a_request(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", partitions=50, start=False) as w:
         for host in w.machines.values():
             await host.start()
@@ -320,29 +304,29 @@ async def test_a_batch_of_many_partitions_shares_a_call(autojump_clock: MockCloc
         assert 1 <= len(asked) <= 25
 
 
-async def test_copies_that_are_busy_do_not_silence_the_others(autojump_clock: MockClock) -> None:
-    """Whose logs are opened anew: a node answers for the rest before the controller gives it up."""
+async def test_busy_replicas_do_not_delay_responses_for_the_others(
+    autojump_clock: MockClock,
+) -> None:
     async with world(autojump_clock, "a", "b", "c", partitions=20) as w:
         await w.settled()
-        copies = w["b"].replica_manager
+        replicas = w["b"].replica_manager
         async with AsyncExitStack() as stack:
             for index in range(18):
-                await stack.enter_async_context(copies._copies[1, index]._lock)
+                await stack.enter_async_context(replicas._replicas[1, index]._lock)
             with trio.fail_after(0.5):
-                fenced = await copies.fence(FenceRequest([(1, index, 2) for index in range(20)]))
+                fenced = await replicas.fence(FenceRequest([(1, index, 2) for index in range(20)]))
             with trio.fail_after(0.5):
-                begun = await copies._answer_begin(
+                begun = await replicas._serve_begin(
                     BeginRequest([BeginItem(1, p, 2) for p in range(20)])
                 )
         assert [partition for _, partition, _, _ in fenced.positions] == [18, 19]
-        statuses = [answer.status for answer in begun.answers]
+        statuses = [response.status for response in begun.answers]
         assert statuses == [Status.AGAIN] * 18 + [Status.OK] * 2
 
 
-async def test_the_cluster_goes_on_after_power_was_lost_everywhere(
+async def test_acknowledged_events_survive_a_power_cut_of_all_nodes(
     autojump_clock: MockClock,
 ) -> None:
-    """With all that was acknowledged."""
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         for n in range(5):
@@ -358,10 +342,7 @@ async def test_the_cluster_goes_on_after_power_was_lost_everywhere(
         await w.settled()
 
 
-async def test_a_cluster_that_stops_in_order_begins_where_it_stopped(
-    autojump_clock: MockClock,
-) -> None:
-    """Views are saved by all, leader or not."""
+async def test_a_clean_shutdown_checkpoints_every_replica(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         for n in range(5):
@@ -379,10 +360,7 @@ async def test_a_cluster_that_stops_in_order_begins_where_it_stopped(
         assert await publish(await w.leader(), "next") == Placement(5)
 
 
-async def test_an_interval_of_sync_is_no_wait_in_a_cluster_either(
-    autojump_clock: MockClock,
-) -> None:
-    """With fsync = periodic what is written counts as if it were synced."""
+async def test_periodic_fsync_does_not_delay_commits(autojump_clock: MockClock) -> None:
     commit = CommitOptions(fsync="periodic", fsync_interval_ms=1000)
     async with world(autojump_clock, "a", "b", "c", commit=commit) as w:
         leader = await w.leader()
@@ -390,8 +368,7 @@ async def test_an_interval_of_sync_is_no_wait_in_a_cluster_either(
             assert await publish(leader, "one") == Placement(0)
 
 
-async def test_what_is_acknowledged_is_on_the_disks_of_two(autojump_clock: MockClock) -> None:
-    """Not in their memories: one of them loses its power, the other is lost for good."""
+async def test_a_follower_syncs_before_it_acknowledges(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w.settled()
@@ -405,10 +382,9 @@ async def test_what_is_acknowledged_is_on_the_disks_of_two(autojump_clock: MockC
         assert await publish(await w.leader(), "one") == Placement(0, [0], [True])
 
 
-async def test_records_of_earlier_epochs_are_committed_by_one_of_the_leader_s_own(
+async def test_records_of_earlier_epochs_commit_only_with_the_epoch_record(
     autojump_clock: MockClock,
 ) -> None:
-    """Though a quorum has them: a log that ends with a newer epoch would still win over them."""
     options = ReplicationOptions(append_bytes=200)
     async with world(autojump_clock, "a", "b", "c", options=options) as w:
         leader = await w.leader()

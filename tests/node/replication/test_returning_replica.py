@@ -1,4 +1,4 @@
-"""A copy that moves away and comes back is a new one, also for a leader that heard of neither."""
+"""A replica that is reassigned away and back starts empty, even if a node misses the change."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.node.replication.cluster import FIRST, Host, publish, world
 
 
 async def _drop(host: Host) -> None:
-    """As a node does that is no replica any more."""
+    """Drop the first partition's replica and delete its files."""
     await host.replica_manager.drop(FIRST)
     directory = f"/d/{FIRST.directory}"
     for name in host.disk.listdir(directory):
@@ -21,10 +21,9 @@ async def _drop(host: Host) -> None:
     host.views = MemoryKV()
 
 
-async def test_a_copy_that_was_away_unnoticed_counts_for_nothing_it_had_before(
+async def test_a_leader_that_missed_the_reassignment_discards_old_progress(
     autojump_clock: MockClock,
 ) -> None:
-    """Its leader stood still meanwhile, and nothing is published that would show it."""
     async with world(autojump_clock, "a", "b") as w:
         assert await publish(await w.leader(), "one") == Placement(0)
         await w.settled()
@@ -46,10 +45,9 @@ async def test_a_copy_that_was_away_unnoticed_counts_for_nothing_it_had_before(
         assert await publish(await w.leader(), "two") == Placement(1)
 
 
-async def test_a_copy_that_is_about_to_go_is_not_taken_for_the_one_that_comes(
+async def test_a_replica_about_to_be_dropped_does_not_rejoin_the_isr(
     autojump_clock: MockClock,
 ) -> None:
-    """Its leader has heard that it went and came back; its own node hears the first of that much later."""
     async with world(autojump_clock, "a", "b") as w:
         assert await publish(await w.leader(), "one") == Placement(0)
         await w.settled()

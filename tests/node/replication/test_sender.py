@@ -1,4 +1,4 @@
-"""What a leader sends to one other node: when, and how often."""
+"""The sender's backoff and its behaviour on busy or slow links."""
 
 from __future__ import annotations
 
@@ -16,22 +16,19 @@ from tests.node.replication.cluster import FIRST, publish, world
 
 
 @pytest.mark.parametrize(("events", "nbytes", "times"), [(200, 10_000, 3), (1, 5_000_000, 20)])
-async def test_a_follower_that_fails_is_tried_again_ever_more_seldom(
+async def test_a_failing_follower_is_retried_with_backoff(
     events: int, nbytes: int, times: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also while events are published all the time: it would be sent all that it lacks with each of them.
-
-    And where one is so large that it is sent in pieces: only the last of those is refused.
-    """
+    """Neither new records nor the accepted pieces of a large record may reset the backoff."""
     sent: list[int] = []
-    ask = Sender._ask
+    ask = Sender._request
 
-    async def noted(self: Sender, method: str, question: Any, kind: Any) -> Any:
+    async def noted(self: Sender, method: str, request: Any, kind: Any) -> Any:
         if self._node == "c" and method == "append":
-            sent.append(sum(len(item.raw) for item in question.items))
-        return await ask(self, method, question, kind)
+            sent.append(sum(len(item.raw) for item in request.items))
+        return await ask(self, method, request, kind)
 
-    monkeypatch.setattr(Sender, "_ask", noted)
+    monkeypatch.setattr(Sender, "_request", noted)
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
         await w.settled()
@@ -45,10 +42,7 @@ async def test_a_follower_that_fails_is_tried_again_ever_more_seldom(
         await w.settled()
 
 
-async def test_what_others_send_delays_records_for_a_moment_only(
-    autojump_clock: MockClock,
-) -> None:
-    """As a snapshot of the metadata does: nobody else may have anything to say to that node for long."""
+async def test_sending_resumes_when_other_traffic_has_drained(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         await w.settled()
@@ -62,10 +56,10 @@ async def test_what_others_send_delays_records_for_a_moment_only(
 
 
 @pytest.mark.parametrize(("events", "nbytes"), [(20, 500_000), (2, 4_000_000)])
-async def test_a_follower_behind_a_slow_line_catches_up(
+async def test_a_follower_on_a_slow_link_catches_up(
     autojump_clock: MockClock, events: int, nbytes: int
 ) -> None:
-    """Slowly: also where one append takes longer to arrive than a hanging disk is waited for."""
+    """One append takes longer than the base request timeout."""
     async with world(autojump_clock, "a", "b") as w:
         await w.settled()
         await w["b"].crash()

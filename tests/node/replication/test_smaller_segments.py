@@ -1,4 +1,4 @@
-"""Nodes of one cluster whose segments are not of one size, as while `segment_bytes` is being changed."""
+"""Replicas with different segment sizes, as during a rolling change of `segment_bytes`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from tests.support.in_cluster import cluster
 from tests.support.raw_client import event
 
 
-async def test_replicas_take_what_is_larger_than_their_segments(clock: MockClock) -> None:
-    """Those restarted first have small ones while the last one still takes in, and has, large batches."""
+async def test_replicas_accept_records_larger_than_their_segments(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         with trio.fail_after(60):
@@ -23,5 +22,5 @@ async def test_replicas_take_what_is_larger_than_their_segments(clock: MockClock
                 if name != info.leaders[0]:
                     await publish(nodes, 0, event(name, payload=bytes(3_000_000)))
             await publish(nodes, 0, event("small"))
-            while len((await nodes.wait_for_leaders()).isrs[0]) < 3:  # noqa: ASYNC110 - no event says so
+            while len((await nodes.wait_for_leaders()).isrs[0]) < 3:  # noqa: ASYNC110 - no event to wait on
                 await trio.sleep(0.1)

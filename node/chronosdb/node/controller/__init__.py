@@ -1,1 +1,1 @@
-"""Who is alive, who leads what, who holds what: decided on the node that leads the metadata."""
+"""The controller: failure detection, elections and reassignment, run by the Raft leader."""

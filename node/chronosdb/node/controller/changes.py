@@ -1,4 +1,4 @@
-"""The controller's commands, many at once, none waited for too long."""
+"""Submits the controller's metadata commands in batches, with a timeout."""
 
 from __future__ import annotations
 
@@ -30,29 +30,29 @@ from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
 
-#: A leader that cannot commit is none for much longer, and the next one decides anew.
+#: A Raft leader that cannot commit is soon replaced, and its successor decides again.
 _TIMEOUT_S: Final = 2.0
-#: Of a batch nothing is done if one change is late: then the others go once more, without it.
+#: One stale change fails its whole batch, so the others are retried without it.
 _ATTEMPTS: Final = 2
 
 T = TypeVar("T")
 
 
 async def alter(metadata: Metadata, changes: Sequence[PartitionChange]) -> None:
-    """Submit changes of partitions. What does not fit any more is left for the next look at the view."""
+    """Submit partition changes. Stale ones are skipped and left to the next round."""
     for _ in range(_ATTEMPTS):
         fresh = [one for one in changes if _fits(metadata.view.topics.get(one.topic), one)]
         await submit_all(metadata, in_batches(AlterPartitions, fresh))
 
 
 def _fits(topic: TopicInfo | None, change: PartitionChange) -> bool:
-    """Whether a partition is as it was; the topic may have been made anew meanwhile, with fewer."""
+    """Return whether a change is current. A recreated topic may have fewer partitions."""
     p = change.partition
     return topic is not None and p < topic.partitions and topic.versions[p] == change.version
 
 
 async def plan(metadata: Metadata, moves: Sequence[Move]) -> None:
-    """Submit moves, as `alter` does."""
+    """Submit reassignment targets in batches."""
     await submit_all(metadata, in_batches(PlanMoves, moves))
 
 
@@ -64,16 +64,16 @@ async def submit_all(metadata: Metadata, commands: Sequence[Command]) -> None:
 
 
 async def _submit(metadata: Metadata, command: Command) -> None:
-    """Not by way of another leader: what a controller decided that was cut off would depose sound ones."""
+    """Submit without forwarding: an isolated controller's decisions would depose good leaders."""
     with trio.move_on_after(_TIMEOUT_S):
         try:
             await metadata.submit(command, as_leader=True)
         except ChronosError as error:
-            logger.info("%s was not done: %s", type(command).__name__, error)
+            logger.info("controller command %s failed: %s", type(command).__name__, error)
 
 
 def in_batches(make: Callable[[tuple[T, ...]], Command], items: Sequence[T]) -> list[Command]:
-    """Commands for many items, each with as many as fit: where nodes have long names, fewer."""
+    """Split items into commands that fit the metadata's count and size limits."""
     size = PARTITION_CHANGES_MAX
     while True:
         starts = range(0, len(items), size)
@@ -84,6 +84,6 @@ def in_batches(make: Callable[[tuple[T, ...]], Command], items: Sequence[T]) -> 
 
 
 def _is_small(command: Command) -> bool:
-    """Whether the metadata take it, whoever submits it."""
+    """Return whether a command fits the size limit, even with the largest request header."""
     longest = Request("-" * CLIENT_ID_CHARS_MAX, INTEGER_MAX, INTEGER_MAX, command)
     return len(encode(longest)) <= COMMAND_BYTES_MAX

@@ -1,7 +1,7 @@
-"""The controller: on whichever node leads the metadata, it sees to it that partitions have leaders.
+"""The controller, which fences failed nodes and elects partition leaders.
 
-It runs on every node and hears all heartbeats, so that the next one need not begin from nothing. It
-acts, and grants leases, only where the metadata is led and a majority of voters follows.
+It runs on every node and tracks heartbeats, so a successor starts with current knowledge. It acts
+and grants node leases only on the Raft leader, while a majority of voters follows that node.
 """
 
 from __future__ import annotations
@@ -48,48 +48,47 @@ from chronosdb.raft import NodeState, SetNodeState
 
 logger = logging.getLogger(__name__)
 
-#: How often silence is judged.
+#: Interval between checks for heartbeat timeouts.
 _ROUND_S: Final = 0.1
-#: After the loop stood still for so long, nobody's silence meanwhile proves anything.
+#: An event loop stall of this length does not count towards heartbeat timeouts.
 _STALL_S: Final = 0.3
-#: Between two elections for one partition: neither an election without an outcome nor a leader that
-#: fails at once may keep everybody busy.
+#: Minimum interval between elections for one partition, so that failures cannot cause a busy loop.
 _RETRY_S: Final = 0.25
-#: Held at one time: the whole of a cluster that starts is too much for one question.
+#: Elections per round; a starting cluster needs too many for one request.
 _ELECTIONS_MAX: Final = 256
-#: Between two looks that were asked for: what comes together is looked at together.
+#: Delay after a wakeup, to batch events that arrive together.
 _GATHER_S: Final = 0.005
 
 
 class LocalReplicas(Protocol):
-    """What this node holds of partitions."""
+    """The replica manager's operations that the controller calls directly on its own node."""
 
     async def fence(self, fence: FenceRequest) -> FenceResponse:
-        """Promise to take nothing more of old epochs; returns how far the copies are."""
+        """Persist the requested fencing epochs, and return the replicas' log positions."""
         ...
 
-    async def prepare_transfer(self, prepare_transfer: TransferRequest) -> bool:
-        """Let an heir have everything, and stop leading; whether that was done."""
+    async def prepare_transfer(self, request: TransferRequest) -> bool:
+        """Pause writes until the transfer target has caught up, and return whether it did."""
         ...
 
-    async def ready(self, prepare_transfer: TransferRequest) -> bool:
-        """Whether the copy here could lead at once."""
+    async def ready(self, request: TransferRequest) -> bool:
+        """Return whether the local replica could lead at once."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class NodeHealth:
-    """What the controller knows of a node that is not in the metadata."""
+    """A node's heartbeat age and clock offset, as the controller sees them."""
 
     silent_ms: int
-    #: How far its clock is ahead of this node's; None if it never said.
+    #: The offset of the node's clock from this node's; None if unknown.
     ahead_ms: int | None
-    #: Whether that is too far from the others.
+    #: Whether the clock differs too much from the other nodes'.
     is_skewed: bool
 
 
 class Controller:
-    """One node's; it hears always, and acts while this node leads the metadata."""
+    """Tracks heartbeats, and controls the cluster while this node is the Raft leader."""
 
     def __init__(
         self,
@@ -103,89 +102,89 @@ class Controller:
         self._me = me
         self._metadata = metadata
         self._options = options
-        self._liveness = FailureDetector(options.fence_s, trio.current_time())
+        self._detector = FailureDetector(options.fence_s, trio.current_time())
         self.elections = Elections(me, metadata, calls)
         self._transfers = LeadershipTransfers(me, calls)
-        self._mover = Reassigner(
-            me, metadata=metadata, chief=self, transfers=self._transfers, options=options
+        self._reassigner = Reassigner(
+            me, metadata=metadata, controller=self, transfers=self._transfers, options=options
         )
         #: Nodes whose clock seems wrong, and since when.
         self._suspected_s: dict[str, float] = {}
-        #: Those where it is so, and by how many milliseconds.
-        self._far_off: dict[str, int] = {}
-        #: Under which epoch a leader was refused by its followers.
+        #: Nodes with confirmed clock skew, in milliseconds.
+        self._skewed: dict[str, int] = {}
+        #: The epoch that each partition's leader reported it can no longer lead.
         self._refused: dict[Key, int] = {}
-        #: Whether a node can be spoken to, heard or not.
+        #: Returns whether a node is connected, even if it sends no heartbeats.
         self.reaches: Callable[[str], bool] = lambda _node: False
         self._wake = Signal()
         self._leads = False
         #: When the loop was last seen to run.
         self._ran_s = trio.current_time()
-        #: What was last looked at and left nothing to do.
+        #: The inputs of the last round that found nothing to do.
         self._seen: object = None
-        #: When each partition's last election began, while it is not long ago, or had no outcome.
+        #: The start time of each partition's last election, if recent or unresolved.
         self._held_s: dict[Key, float] = {}
         calls.serve("heartbeat", self._serve_heartbeat)
 
-    def hold(self, copies: LocalReplicas) -> None:
-        """This very node's copies are asked without a network; before `run`."""
-        self.elections.fencing.here = copies.fence
-        self.elections.ready_here = copies.ready
-        self._transfers.here = copies.prepare_transfer
+    def hold(self, replicas: LocalReplicas) -> None:
+        """Connect the local replicas, which are called without RPC. Call this before `run`."""
+        self.elections.fencing.here = replicas.fence
+        self.elections.ready_here = replicas.ready
+        self._transfers.here = replicas.prepare_transfer
 
     @property
     def is_active(self) -> bool:
-        """Whether what this node decides is the cluster's: it leads, knows what was decided, and is followed."""
+        """Whether this node is an up-to-date Raft leader that a majority follows."""
         return self._metadata.is_leader and self._metadata.ready and self._followed_s() > 0
 
     @property
     def eligibility(self) -> LeaderEligibility:
-        """Which nodes may lead, now."""
+        """The nodes' current eligibility to lead partitions."""
         return assess_eligibility(
-            self._metadata.view, self._liveness, self._far_off, trio.current_time()
+            self._metadata.view, self._detector, self._skewed, trio.current_time()
         )
 
     def settled_s(self, node: str) -> float:
-        """How long a node has been heard without a gap; 0 if it is not."""
-        heard = self._liveness.last(node)
+        """Return how long a node has sent heartbeats without a gap, or 0 if it never has."""
+        heard = self._detector.last(node)
         return trio.current_time() - heard.since_s if heard is not None else 0.0
 
     def heartbeat_age_s(self, node: str) -> float:
-        """How long a node has not been heard."""
-        return self._liveness.heartbeat_age_s(node, trio.current_time())
+        """Return the time since a node's last heartbeat."""
+        return self._detector.heartbeat_age_s(node, trio.current_time())
 
     def heard(self) -> dict[str, NodeHealth]:
-        """All nodes that are not removed, as far as this one heard of them."""
+        """Return the health of every node that has not been removed."""
         now_s = trio.current_time()
-        readings = self._liveness.readings(now_s)
+        readings = self._detector.readings(now_s)
         return {
             node: NodeHealth(
-                silent_ms=round(1000 * self._liveness.heartbeat_age_s(node, now_s)),
+                silent_ms=round(1000 * self._detector.heartbeat_age_s(node, now_s)),
                 ahead_ms=-readings[node].ahead_ms if node in readings else None,
-                is_skewed=node in self._far_off,
+                is_skewed=node in self._skewed,
             )
             for node, info in self._metadata.view.nodes.items()
             if not info.has_left
         }
 
     def hear(self, node: str, beat: Heartbeat) -> HeartbeatResponse:
-        """A node lives: note it, and say for how long it may lead."""
-        self._liveness.hear(node, beat, trio.current_time())
+        """Record a heartbeat, and grant or deny the sender's node lease."""
+        self._detector.hear(node, beat, trio.current_time())
         wall_ms = self._env.clock.now_ms()
-        why = self._objection(node, beat)
+        why = self._denial_reason(node, beat)
         lease_ms = 0 if why else min(self._options.lease_ms, round(1000 * self._followed_s()))
         return HeartbeatResponse(lease_ms, wall_ms, why, self._metadata.applied_index)
 
-    def _objection(self, node: str, beat: Heartbeat) -> str:
-        """Why a node may not lead; empty if it may."""
+    def _denial_reason(self, node: str, beat: Heartbeat) -> str:
+        """Return the reason to deny a node's lease, or an empty string."""
         if not self.is_active:
-            return "this node does not lead the metadata, or is not followed"
+            return "the responding node is not the active controller"
         self._note(beat)
         info = self._metadata.view.nodes.get(node)
         if info is None or info.incarnation != beat.incarnation:
-            return "it is not registered in this life"
-        if node in self._far_off:
-            return f"its clock is {abs(self._far_off[node])} ms off the others'"
+            return "its current incarnation is not registered"
+        if node in self._skewed:
+            return f"its clock differs from the other nodes' by {abs(self._skewed[node])} ms"
         if info.state is NodeState.FENCED:
             self._wake.set()
             return "it is fenced"
@@ -200,19 +199,19 @@ class Controller:
             self._wake.set()
 
     def _followed_s(self) -> float:
-        """For how long from now this node surely is the only one that is followed."""
+        """Return for how much longer this node is certain to be the only active controller."""
         now_s, voters = trio.current_time(), self._metadata.view.voters
         lease_s = self._options.lease_s
-        return self._liveness.followed_until_s(self._me, voters, lease_s, now_s) - now_s
+        return self._detector.followed_until_s(self._me, voters, lease_s, now_s) - now_s
 
     async def run(self) -> None:
-        """Act whenever this node leads, until cancelled."""
+        """Run the control loop, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_view)
             nursery.start_soon(self._notice_stalls)
-            nursery.start_soon(self._mover.run)
+            nursery.start_soon(self._reassigner.run)
             while True:
-                await self._look()
+                await self._run_round()
                 with trio.move_on_after(_ROUND_S):
                     await self._wake.wait()
                     await trio.sleep(_GATHER_S)
@@ -225,7 +224,7 @@ class Controller:
     def _forgive_stall(self) -> None:
         awaited_s, now_s = self._ran_s + _ROUND_S, trio.current_time()
         if now_s - awaited_s > _STALL_S:
-            self._liveness.forgive(awaited_s, now_s)
+            self._detector.forgive(awaited_s, now_s)
         self._ran_s = now_s
 
     async def _follow_view(self) -> None:
@@ -234,66 +233,72 @@ class Controller:
             self._wake.set()
             await changed.wait()
 
-    async def _look(self) -> None:
+    async def _run_round(self) -> None:
         if self._metadata.is_leader and not self._leads:
-            self._liveness.became_controller(trio.current_time())
+            self._detector.became_controller(trio.current_time())
             self._seen = None
         self._leads = self._metadata.is_leader
         if not self.is_active:
             return
         self._forgive_stall()
-        self._judge_clocks()
+        self._check_clocks()
         await self._mark(self.eligibility)
         eligibility = self.eligibility
         self._forget_refusals()
-        await self._fill_seats(eligibility)
+        await self._elect_leaders(eligibility)
 
-    async def _fill_seats(self, eligibility: LeaderEligibility) -> None:
+    async def _elect_leaders(self, eligibility: LeaderEligibility) -> None:
         view, now_s = self._metadata.view, trio.current_time()
-        sight = (view.version, eligibility.able, dict(self._refused))
-        if sight == self._seen:
+        inputs = (view.version, eligibility.able, dict(self._refused))
+        if inputs == self._seen:
             return
-        seats = needed_elections(view, eligibility, self._refused)
-        coming = awaited_nodes(view, eligibility, self._liveness, self.reaches, now_s)
-        due = self._due([seat for seat in seats if not can_wait(seat, coming)], now_s)
+        leaderships = needed_elections(view, eligibility, self._refused)
+        coming = awaited_nodes(view, eligibility, self._detector, self.reaches, now_s)
+        due = self._due(
+            [leadership for leadership in leaderships if not can_wait(leadership, coming)], now_s
+        )
         if due:
             await self.elections.hold(due, eligibility)
-        self._seen = None if seats else sight
+        self._seen = None if leaderships else inputs
 
-    def _due(self, seats: Sequence[PartitionLeadership], now_s: float) -> list[PartitionLeadership]:
-        """Those whose turn it is, and note that it was: whoever has waited longest comes first."""
-        open_, before_s = {seat.key for seat in seats}, self._held_s
+    def _due(
+        self, leaderships: Sequence[PartitionLeadership], now_s: float
+    ) -> list[PartitionLeadership]:
+        """Select this round's elections, longest waiting first, and record their start time."""
+        open_, before_s = {leadership.key for leadership in leaderships}, self._held_s
         held_s = {k: s for k, s in before_s.items() if now_s - s < _RETRY_S or k in open_}
         ready = [
-            seat
-            for seat in seats
-            if now_s - held_s.get(seat.key, -inf) >= _RETRY_S
-            and not self.elections.is_under_way(seat)
+            leadership
+            for leadership in leaderships
+            if now_s - held_s.get(leadership.key, -inf) >= _RETRY_S
+            and not self.elections.is_under_way(leadership)
         ]
-        due = sorted(ready, key=lambda seat: held_s.get(seat.key, -inf))[:_ELECTIONS_MAX]
-        self._held_s = held_s | dict.fromkeys((seat.key for seat in due), now_s)
+        due = sorted(ready, key=lambda leadership: held_s.get(leadership.key, -inf))[
+            :_ELECTIONS_MAX
+        ]
+        self._held_s = held_s | dict.fromkeys((leadership.key for leadership in due), now_s)
         return due
 
-    def _judge_clocks(self) -> None:
-        now_s, before = trio.current_time(), self._far_off
-        readings = self._liveness.readings(now_s)
+    def _check_clocks(self) -> None:
+        now_s, before = trio.current_time(), self._skewed
+        readings = self._detector.readings(now_s)
         found = skewed_clocks(readings, self._options.max_clock_skew_ms, self._suspected_s)
         self._suspected_s = {node: self._suspected_s.get(node, now_s) for node in found}
-        # When this node's own clock steps, whoever reads it first seems to be the one that is off.
+        # When this node's own clock steps, the first node to read it appears skewed.
         sure_s = now_s - self._options.all_read_s
-        self._far_off = {node: ms for node, ms in found.items() if self._suspected_s[node] < sure_s}
-        for node in sorted(self._far_off.keys() - before.keys()):
+        self._skewed = {node: ms for node, ms in found.items() if self._suspected_s[node] < sure_s}
+        for node in sorted(self._skewed.keys() - before.keys()):
             logger.warning(
-                "node %s leads nothing: its clock is %d ms %s the others'; set it right",
+                "node %s cannot lead: its clock is %d ms %s the other nodes'; correct the clock",
                 node,
-                abs(self._far_off[node]),
-                "ahead of" if self._far_off[node] > 0 else "behind",
+                abs(self._skewed[node]),
+                "ahead of" if self._skewed[node] > 0 else "behind",
             )
-        for node in sorted(before.keys() - self._far_off.keys()):
-            logger.info("node %s: its clock is right again", node)
+        for node in sorted(before.keys() - self._skewed.keys()):
+            logger.info("node %s: its clock is back within the skew limit", node)
 
     async def _mark(self, eligibility: LeaderEligibility) -> None:
-        """Have the metadata say who is fenced and who is alive. Who was given up, and lives, has to go still."""
+        """Commit changes of node state. A node that returns after a forced removal is drained."""
         states = (
             (eligibility.lost, NodeState.FENCED),
             (eligibility.back, NodeState.ALIVE),
@@ -305,12 +310,14 @@ class Controller:
             for node in nodes
         ]
         for command in commands:
-            silent_s = self._liveness.heartbeat_age_s(command.node, trio.current_time())
-            logger.info("node %s is %s, heard %.1f s ago", command.node, command.state, silent_s)
+            silent_s = self._detector.heartbeat_age_s(command.node, trio.current_time())
+            logger.info(
+                "node %s is %s; last heartbeat %.1f s ago", command.node, command.state, silent_s
+            )
         await submit_all(self._metadata, commands)
 
     def _forget_refusals(self) -> None:
-        """Of leaderships that are over."""
+        """Drop the election requests of epochs that have ended."""
         if self._refused:
             epochs = {
                 (topic.id, p): epoch
@@ -325,4 +332,4 @@ class Controller:
             return encode(self.hear(peer, decode(body, Heartbeat)))
         except BadMessage as error:
             logger.warning("node %s: %s", peer, error)
-            return encode(HeartbeatResponse(0, self._env.clock.now_ms(), "this is no heartbeat"))
+            return encode(HeartbeatResponse(0, self._env.clock.now_ms(), "invalid heartbeat"))

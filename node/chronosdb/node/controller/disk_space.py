@@ -1,6 +1,6 @@
-"""A node whose disk is full leads nothing while others can: they have room, and publishers need not wait.
+"""Moves leadership away from a node whose disk is full, so that publishers need not wait.
 
-It follows as far as its disk allows, leaves the in-sync sets when it falls behind, and comes back by itself.
+The node follows as far as its disk allows, leaves ISRs when it lags, and rejoins automatically.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from chronosdb.wal import Disk
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 
 
 def full_threshold(reserve_bytes: int) -> int:
@@ -24,7 +24,7 @@ def full_threshold(reserve_bytes: int) -> int:
 
 
 class DiskSpaceMonitor:
-    """Watches the room on the disk of one node."""
+    """Watches the free disk space of one node."""
 
     def __init__(
         self, disk: Disk, directory: str, reserve_bytes: int, abstain: Callable[[bool], None]
@@ -36,15 +36,15 @@ class DiskSpaceMonitor:
         self._is_full = False
 
     async def run(self) -> None:
-        """Look, until cancelled."""
+        """Check the free space periodically, until cancelled."""
         while True:
-            self._look()
-            await trio.sleep(_LOOK_S)
+            self._run_round()
+            await trio.sleep(_POLL_S)
 
-    def _look(self) -> None:
+    def _run_round(self) -> None:
         free = self._disk.free_bytes(self._directory)
-        # Not only when nothing fits any more: large batches would be refused, and nobody else would lead. And
-        # not at once when there is a little again: leaders should not move to and fro.
+        # Yield before the reserve is reached, since large batches fail earlier. Resume at a higher
+        # threshold, so that leadership does not flap.
         enough = (
             self._reserve_bytes * 20 // 16 if self._is_full else full_threshold(self._reserve_bytes)
         )
@@ -54,6 +54,8 @@ class DiskSpaceMonitor:
         self._is_full = is_full
         self._abstain(is_full)
         if is_full:
-            logger.warning("the disk is full: %d bytes are free; others lead while they can", free)
+            logger.warning(
+                "the disk is full (%d bytes free); moving leadership to other nodes", free
+            )
         else:
             logger.info("there is disk space again: this node may lead")

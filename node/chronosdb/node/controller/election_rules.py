@@ -1,9 +1,7 @@
 """Election rules (pure): which partitions need a leader, when to wait, and which replica wins.
 
-A cluster that starts: nodes that are about to be there are waited for a little (pure).
-
-Whoever has opened its copies first could lead everything. It would have to hand most of it back right after,
-and each handover costs as much as an election, and a copy opened anew.
+At cluster startup, elections wait briefly for preferred leaders. Otherwise the fastest node would
+win every partition and then transfer most of them, each at the cost of an election and a reopen.
 """
 
 from __future__ import annotations
@@ -20,18 +18,18 @@ from chronosdb.raft import NO_LEADER, ClusterView, PartitionChange, TopicInfo
 #: (topic id, partition).
 Key: TypeAlias = tuple[int, int]
 
-#: A cluster starts as long as all that are there have come within this time.
+#: The cluster is starting while all eligible nodes have appeared within this time.
 _STARTS_S: Final = 30.0
-#: Nobody is waited for longer after whoever came last.
-_PATIENCE_S: Final = 5.0
+#: The longest wait after the most recent node appeared.
+_ARRIVAL_WAIT_S: Final = 5.0
 
 
 class ReplicaPosition(NamedTuple):
-    """How far a replica's log goes, as of when it promised to take nothing more of an old epoch."""
+    """The end of a replica's log after it was fenced."""
 
-    #: Of the leader whose records end the log.
+    #: The epoch of the last record.
     last_epoch: int
-    #: As far as it is synced.
+    #: The synced LSN.
     end_lsn: int
     trust: Trust = Trust.WITNESS
 
@@ -39,24 +37,23 @@ class ReplicaPosition(NamedTuple):
 def winner(
     isr: Sequence[str], positions: Mapping[str, ReplicaPosition], fit: Sequence[str]
 ) -> str | None:
-    """Of `fit`, the preferred first, who may lead and has most; None if that cannot be said yet.
+    """Return the node in `fit` with the best log, or None if no choice is safe yet.
 
-    Whatever was committed is with a quorum of the ISR. At least `surely` of those who answered are
-    of that quorum, so the one that comes `surely`-th by its log has all of it, and so has everyone
-    who is no worse.
+    `fit` is in order of preference. Every committed record is on a quorum of the ISR, and at least
+    `overlap` respondents belong to that quorum. So the `overlap`-th best log, and any log at least
+    as good, holds all committed records.
 
-    That holds for witnesses only (I18). If they are too few although the whole ISR has responded, as
-    after a restore of every node, there is nobody left to wait for: unverified replicas then count,
-    and only the best log may win.
+    That is true of witnesses only (I18). If there are too few although the whole ISR has responded,
+    as after a restore of every node, unverified replicas count too, and only the best log may win.
     """
     answered = _logs(isr, positions, Trust.WITNESS)
-    surely = quorum(len(isr)) - (len(isr) - len(answered))
-    if surely < 1 and all(node in positions for node in isr):
+    overlap = quorum(len(isr)) - (len(isr) - len(answered))
+    if overlap < 1 and all(node in positions for node in isr):
         answered = _logs(isr, positions, Trust.UNVERIFIED)
-        surely = min(1, quorum(len(isr)) - (len(isr) - len(answered)))
-    if surely < 1:
+        overlap = min(1, quorum(len(isr)) - (len(isr) - len(answered)))
+    if overlap < 1:
         return None
-    least = sorted(answered.values(), reverse=True)[surely - 1]
+    least = sorted(answered.values(), reverse=True)[overlap - 1]
     able = [node for node in fit if node in answered and answered[node] >= least]
     # `max` takes the first of equals.
     return max(able, key=answered.__getitem__, default=None)
@@ -74,7 +71,7 @@ def _logs(
 
 @dataclass(frozen=True, slots=True)
 class PartitionLeadership:
-    """One partition's leadership, as the metadata has it."""
+    """One partition's leader, epoch and replicas, from the metadata."""
 
     topic: str
     topic_id: int
@@ -84,22 +81,22 @@ class PartitionLeadership:
     epoch: int
     replicas: tuple[str, ...]
     isr: tuple[str, ...]
-    #: Who should have it if that is possible; empty: the first of the replicas.
+    #: The desired leader; empty means the first replica.
     wanted: str = ""
 
     @property
     def key(self) -> Key:
-        """Which partition."""
+        """The topic id and partition index."""
         return self.topic_id, self.partition
 
     @property
     def next_epoch(self) -> int:
-        """Of whoever is elected: below it nothing may be taken any more."""
+        """The epoch of the next leader, at which replicas are fenced."""
         return self.epoch + 1
 
 
 def leadership_of(topic: TopicInfo, p: int, wanted: str = "") -> PartitionLeadership:
-    """The seat of a topic's partition."""
+    """Return the leadership of a topic's partition `p`."""
     return PartitionLeadership(
         topic.name,
         topic.id,
@@ -116,7 +113,7 @@ def leadership_of(topic: TopicInfo, p: int, wanted: str = "") -> PartitionLeader
 def needed_elections(
     view: ClusterView, eligibility: LeaderEligibility, refused: Mapping[Key, int]
 ) -> list[PartitionLeadership]:
-    """Those that nobody has, or nobody who may lead; `refused`: under which epoch its leader was."""
+    """List the partitions whose leader is missing, ineligible, or has given up its epoch."""
     return [
         leadership_of(topic, p)
         for topic in view.topics.values()
@@ -127,48 +124,53 @@ def needed_elections(
 
 
 def election_result(
-    seat: PartitionLeadership,
+    leadership: PartitionLeadership,
     positions: Mapping[str, ReplicaPosition],
     eligibility: LeaderEligibility,
 ) -> PartitionChange | None:
-    """The outcome of an election by these standings; None if it has none yet."""
+    """Return the change that elects a leader, or None if the positions do not decide yet."""
     fit = sorted(
-        (node for node in seat.isr if node in eligibility.able), key=_preference(seat, eligibility)
+        (node for node in leadership.isr if node in eligibility.able),
+        key=_preference(leadership, eligibility),
     )
-    leader = winner(seat.isr, positions, fit)
-    return None if leader is None else leader_change(seat, leader)
+    leader = winner(leadership.isr, positions, fit)
+    return None if leader is None else leader_change(leadership, leader)
 
 
-def leader_change(seat: PartitionLeadership, leader: str) -> PartitionChange:
-    """A seat goes to a node, or to nobody; the in-sync set stays.
+def leader_change(leadership: PartitionLeadership, leader: str) -> PartitionChange:
+    """Build the change that sets or removes a partition's leader.
 
-    It is the leader's to shrink: it alone knows which of them have what is committed.
+    The ISR stays: only the leader knows which replicas can be removed safely.
     """
     return PartitionChange(
-        seat.topic,
-        seat.partition,
-        seat.version,
+        leadership.topic,
+        leadership.partition,
+        leadership.version,
         leader,
-        seat.replicas,
-        seat.isr,
+        leadership.replicas,
+        leadership.isr,
         anew=leader != NO_LEADER,
     )
 
 
 def leader_removals(
-    seats: list[PartitionLeadership], eligibility: LeaderEligibility
+    leaderships: list[PartitionLeadership], eligibility: LeaderEligibility
 ) -> Iterator[PartitionChange]:
-    """Those of a leader that may not lead: clients should know that there is nobody."""
-    for seat in seats:
-        if seat.leader not in {NO_LEADER, *eligibility.able}:
-            yield leader_change(seat, NO_LEADER)
+    """Yield changes that remove ineligible leaders, so that clients stop using them."""
+    for leadership in leaderships:
+        if leadership.leader not in {NO_LEADER, *eligibility.able}:
+            yield leader_change(leadership, NO_LEADER)
 
 
 def _preference(
-    seat: PartitionLeadership, eligibility: LeaderEligibility
+    leadership: PartitionLeadership, eligibility: LeaderEligibility
 ) -> Callable[[str], tuple[bool, bool, int]]:
     def key(node: str) -> tuple[bool, bool, int]:
-        return node != seat.wanted, node not in eligibility.willing, seat.replicas.index(node)
+        return (
+            node != leadership.wanted,
+            node not in eligibility.willing,
+            leadership.replicas.index(node),
+        )
 
     return key
 
@@ -176,23 +178,23 @@ def _preference(
 def awaited_nodes(
     view: ClusterView,
     eligibility: LeaderEligibility,
-    liveness: FailureDetector,
+    detector: FailureDetector,
     reaches: Callable[[str], bool],
     now_s: float,
 ) -> frozenset[str]:
-    """Nodes that are up and were never heard, while a cluster starts; one that serves waits for nobody."""
-    ages_s = [now_s - heard.since_s for n in eligibility.able if (heard := liveness.last(n))]
-    if not ages_s or max(ages_s) > _STARTS_S or min(ages_s) > _PATIENCE_S:
+    """Return the connected nodes that have sent no heartbeat yet, during cluster startup only."""
+    ages_s = [now_s - heard.since_s for n in eligibility.able if (heard := detector.last(n))]
+    if not ages_s or max(ages_s) > _STARTS_S or min(ages_s) > _ARRIVAL_WAIT_S:
         return frozenset()
     return frozenset(
         node.node
         for node in view.nodes.values()
-        # Whoever was heard and fell silent does not open its copies: others are to lead at once.
-        if not node.has_left and not liveness.last(node.node) and reaches(node.node)
+        # A node whose heartbeats stopped has failed, and is not waited for.
+        if not node.has_left and not detector.last(node.node) and reaches(node.node)
     )
 
 
-def can_wait(seat: PartitionLeadership, nodes: Collection[str]) -> bool:
-    """Whether a seat is better left to one of these than given to somebody else first."""
-    preferred = seat.wanted or seat.replicas[0]
-    return preferred in nodes and preferred in seat.isr
+def can_wait(leadership: PartitionLeadership, nodes: Collection[str]) -> bool:
+    """Return whether a partition's preferred leader is in sync and among the awaited `nodes`."""
+    preferred = leadership.wanted or leadership.replicas[0]
+    return preferred in nodes and preferred in leadership.isr

@@ -1,8 +1,7 @@
 """Failure detection (pure): heartbeat timeouts, clock skew and leader eligibility.
 
-Who was heard when (pure). Times are seconds of one monotonic clock, given by the caller.
-
-Whose clock is too far from the others' (pure): it would fire early, or late (I17).
+Times are monotonic seconds supplied by the caller. A node with a skewed clock must not lead,
+because it would fire events early or late (I17).
 """
 
 from __future__ import annotations
@@ -20,23 +19,23 @@ class LastHeartbeat:
 
     at_s: float
     beat: Heartbeat
-    #: Since when it has been heard without a gap that would have fenced it.
+    #: The start of the current run of heartbeats without a timeout.
     since_s: float
-    #: From when on its silence counts: from `at_s`, and as much later as this node stood still since.
+    #: The start of the timeout: `at_s` plus the length of local stalls since.
     silent_s: float
 
 
 class FailureDetector:
-    """The heartbeats that one node received, whether it is the controller or may be one day."""
+    """Tracks the heartbeats that this node receives, even while it is not the controller."""
 
     def __init__(self, fence_s: float, now_s: float) -> None:
         self._fence_s = fence_s
         self._heard: dict[str, LastHeartbeat] = {}
-        #: From when on the silence of those counts who were never heard.
+        #: The start of the timeout for nodes that never sent a heartbeat.
         self._in_charge_s = now_s
 
     def hear(self, node: str, beat: Heartbeat, now_s: float) -> None:
-        """A heartbeat came. Those of an earlier life, late on their way, are not heard."""
+        """Record a heartbeat, unless it is a delayed one from an earlier incarnation."""
         last = self._heard.get(node)
         if last is not None and beat.incarnation < last.beat.incarnation:
             return
@@ -49,13 +48,13 @@ class FailureDetector:
         self._heard[node] = LastHeartbeat(now_s, beat, since_s, now_s)
 
     def became_controller(self, now_s: float) -> None:
-        """Who was never heard has its time from now on; of the others it is known how silent they are."""
+        """Restart the timeout of nodes that have never sent a heartbeat."""
         self._in_charge_s = now_s
 
     def forgive(self, since_s: float, now_s: float) -> None:
-        """This node stood still from then to now: nobody's silence meanwhile proves anything.
+        """Exclude a local stall from `since_s` to `now_s` from all heartbeat timeouts.
 
-        What came before does, else a node that stands still often would never find anybody dead.
+        Earlier time still counts, or a node that stalls often would never detect a failure.
         """
 
         def later(silent_s: float) -> float:
@@ -68,33 +67,34 @@ class FailureDetector:
         }
 
     def last(self, node: str) -> LastHeartbeat | None:
-        """A node's last heartbeat, or None."""
+        """Return a node's last heartbeat, if any."""
         return self._heard.get(node)
 
     def forget(self, node: str) -> None:
-        """It was removed."""
+        """Stop tracking a removed node."""
         self._heard.pop(node, None)
 
     def has_timed_out(self, node: str, now_s: float) -> bool:
-        """Whether a node was not heard for so long that it is to be fenced."""
+        """Return whether a node's heartbeats have timed out, so that it must be fenced."""
         return self.heartbeat_age_s(node, now_s) > self._fence_s
 
     def misses_responses(self, node: str) -> bool:
-        """Whether a node speaks, and has not heard this one for so long that it can have no lease."""
+        """Return whether a node reports that its heartbeats get no responses from this node."""
         heard = self._heard.get(node)
         return heard is not None and heard.beat.unanswered_ms > 1000 * self._fence_s
 
     def heartbeat_age_s(self, node: str, now_s: float) -> float:
-        """How long a node has not been heard."""
+        """Return the time since a node's last heartbeat, excluding local stalls."""
         heard = self._heard.get(node)
         return now_s - (self._in_charge_s if heard is None else heard.silent_s)
 
     def followed_until_s(
         self, leader: str, voters: Sequence[str], lease_s: float, now_s: float
     ) -> float:
-        """Up to when `leader` surely is the only one: a majority of voters followed it a lease ago.
+        """Return the time until which `leader` is certain to be the only active controller.
 
-        Whoever leads next was elected by a majority, one of whom had stopped to follow before.
+        That is one lease after a majority of voters last followed it. A successor needs the vote of
+        one of them.
         """
         times = sorted((self._followed_s(leader, voter, now_s) for voter in voters), reverse=True)
         return times[len(times) // 2] + lease_s if times else now_s + lease_s
@@ -108,7 +108,7 @@ class FailureDetector:
         return heard.at_s
 
     def readings(self, now_s: float) -> dict[str, ClockReading]:
-        """What the nodes that are heard say of their clocks."""
+        """Return the clock readings of the nodes that have not timed out."""
         return {
             node: heard.beat.reading
             for node, heard in self._heard.items()
@@ -119,11 +119,10 @@ class FailureDetector:
 def skewed_clocks(
     readings: Mapping[str, ClockReading], max_ms: int, before: Collection[str]
 ) -> dict[str, int]:
-    """The nodes whose clock is more than `max_ms` off, and how far it is ahead (milliseconds).
+    """Return the clock offsets, in ms, of nodes more than `max_ms` from the median clock.
 
-    Off from the median. Where there are two of them, an even number of clocks, anything between
-    counts as right: of two clocks nobody knows which is wrong. A reading is believed as far as its
-    round trip allows; who was found far off `before` must be surely right again.
+    With an even number of clocks, any time between the two middle ones is correct. Measurement
+    error counts in a node's favour, unless the node was skewed `before`.
     """
     ahead = {node: -reading.ahead_ms for node, reading in readings.items()}
     if not ahead:
@@ -140,61 +139,61 @@ def skewed_clocks(
 
 @dataclass(frozen=True, slots=True)
 class LeaderEligibility:
-    """The nodes, at one moment."""
+    """A snapshot of which nodes may lead partitions."""
 
-    #: Whoever may go on leading, and may be elected where nobody better can.
+    #: Nodes that may keep leading, and may be elected if there is no better candidate.
     able: frozenset[str]
-    #: Of them, whoever should be given more.
+    #: The able nodes that accept more leaderships.
     willing: frozenset[str]
-    #: Alive as the metadata says, and not so.
+    #: Unhealthy nodes that the metadata shows as alive.
     lost: tuple[NodeInfo, ...]
-    #: Fenced as the metadata says, and well.
+    #: Healthy nodes that the metadata shows as fenced.
     back: tuple[NodeInfo, ...]
-    #: Given up as the metadata says, and well.
+    #: Healthy nodes that the metadata shows as lost.
     found: tuple[NodeInfo, ...] = ()
 
 
 def assess_eligibility(
-    view: ClusterView, liveness: FailureDetector, skewed: Collection[str], now_s: float
+    view: ClusterView, detector: FailureDetector, skewed: Collection[str], now_s: float
 ) -> LeaderEligibility:
-    """By what was heard of each, and by whose clock is wrong."""
+    """Classify the nodes by their state, heartbeats and clock skew."""
     nodes = [node for node in view.nodes.values() if not node.has_left]
-    well = {
+    healthy = {
         node.node
         for node in nodes
         if node.node not in skewed
-        and not liveness.has_timed_out(node.node, now_s)
-        and not liveness.misses_responses(node.node)
+        and not detector.has_timed_out(node.node, now_s)
+        and not detector.misses_responses(node.node)
     }
-    heard = {node.node for node in nodes if node.node in well and _is_heard(liveness, node)}
+    heard = {node.node for node in nodes if node.node in healthy and _is_heard(detector, node)}
     able = {
         node.node
         for node in nodes
-        if node.node in well
+        if node.node in healthy
         and node.state is not NodeState.FENCED
-        # One that nobody could hear yet has its time; one that began a new life must show itself.
-        and (node.node in heard or liveness.last(node.node) is None)
+        # A node never heard from gets a grace period; a restarted one must send a heartbeat.
+        and (node.node in heard or detector.last(node.node) is None)
     }
     willing = {
         node.node
         for node in nodes
-        if node.node in able and node.state is NodeState.ALIVE and not _resigns(liveness, node)
+        if node.node in able and node.state is NodeState.ALIVE and not _resigns(detector, node)
     }
     return LeaderEligibility(
         able=frozenset(able),
         willing=frozenset(willing),
-        lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in well),
+        lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in healthy),
         back=tuple(n for n in nodes if n.state is NodeState.FENCED and n.node in heard),
         found=tuple(n for n in nodes if n.state is NodeState.LOST and n.node in heard),
     )
 
 
-def _is_heard(liveness: FailureDetector, node: NodeInfo) -> bool:
-    """In the life that the metadata knows."""
-    last = liveness.last(node.node)
+def _is_heard(detector: FailureDetector, node: NodeInfo) -> bool:
+    """Return whether a node's registered incarnation has sent a heartbeat."""
+    last = detector.last(node.node)
     return last is not None and last.beat.incarnation == node.incarnation
 
 
-def _resigns(liveness: FailureDetector, node: NodeInfo) -> bool:
-    last = liveness.last(node.node)
+def _resigns(detector: FailureDetector, node: NodeInfo) -> bool:
+    last = detector.last(node.node)
     return last is not None and last.beat.resigns

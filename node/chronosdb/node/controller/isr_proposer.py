@@ -1,4 +1,4 @@
-"""Changes of in-sync sets on their way into the metadata, many in one command."""
+"""Submits ISR changes to the metadata in batches."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
 
 logger = logging.getLogger(__name__)
 
-#: When a node dies, each leader on another has something to propose, all within moments.
+#: Batching delay: when a node fails, many partitions propose at almost the same time.
 _GATHER_S: Final = 0.005
 _RETRY_S: Final = 0.1
 
@@ -32,12 +32,12 @@ class _Proposal:
         self.version = version
         self.isr = isr
         self.reply = Future[None]()
-        #: Nobody waits for it any more.
+        #: The caller has stopped waiting.
         self.is_over = False
 
 
 class IsrProposer:
-    """Proposes for all partitions that one node leads."""
+    """Proposes ISR changes for all partitions that one node leads."""
 
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
@@ -47,10 +47,10 @@ class IsrProposer:
     async def propose(
         self, topic: str, topic_id: int, partition: int, version: int, isr: tuple[str, ...]
     ) -> TopicInfo | None:
-        """Have a partition of this `version` get another in-sync set.
+        """Propose a new ISR for a partition at `version`, and wait for the final outcome.
 
-        Returns the topic as it is once that is decided for good; None if it is gone. If the partition
-        still has that version, it was refused; else it was changed, by this or by something else.
+        Return the topic, or None if it was deleted. An unchanged version means that the proposal
+        was rejected; otherwise this change or another one was applied.
         """
         proposal = _Proposal(topic, topic_id, partition, version, isr)
         self._waiting.append(proposal)
@@ -58,23 +58,23 @@ class IsrProposer:
         try:
             await proposal.reply.get()
         finally:
-            # Who loses patience asks again: for as long as nobody leads the metadata, that may be days.
+            # Callers time out and retry. Without a Raft leader, their proposals would pile up.
             proposal.is_over = True
         return self._topic_of(proposal)
 
     async def run(self) -> None:
-        """Propose what there is, until cancelled."""
+        """Submit pending proposals, until cancelled."""
         while True:
             await self._wake.wait()
             await trio.sleep(_GATHER_S)
             batch = self._open()
             if batch:
-                # More than one command holds, or one that was not answered, comes again.
+                # Run again for proposals that did not fit or got no response.
                 self._wake.set()
                 await self._submit(batch)
 
     def _open(self) -> list[PartitionChange]:
-        """What can still be changed; whoever waits for anything else is told."""
+        """Return the next batch of undecided changes, and complete the decided proposals."""
         undecided, self._waiting = self._waiting, []
         changes: dict[tuple[int, int], PartitionChange] = {}
         for one in undecided:
@@ -94,21 +94,21 @@ class IsrProposer:
             for command in in_batches(AlterPartitions, changes):
                 await self._metadata.submit(command)
         except Conflict:
-            pass  # One that is too late spoils the others; the view shows which it was.
+            pass  # One stale change fails the batch; the next round omits it.
         except InvalidArgument as error:
-            await self._sort_out(changes, error)
+            await self._isolate_invalid(changes, error)
         except ChronosError as error:
-            logger.info("in-sync sets are not changed yet: %s", error)
+            logger.info("cannot commit ISR changes, will retry: %s", error)
             await trio.sleep(_RETRY_S)
 
-    async def _sort_out(self, changes: list[PartitionChange], error: ChronosError) -> None:
-        """Among these is one that can never be: it is told so, the others are tried without it."""
+    async def _isolate_invalid(self, changes: list[PartitionChange], error: ChronosError) -> None:
+        """Retry a rejected batch one change at a time, and fail only the invalid proposals."""
         if len(changes) > 1:
             for change in changes:
                 await self._submit([change])
             return
         (bad,) = changes
-        logger.warning("in-sync set %s refused: %s", bad, error)
+        logger.warning("ISR change %s was rejected: %s", bad, error)
         for one in [one for one in self._waiting if _is_of(one, bad)]:
             self._waiting.remove(one)
             one.reply.set(None)

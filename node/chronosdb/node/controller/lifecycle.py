@@ -27,27 +27,27 @@ from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
 
-#: Heartbeats to one node that wait for an answer; a node that is slow is not heaped upon.
+#: Heartbeats in flight per receiver, so that they do not pile up on a slow node.
 _UNANSWERED_MAX: Final = 2
-#: Without a lease there is nothing to do but to ask.
+#: The heartbeat interval while the node has no lease.
 _EAGER_S: Final = 0.05
 
 
 async def register_incarnation(
     metadata: Metadata, node: str, address: str, on_chosen: Callable[[int], None] = lambda _: None
 ) -> int:
-    """Register a node that clients reach at `address`; returns its incarnation.
+    """Register this start of a node with its client `address`, and return the incarnation.
 
-    What it led in its former life nobody leads from now on: the controller elects anew, perhaps it.
-    `on_chosen` gets the incarnation before the cluster can learn of it.
+    The partitions that the previous incarnation led get new elections. `on_chosen` receives the
+    incarnation before the cluster can learn of it.
 
     Raises:
-        ChronosError: no leader of the metadata was reached in time.
+        ChronosError: no Raft leader was reached in time.
     """
     # A node that starts may not have applied its own last registration yet.
     view = await metadata.read()
     known = view.nodes.get(node)
-    # Counted, not timed: after a clock step back this life would seem older than the last.
+    # A counter, not a timestamp: the clock may step back.
     incarnation = 1 if known is None else known.incarnation + 1
     on_chosen(incarnation)
     await metadata.submit(RegisterIncarnation(node, address, incarnation))
@@ -75,19 +75,19 @@ class HeartbeatSender:
         self._controller = controller
         self._options = options
         self._incarnation = 0
-        #: The number of the last lease: one begins where there was none, and the same goes on with each answer.
+        #: Counts leases. A renewal keeps the number; a grant after an expiry raises it.
         self._lease = 0
         #: On the monotonic clock.
         self._until_s = float("-inf")
-        #: How much of the metadata its giver had applied when it began. Others were elected while there was none:
-        #: until they are known here, this node would go on leading what is theirs.
+        #: The controller's applied index when the lease began. The lease is valid only once this
+        #: node has applied as much, and so knows of the leaders elected while it had none.
         self._since = 0
         self._resigns = False
         self._abstains = False
         #: (topic id, partition) → the epoch under which this node was refused.
         self._refused: dict[tuple[int, int], int] = {}
         self._readings: dict[str, ClockReading] = {}
-        #: When each node that has not answered since was first asked.
+        #: The send time of the first unanswered heartbeat to each node.
         self._asked_s: dict[str, float] = {}
         self._unanswered: dict[str, int] = {}
         self._watchers: list[Callable[[bool], None]] = []
@@ -97,43 +97,43 @@ class HeartbeatSender:
 
     @property
     def held(self) -> bool:
-        """Whether this node may lead. Computed when asked: a process that stood still asks first."""
+        """Whether the node lease is valid. Computed on access, so it is correct after a stall."""
         return trio.current_time() < self._until_s and self._since <= self._metadata.applied_index
 
     def watch(self, on_change: Callable[[bool], None]) -> None:
-        """Call this whenever `held` has changed, soon after."""
+        """Register a callback that runs soon after `held` changes."""
         self._watchers.append(on_change)
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
-        """This node led a partition under `epoch`, and was refused: somebody promised a later one."""
+        """Request an election, because this node can no longer lead a partition in `epoch`."""
         self._refused[topic_id, partition] = epoch
         self._wake.set()
 
     def abstain(self, abstains: bool) -> None:
-        """While `abstains`, have others lead where they can; what nobody else can, this node does."""
+        """Set whether this node should lead only the partitions that no other node can."""
         self._abstains = abstains
         self._wake.set()
 
     async def resign(self) -> None:
-        """Have others lead what this node leads, the metadata first; returns when they do.
+        """Transfer the Raft leadership and then all partitions to other nodes, and wait.
 
-        What nobody else has in sync stays. May take for ever: whoever asks sets the deadline.
+        Partitions without another in-sync replica stay. The caller must set a deadline.
         """
         self._resigns = True
         self._wake.set()
-        await self._leave_the_metadata()
+        await self._transfer_raft_leadership()
         while True:
             changed = self._metadata.changed
-            if not self._could_hand_over():
+            if not self._can_transfer():
                 return
             await changed.wait()
 
     async def run(self, incarnation: int) -> None:
-        """Beat in the life of this number, until cancelled."""
+        """Send heartbeats for `incarnation`, until cancelled."""
         self._incarnation = incarnation
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tell_watchers)
-            nursery.start_soon(self._greet_leaders)
+            nursery.start_soon(self._notify_watchers)
+            nursery.start_soon(self._watch_raft_leader)
             while True:
                 for node in self._listeners():
                     if self._unanswered.get(node, 0) < _UNANSWERED_MAX:
@@ -146,19 +146,19 @@ class HeartbeatSender:
         return interval_s if self.held else min(interval_s, _EAGER_S)
 
     def _listeners(self) -> list[str]:
-        """Whoever leads the metadata, or may next: so it knows already who is there."""
+        """List the receivers of heartbeats: the Raft leader and all its possible successors."""
         leader = self._metadata.leader
         return sorted({*self._metadata.view.voters, *([leader] if leader else [])})
 
-    async def _greet_leaders(self) -> None:
-        """A new one has waited for nothing so much as to be followed."""
+    async def _watch_raft_leader(self) -> None:
+        """Send a heartbeat as soon as the Raft leader changes: it needs a majority's to act."""
         known = None
         while True:
             changed = self._metadata.changed
             if self._metadata.leader != known:
                 known = self._metadata.leader
                 self._wake.set()
-            self._granted.set()  # perhaps it is known now what a lease waited for
+            self._granted.set()  # the metadata that a lease waits for may have arrived
             await changed.wait()
 
     async def _beat(self, node: str) -> None:
@@ -167,7 +167,7 @@ class HeartbeatSender:
             with trio.move_on_after(self._options.lease_s):
                 await self._exchange(node)
         except (RpcFailed, BadMessage) as error:
-            logger.debug("no answer to a heartbeat: %s", error)
+            logger.debug("heartbeat failed: %s", error)
         finally:
             self._unanswered[node] -= 1
 
@@ -175,17 +175,17 @@ class HeartbeatSender:
         sent_s, sent_ms = trio.current_time(), self._env.clock.now_ms()
         beat = self._heartbeat(node)
         if node == self._me:
-            answer = self._controller.hear(node, beat)
+            response = self._controller.hear(node, beat)
         else:
-            answer = decode(
+            response = decode(
                 await self._calls.request(node, "heartbeat", encode(beat)), HeartbeatResponse
             )
         round_trip_ms = round(1000 * (trio.current_time() - sent_s))
-        # Their clock was read at some moment between: in the middle, give or take the half of it.
+        # The peer read its clock at the midpoint, give or take half the round trip.
         middle_ms = sent_ms + round_trip_ms // 2
         self._asked_s.pop(node, None)
-        self._readings[node] = ClockReading(answer.wall_ms - middle_ms, round_trip_ms // 2 + 1)
-        self._take(node, answer, sent_s)
+        self._readings[node] = ClockReading(response.wall_ms - middle_ms, round_trip_ms // 2 + 1)
+        self._take(node, response, sent_s)
 
     def _heartbeat(self, node: str) -> Heartbeat:
         now_s = trio.current_time()
@@ -199,7 +199,7 @@ class HeartbeatSender:
         )
 
     def _still_refused(self) -> list[tuple[int, int, int]]:
-        """Those for which nobody was elected since; where they are too many, some, and others each time."""
+        """List the election requests that are still open; a random range if there are too many."""
         if not self._refused:
             return []
         led = {
@@ -214,22 +214,22 @@ class HeartbeatSender:
             rows = [*rows[start:], *rows[:start]][:REFUSED_MAX]
         return rows
 
-    def _take(self, node: str, answer: HeartbeatResponse, sent_s: float) -> None:
-        if answer.lease_ms:
+    def _take(self, node: str, response: HeartbeatResponse, sent_s: float) -> None:
+        if response.lease_ms:
             if trio.current_time() >= self._until_s:
                 self._lease += 1
-                self._since = answer.applied_index
-            self._until_s = max(self._until_s, sent_s + answer.lease_ms / 1000)
+                self._since = response.applied_index
+            self._until_s = max(self._until_s, sent_s + response.lease_ms / 1000)
             self._why = ""
             self._granted.set()
-        elif node == self._metadata.leader and answer.why != self._why:
-            self._why = answer.why
-            logger.info("node %s has no lease from %s: %s", self._me, node, answer.why)
+        elif node == self._metadata.leader and response.why != self._why:
+            self._why = response.why
+            logger.info("node %s has no lease from %s: %s", self._me, node, response.why)
 
-    async def _tell_watchers(self) -> None:
+    async def _notify_watchers(self) -> None:
         told = 0
         while True:
-            # One may have run out and another begun meanwhile. Whoever saw that waits to be told of this one.
+            # Compare numbers: a watcher may have seen one lease expire just before the next began.
             lease = self._lease if self.held else 0
             if lease != told:
                 told = lease
@@ -241,7 +241,7 @@ class HeartbeatSender:
             else:
                 await self._granted.wait()
 
-    async def _leave_the_metadata(self) -> None:
+    async def _transfer_raft_leadership(self) -> None:
         view = self._metadata.view
         for voter in view.voters:
             node = view.nodes.get(voter)
@@ -250,10 +250,10 @@ class HeartbeatSender:
                 try:
                     await self._metadata.transfer(voter)
                 except ChronosError as error:
-                    logger.info("%s does not take the metadata over: %s", voter, error)
+                    logger.info("cannot transfer the Raft leadership to %s: %s", voter, error)
 
-    def _could_hand_over(self) -> bool:
-        """Whether anything that is led here could be led elsewhere."""
+    def _can_transfer(self) -> bool:
+        """Return whether any partition led here has an in-sync replica on another live node."""
         view = self._metadata.view
         others = {n.node for n in view.nodes.values() if n.state is NodeState.ALIVE} - {self._me}
         return any(

@@ -1,4 +1,4 @@
-"""What nodes and the controller tell each other: bodies of the call `heartbeat` (node/PEERS.md)."""
+"""Bodies of the `heartbeat` RPC (see node/PEERS.md)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct
 
-#: Partitions that one heartbeat reports as refused; the next one has the others.
+#: Election requests per heartbeat; later heartbeats carry the rest.
 REFUSED_MAX: Final = 512
 
 _Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**53 - 1)]
@@ -15,38 +15,38 @@ _Name: TypeAlias = Annotated[str, Meta(max_length=249)]
 
 
 class ClockReading(Struct, frozen=True, array_like=True):
-    """One clock against another, by one question and its answer."""
+    """The offset between two nodes' clocks, measured by one heartbeat round trip."""
 
     #: How much the receiver's clock is ahead of the sender's.
     ahead_ms: _Signed
-    #: Half the round trip: so much it may be wrong.
+    #: The maximum error: half the round trip.
     error_ms: _Count
 
 
 class Heartbeat(Struct, frozen=True, array_like=True):
-    """A node lives. Sent to every voter: whoever of them leads next knows already who is there."""
+    """A node's liveness report. It goes to every voter, since any may become the controller."""
 
     incarnation: _Count
-    #: Who leads the metadata, as the sender knows it; empty if nobody.
+    #: The Raft leader known to the sender; empty if none.
     follows: _Name
-    #: What the sender made of the last answer; None before the first.
+    #: Measured from the last response; None before the first.
     reading: ClockReading | None
-    #: For how long the sender has asked this receiver in vain.
+    #: How long the sender has had no response from this receiver.
     unanswered_ms: _Count
-    #: It is about to stop, and wants to lead nothing.
+    #: The sender wants to give up its leaderships.
     resigns: bool
-    #: (topic id, partition, epoch) that it led until it was refused under that epoch.
+    #: (topic id, partition, epoch) that the sender can no longer lead.
     refused: Annotated[list[tuple[_Count, _Count, _Count]], Meta(max_length=REFUSED_MAX)]
 
 
 class HeartbeatResponse(Struct, frozen=True, array_like=True):
-    """The answer: for so long, from when the heartbeat was sent, the node may lead."""
+    """Grants or denies a node lease, which runs from the time the heartbeat was sent."""
 
-    #: 0: not at all.
+    #: 0: denied.
     lease_ms: _Count
-    #: The answering node's clock.
+    #: The responder's clock.
     wall_ms: _Count
-    #: Why there is no lease.
+    #: The reason for a denial.
     why: Annotated[str, Meta(max_length=200)]
-    #: How much of the metadata's log the answering node has applied.
+    #: The responder's applied Raft index.
     applied_index: _Count = 0

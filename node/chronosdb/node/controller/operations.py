@@ -1,6 +1,6 @@
-"""What operators do with a cluster, asked of any node. Each is safe to ask again; progress is in the view.
+"""Cluster administration operations, which are idempotent and work on any node.
 
-They only note what is wanted. The controller does it, whichever node that is by then.
+They record the desired state in the metadata. The active controller carries it out.
 """
 
 from __future__ import annotations
@@ -29,45 +29,45 @@ from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 
 
 class Operations:
-    """Those of one node's metadata. All raise ChronosError with what to do."""
+    """Administers nodes and replica placement. Failures raise ChronosError with a remedy."""
 
     def __init__(
         self, metadata: Metadata, *, of_workers: bool = False, voters_max: int = 0
     ) -> None:
         self._metadata = metadata
-        #: The nodes are workers of one: their names are needed again at its next start.
+        #: The nodes are workers of one supervisor, which reuses their names at each start.
         self._of_workers = of_workers
         self._voters_max = voters_max
 
     async def add_node(self, node: str, peer_address: str, rack: str = "") -> None:
-        """Let a node in that is reached at `peer_address`; it may be started before or after.
+        """Admit a node at `peer_address`. The node may be started before or after this call.
 
-        One that is known has moved there; it keeps its rack, unless another is given.
+        For a known node, update the address, and the rack if one is given.
 
         Raises:
-            Conflict: a node of that name was removed, or another node is reached there, or the nodes are
-                workers, among whom there can be no others.
-            InvalidArgument: nobody can dial the address.
+            Conflict: the name belongs to a removed node, the address is in use, or the cluster
+                consists of workers.
+            InvalidArgument: peers could not connect to such an address.
         """
         if self._of_workers and worker_number(node) is None:
             raise Conflict(
-                f"the nodes here are workers of one machine, and {node} could not join them: for"
-                " more of them, start with more workers"
+                f"cannot add node {node}: this cluster consists of the workers of one machine;"
+                " to grow it, start with more workers"
             )
         try:
             address = read_dialled(peer_address)
         except ValueError as error:
-            raise InvalidArgument(f"the peer address of node {node}: {error}") from None
+            raise InvalidArgument(f"invalid peer address of node {node}: {error}") from None
         nodes = (await self._metadata.read()).nodes
         for other in nodes.values():
             if other.node != node and other.peer_address == str(address) and not other.has_left:
-                # All others would look for this one there, and one that serves would be cut off.
-                raise Conflict(f"{address} is where node {other.node} is reached: is it a slip?")
+                # Reusing the address would cut off the node that has it.
+                raise Conflict(f"peer address {address} is already used by node {other.node}")
         known_rack = nodes[node].rack if node in nodes else ""
         await self._metadata.submit(AdmitNode(node, str(address), rack or known_rack))
 
     async def drain_node(self, node: str) -> int:
-        """Have a node give away what it leads and holds; returns how many partitions it still holds.
+        """Start moving a node's leaderships and replicas away; return its current replica count.
 
         Raises:
             NotFound: there is no such node.
@@ -76,26 +76,25 @@ class Operations:
         return reassignment_plan.replica_count(self._metadata.view, node)
 
     async def undrain_node(self, node: str) -> None:
-        """Let a node keep what it still has, and get more. Raises NotFound."""
+        """Stop draining a node, and allow new replicas on it. Raises NotFound."""
         info = await self._node(node)
         if info.state in reassignment_plan.LEAVING:
             await self._metadata.submit(SetNodeState(node, info.incarnation, NodeState.ALIVE.value))
 
     async def remove_node(self, node: str, *, force: bool = False) -> int:
-        """Remove a node for good; returns how many partitions it still holds: 0, and it is removed.
+        """Remove a node permanently, and return the number of replicas that it still holds.
 
-        Otherwise it is being drained: ask again. With `force` what it holds is given up: for a node
-        that never comes back. Partitions of which it alone had everything lose that.
+        0 means that the node is removed. Otherwise it is draining: call again. `force` abandons the
+        replicas of a node that will never return, and loses the records that only it had.
 
         Raises:
-            Conflict: its partitions have nowhere to go, or it cannot be spared as a voter now, or it is a
-                worker.
-            NotFound: there never was such a node: by mistake a name would be lost for good.
+            Conflict: no node can take its replicas, its vote is needed, or it is a worker.
+            NotFound: the node is unknown. Removing it would block its name forever.
         """
         if self._of_workers and worker_number(node) is not None:
             raise Conflict(
-                f"{node} is a worker, and none could be started under its name again: drain it, wait"
-                " until it holds nothing, stop, and start with fewer workers"
+                f"cannot remove {node}: it is a worker, and its name must stay usable; drain it,"
+                " wait until it holds no replicas, stop, and start with fewer workers"
             )
         view = await self._metadata.read()
         info = view.nodes.get(node)
@@ -116,9 +115,9 @@ class Operations:
         stuck = reassignment_plan.immovable(view, node)
         if stuck is not None:
             raise Conflict(
-                f"topic {stuck.name!r} keeps {len(stuck.replicas[0])} copies, and there are not so"
-                f" many other nodes alive: add a node, lower its replication, or use force if"
-                f" {node} is gone for good"
+                f"cannot remove {node}: topic {stuck.name!r} needs {len(stuck.replicas[0])} replicas,"
+                " and too few other nodes are alive; add a node, lower its replication, or use force"
+                f" if {node} is gone for good"
             )
         await self._drain(node)
 
@@ -139,7 +138,7 @@ class Operations:
             if all_voters_up(view):
                 await self._replace_voter(node)
             if self._metadata.leader == node:
-                await self.transfer_metadata(self._heir(self._metadata.view, node))
+                await self.transfer_metadata(self._transfer_target(self._metadata.view, node))
             await self._metadata.change_voters(remove=node)
         await self._replace_voter(node)
 
@@ -148,7 +147,7 @@ class Operations:
         if replacement is not None:
             await self._metadata.change_voters(add=replacement)
 
-    def _heir(self, view: ClusterView, node: str) -> str:
+    def _transfer_target(self, view: ClusterView, node: str) -> str:
         for voter in view.voters:
             info = view.nodes.get(voter)
             if voter != node and info is not None and info.state is NodeState.ALIVE:
@@ -156,53 +155,53 @@ class Operations:
         raise Conflict(f"{node} is the only voter that is alive: add a node first")
 
     async def transfer_metadata(self, to: str) -> None:
-        """Have another voter lead the metadata. Raises Timeout if it does not come to that."""
+        """Transfer the Raft leadership to voter `to`. Raises Timeout."""
         await self._metadata.transfer(to)
 
     async def transfer_partition(self, topic: str, partition: int, to: str) -> None:
-        """Prefer a replica as the leader from now on: it leads as soon as it is in sync.
+        """Make node `to` a partition's preferred leader. It leads as soon as it is in sync.
 
         Raises:
             NotFound: there is no such partition.
-            InvalidArgument: it holds no copy.
+            InvalidArgument: the node has no replica of the partition.
         """
         info = await self._partition(topic, partition)
         replicas = info.target(partition) or info.replicas[partition]
         if to not in replicas:
             raise InvalidArgument(
-                f"{to} holds no copy of {topic}/{partition}; {', '.join(replicas)} do"
+                f"{to} holds no replica of {topic}/{partition}; choose one of {', '.join(replicas)}"
             )
         target = (to, *(node for node in replicas if node != to))
         await self._metadata.submit(PlanMoves((Move(topic, partition, target),)))
 
     async def rebalance(self) -> int:
-        """Spread all partitions over the nodes that are alive; returns how many are to move."""
+        """Spread all partitions over the live nodes, and return the number still to move."""
         moves = reassignment_plan.rebalanced(await self._metadata.read())
         for command in in_batches(PlanMoves, moves):
             await self._metadata.submit(command)
         return reassignment_plan.unfinished(self._metadata.view)
 
     async def cancel_moves(self) -> None:
-        """Leave partitions where they are, new copies that are under way too. Drains go on."""
+        """Cancel all reassignments. Those that a drain requires are planned again."""
         moves = reassignment_plan.cancelled(await self._metadata.read())
         for command in in_batches(PlanMoves, moves):
             await self._metadata.submit(command)
 
     async def set_replication(self, topic: str, replication: int) -> None:
-        """Have so many copies of each partition of a topic and its dead-letter topic, in a while.
+        """Start changing the replica count of a topic and its dead-letter topic.
 
         Raises:
             NotFound: there is no such topic.
-            InvalidArgument: there are not so many nodes, or it contradicts the topic's settings.
+            InvalidArgument: there are too few nodes, or the count contradicts the topic's settings.
         """
         await update_topic(self._metadata, topic, {"replication": replication})
 
     async def elect_unclean(self, topic: str, partition: int, to: str) -> None:
-        """Let a replica lead that was not in sync. What only the others had is lost for good.
+        """Make node `to` the leader even if it is out of sync, losing the records it lacks.
 
         Raises:
             NotFound: there is no such partition.
-            InvalidArgument: it holds no copy.
+            InvalidArgument: the node has no replica of the partition.
         """
         info = await self._partition(topic, partition)
         version, replicas = info.versions[partition], info.replicas[partition]
@@ -212,13 +211,13 @@ class Operations:
         await self._metadata.submit(AlterPartitions((change,)))
 
     async def moves_left(self) -> int:
-        """How many partitions are on their way to somewhere else."""
+        """Return the number of unfinished reassignments."""
         return reassignment_plan.unfinished(await self._metadata.read())
 
     async def _drain(self, node: str, state: NodeState = NodeState.DRAINING) -> None:
-        """Until it is seen: a controller that had not, yet, may say right behind it that the node is fenced.
+        """Mark a node as draining or lost, retrying if the controller concurrently fences it.
 
-        One that is given up and heard after all is drained.
+        Either state ends the loop, since the controller drains a lost node that sends heartbeats.
         """
         info = await self._node(node)
         while info.state is not state:

@@ -1,4 +1,4 @@
-"""The paces of heartbeats, elections and moves."""
+"""Timing and limits of heartbeats, elections and reassignments."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ControllerOptions:
-    """The same on all nodes, or a node's lease could outlast what its controller thinks."""
+    """Controller settings. They must match on all nodes, or a lease could outlast fencing."""
 
     heartbeat_interval_ms: int = 250
     #: How long a node may lead after its last heartbeat that was answered.
     lease_ms: int = 1_000
     #: How far a node's clock may be from the others'.
     max_clock_skew_ms: int = 1_000
-    #: Partitions that get a new copy at one time.
+    #: Partitions that may be building a new replica at the same time.
     moves_in_flight: int = 8
-    #: Leaderships that go back to the preferred leader, a second.
+    #: Rate limit for transfers back to preferred leaders.
     returns_per_s: int = 16
     #: How long a node must have been alive before leaderships go back to it.
     settled_ms: int = 5_000
 
-    #: How many nodes vote on the metadata at most; 0: as many as make the cluster safer.
+    #: The maximum number of Raft voters; 0: chosen from the cluster size.
     voters: int = 0
 
-    #: After so long an absence a node gets nothing more that was still on its way to it.
+    #: Reassignments to a node are replanned after it has been down this long.
     gone_ms: int = 60_000
 
     def __post_init__(self) -> None:
@@ -35,15 +35,15 @@ class ControllerOptions:
 
     @property
     def lease_s(self) -> float:
-        """How long a lease lasts."""
+        """The duration of a node lease."""
         return self.lease_ms / 1000
 
     @property
     def all_read_s(self) -> float:
-        """After so long all that are heard have read the controller's clock anew, and told it."""
+        """The time within which every live node reports a fresh clock reading."""
         return 3 * self.heartbeat_interval_ms / 1000
 
     @property
     def fence_s(self) -> float:
-        """After so long a silence a node is fenced: its lease has ended by then."""
+        """The heartbeat timeout after which a node is fenced. Its lease has expired by then."""
         return 1.5 * self.lease_s

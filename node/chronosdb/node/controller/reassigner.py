@@ -1,7 +1,4 @@
-"""Brings partitions to their targets, leaderships to the preferred, and votes to those who should have one.
-
-The controller's slow half: it plans, takes the next step of everything, and looks again.
-"""
+"""The controller's background loop: reassignments, leadership transfers and voter changes."""
 
 from __future__ import annotations
 
@@ -12,7 +9,6 @@ from typing import Final, Protocol
 import trio
 
 from chronosdb.node.controller import reassignment_plan
-from chronosdb.node.controller import reassignment_plan as moving
 from chronosdb.node.controller.changes import alter, plan
 from chronosdb.node.controller.election_rules import Key, PartitionLeadership
 from chronosdb.node.controller.elections import Elections, LeadershipTransfers
@@ -26,14 +22,14 @@ from chronosdb.wire.errors import ChronosError
 logger = logging.getLogger(__name__)
 
 _ROUND_S: Final = 0.25
-#: Leaderships that change hands together, where it must be soon.
-_TOGETHER: Final = 64
-#: Between two attempts to change who votes, or who leads the metadata.
+#: Urgent leadership transfers per round.
+_URGENT_MAX: Final = 64
+#: Interval between attempts to change the voters or the Raft leader.
 _VOTES_S: Final = 2.0
 
 
 class ActiveController(Protocol):
-    """What the mover wants of the controller."""
+    """The part of the controller that the reassigner uses."""
 
     elections: Elections
 
@@ -49,105 +45,106 @@ class ActiveController(Protocol):
 
 
 class Reassigner:
-    """One controller's."""
+    """Moves replicas, leaderships and votes towards their desired nodes, one step per round."""
 
     def __init__(
         self,
         me: str,
         *,
         metadata: Metadata,
-        chief: ActiveController,
+        controller: ActiveController,
         transfers: LeadershipTransfers,
         options: ControllerOptions,
     ) -> None:
         self._me = me
         self._metadata = metadata
-        self._chief = chief
+        self._controller = controller
         self._transfers = transfers
         self._options = options
-        #: What was last looked at and left nothing to do.
+        #: The inputs of the last round that found nothing to do.
         self._seen: object = None
-        #: When to think of votes again, and why they could not be changed last.
+        #: The time of the next voter check, and the last error that was logged.
         self._votes_s = 0.0
         self._why = ""
 
     async def run(self) -> None:
-        """Act while the controller does, until cancelled."""
+        """Run rounds while the controller is active, until cancelled."""
         while True:
-            if self._chief.is_active:
-                await self._look(self._metadata.view, self._chief.eligibility)
-                await self._vote(self._metadata.view, self._chief.eligibility)
+            if self._controller.is_active:
+                await self._run_round(self._metadata.view, self._controller.eligibility)
+                await self._vote(self._metadata.view, self._controller.eligibility)
             await trio.sleep(_ROUND_S)
 
-    async def _look(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
+    async def _run_round(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
         settled, gone = self._settled(eligibility), self._gone(view)
-        sight = (view.version, eligibility.able, eligibility.willing, settled, gone)
-        if sight == self._seen:
+        inputs = (view.version, eligibility.able, eligibility.willing, settled, gone)
+        if inputs == self._seen:
             return
         moves = reassignment_plan.needed_moves(view, gone)
         await plan(self._metadata, moves)
         homes = reassignment_plan.initial_placements(view, eligibility.willing)
-        steps = moving.next_steps(view, eligibility, self._options.moves_in_flight)
+        steps = reassignment_plan.next_steps(view, eligibility, self._options.moves_in_flight)
         await alter(self._metadata, [*homes, *steps.changes])
-        seats = self._seats(view, eligibility, settled, steps.transfers)
-        await self._transfer_leadership(seats, eligibility)
-        if not (moves or homes or steps.changes or seats):
-            self._seen = sight
+        leaderships = self._select_transfers(view, eligibility, settled, steps.transfers)
+        await self._transfer_leadership(leaderships, eligibility)
+        if not (moves or homes or steps.changes or leaderships):
+            self._seen = inputs
 
-    def _seats(
+    def _select_transfers(
         self,
         view: ClusterView,
         eligibility: LeaderEligibility,
         settled: frozenset[str],
         transfers: Sequence[PartitionLeadership],
     ) -> list[PartitionLeadership]:
-        """What must be soon, and as many of what is only nice as the pace allows."""
+        """Select urgent transfers, and a rate-limited number of returns to preferred leaders."""
         urgent: dict[Key, PartitionLeadership] = {}
-        # Those that cannot be handed over now, or not to one heir, must not be all that is ever tried.
-        relieved = moving.leaders_to_relieve(view, eligibility)
-        for seat in sorted([*transfers, *relieved], key=self._transfers.rests):
-            urgent.setdefault(seat.key, seat)
+        # Transfers that failed recently sort last, so that they do not starve the others.
+        relieved = reassignment_plan.leaders_to_relieve(view, eligibility)
+        for leadership in sorted([*transfers, *relieved], key=self._transfers.is_backing_off):
+            urgent.setdefault(leadership.key, leadership)
         soon = list(urgent.values())
-        gentle = sorted(
-            moving.leaders_to_return(view, eligibility, settled), key=self._transfers.rests
-        )
+        returns = reassignment_plan.leaders_to_return(view, eligibility, settled)
+        returns.sort(key=self._transfers.is_backing_off)
         pace = max(1, round(self._options.returns_per_s * _ROUND_S))
-        return [*soon[:_TOGETHER], *gentle[:pace]]
+        return [*soon[:_URGENT_MAX], *returns[:pace]]
 
     async def _transfer_leadership(
-        self, seats: Sequence[PartitionLeadership], eligibility: LeaderEligibility
+        self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> None:
-        ready = await self._transfers.prepare(seats)
+        ready = await self._transfers.prepare(leaderships)
         if ready:
-            await self._chief.elections.hold(ready, eligibility)
+            await self._controller.elections.hold(ready, eligibility)
 
     def _settled(self, eligibility: LeaderEligibility) -> frozenset[str]:
         least_s = self._options.settled_ms / 1000
-        return frozenset(n for n in eligibility.willing if self._chief.settled_s(n) >= least_s)
+        return frozenset(n for n in eligibility.willing if self._controller.settled_s(n) >= least_s)
 
     def _gone(self, view: ClusterView) -> frozenset[str]:
-        """Nodes that are away for so long that what was to go there should go elsewhere."""
+        """Return the nodes that have been down too long to remain reassignment targets."""
         fenced = (n.node for n in view.nodes.values() if n.state is NodeState.FENCED)
         most_s = self._options.gone_ms / 1000
-        return frozenset(node for node in fenced if self._chief.heartbeat_age_s(node) > most_s)
+        return frozenset(node for node in fenced if self._controller.heartbeat_age_s(node) > most_s)
 
     async def _vote(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
         if trio.current_time() < self._votes_s:
             return
         self._votes_s = trio.current_time() + _VOTES_S
         try:
-            heirs = [node for node in view.voters if node in eligibility.willing]
-            if self._me not in eligibility.willing and heirs:
-                logger.info("node %s leaves the metadata to %s", self._me, heirs[0])
-                await self._metadata.transfer(heirs[0])
+            successors = [node for node in view.voters if node in eligibility.willing]
+            if self._me not in eligibility.willing and successors:
+                logger.info(
+                    "node %s is transferring the Raft leadership to %s", self._me, successors[0]
+                )
+                await self._metadata.transfer(successors[0])
                 return
             gone, voter = removed_voter(view), next_voter(view, eligibility, self._options.voters)
             if gone is not None:
                 await self._metadata.change_voters(remove=gone)
             elif voter is not None:
                 await self._metadata.change_voters(add=voter)
-                logger.info("node %s votes from now on", voter)
+                logger.info("node %s is now a Raft voter", voter)
         except ChronosError as error:
             if str(error) != self._why:
                 self._why = str(error)
-                logger.info("the voters stay as they are for now: %s", error)
+                logger.info("cannot change the Raft voters or leader, will retry: %s", error)

@@ -1,14 +1,10 @@
 """Replica reassignment (pure): the target replicas of each partition, and the next step.
 
-Where partitions should be (pure): what draining, a topic's replication and rebalancing ask for.
+Targets are stored in the metadata, so a new controller can continue. Those that follow from drains
+and replication settings are recomputed until they are met.
 
-A plan is noted in the metadata as each partition's target, so another controller can go on with it;
-what follows from the state of nodes and topics is planned again and again, until nothing is missing.
-
-The next step of each partition on its way to its target (pure).
-
-New copies come first; when all of the target are in sync, the leader among them lets the others go out
-of the in-sync set, and then they go. So at no time are there fewer copies than before.
+New replicas are added first. Once the whole target is in sync, the leader removes the old replicas
+from the ISR, and then they are dropped. A move therefore never reduces redundancy.
 """
 
 from __future__ import annotations
@@ -23,13 +19,13 @@ from chronosdb.node.replication.quorum import quorum
 from chronosdb.raft import NO_LEADER, ClusterView, Move, NodeState, PartitionChange, TopicInfo
 from chronosdb.raft.machine.placement import evenly, extended, place
 
-#: The states of nodes that are to have nothing.
+#: The states of nodes that must give up all replicas.
 LEAVING: Final = frozenset({NodeState.DRAINING, NodeState.LOST})
 
 
 @dataclass(frozen=True, slots=True)
 class _Place:
-    """One partition, and where it is."""
+    """One partition and its replica placement."""
 
     view: ClusterView
     topic: TopicInfo
@@ -37,7 +33,6 @@ class _Place:
 
     @property
     def key(self) -> tuple[int, int]:
-        """Which partition."""
         return self.topic.id, self.partition
 
     @property
@@ -50,32 +45,29 @@ class _Place:
 
     @property
     def bound_for(self) -> tuple[str, ...]:
-        """Where it will be if nothing else is planned."""
+        """The reassignment target, or the current replicas if there is none."""
         return self.topic.target(self.partition) or self.replicas
 
     @property
     def copies(self) -> int:
-        """How many there should be. Only a topic that says so gets fewer than it has.
-
-        On its way it has more: those that come and those that go.
-        """
+        """The desired replica count. Only an explicit topic setting can reduce it."""
         explicit = self.topic.settings.get("replication")
         return explicit or max(len(self.bound_for), self.view.settings.get("replication", 1))
 
     @property
     def enough(self) -> int:
-        """With fewer copies it must not end."""
+        """The minimum size of an acceptable target."""
         return min(self.copies, len(self.bound_for))
 
     def best(self, racks: Mapping[str, str]) -> tuple[str, ...]:
-        """Where it would be had it been made on these nodes."""
+        """Return the placement that a new partition would get on the nodes in `racks`."""
         return place(self.topic.id, self.partition, racks, self.copies)
 
     def to(self, target: tuple[str, ...]) -> Move:
         return Move(self.topic.name, self.partition, target)
 
     def altered(self, replicas: tuple[str, ...], isr: tuple[str, ...]) -> PartitionChange:
-        """Led by the first of new replicas."""
+        """Build a change to new replicas, with the first as leader."""
         name, p, version = self.topic.name, self.partition, self.topic.versions[self.partition]
         return PartitionChange(name, p, version, replicas[0], replicas, isr, anew=True)
 
@@ -87,33 +79,33 @@ def _places(view: ClusterView) -> Iterator[_Place]:
 
 
 def homes(view: ClusterView) -> dict[str, str]:
-    """The rack of every node that may be given partitions."""
+    """Return the rack of each node that may receive replicas."""
     return {n.node: n.rack for n in view.nodes.values() if n.state is NodeState.ALIVE}
 
 
 def needed_moves(view: ClusterView, gone: Collection[str] = ()) -> list[Move]:
-    """The moves that nodes to be drained and the topics' replication ask for, if not planned yet.
+    """List the unplanned moves that drains and replication settings require.
 
-    `gone`: nodes that were away for so long that nothing new should go there after all.
+    Nodes in `gone` have been down too long, and are replaced as targets.
     """
     racks = homes(view)
     leaving = {n.node for n in view.nodes.values() if n.state in LEAVING}
     moves = []
     for one in _places(view):
-        # Who comes and is not there yet need not be waited for.
+        # A target that is down and not yet in sync can be replaced.
         lost = {node for node in gone if node not in one.isr and one.topic.target(one.partition)}
         target = _without(one, leaving | lost, racks)
-        # With too few nodes to go to, a node that is drained keeps its copies.
+        # A draining node keeps its replicas if too few other nodes exist.
         if one.replicas and target != one.bound_for and len(target) >= one.enough:
             moves.append(one.to(target))
     return moves
 
 
 def _without(one: _Place, leaving: Collection[str], racks: Mapping[str, str]) -> tuple[str, ...]:
-    """Where a partition should be if these nodes are to have nothing, and new ones are of `racks`."""
+    """Return a partition's target with the `leaving` nodes replaced by nodes from `racks`."""
     stays = tuple(node for node in one.bound_for if node not in leaving)
     if stays == one.bound_for and len(stays) == one.copies:
-        return stays  # As nearly always, and found without choosing among all nodes.
+        return stays  # The common case needs no placement.
     if len(stays) > one.copies:
         return _fewer(one, stays)
     nodes = one.view.nodes
@@ -121,13 +113,13 @@ def _without(one: _Place, leaving: Collection[str], racks: Mapping[str, str]) ->
         node: rack for node, rack in racks.items() if node not in leaving
     }
     new = list(extended(one.topic.id, one.partition, known, stays, one.copies)[len(stays) :])
-    # They take the places of those that go, so the leaders stay as evenly spread.
+    # Replacements take the same positions, which keeps preferred leaders balanced.
     filled = [node if node in stays else new.pop(0) if new else "" for node in one.bound_for]
     return tuple(node for node in [*filled, *new] if node)
 
 
 def _fewer(one: _Place, stays: tuple[str, ...]) -> tuple[str, ...]:
-    """Who is not in sync goes first, then the least preferred; the leader never."""
+    """Drop surplus replicas: out-of-sync first, then least preferred, never the leader."""
     spare = sorted(
         (node for node in stays if node != one.topic.leaders[one.partition]),
         key=lambda node: (node in one.isr, -stays.index(node)),
@@ -137,10 +129,10 @@ def _fewer(one: _Place, stays: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def rebalanced(view: ClusterView) -> list[Move]:
-    """The moves to where all partitions would be, had they been made on the nodes there are now.
+    """List the moves that give each partition its ideal placement on the live nodes.
 
-    By rendezvous hashing nothing moves that need not: a new node gets its share, and no two old ones
-    exchange anything. What has one copy moves until shares are even.
+    Rendezvous hashing minimizes movement: a new node gets its share, and old nodes exchange
+    nothing. Single-replica partitions move until the shares are even.
     """
     racks = homes(view)
     even = _evened(view, racks)
@@ -153,13 +145,13 @@ def rebalanced(view: ClusterView) -> list[Move]:
 
 
 def cancelled(view: ClusterView) -> list[Move]:
-    """The moves that end all others: what was to go stays, and new copies go again."""
+    """List the moves that cancel all reassignments, keeping old replicas and dropping new ones."""
     moving = [one for one in _places(view) if one.topic.target(one.partition)]
     return [one.to(_fewer(one, one.replicas)) for one in moving]
 
 
 def _evened(view: ClusterView, racks: Collection[str]) -> dict[tuple[int, int], tuple[str, ...]]:
-    """Homes of the partitions of topics with one copy each."""
+    """Return an even placement for the partitions of single-replica topics."""
     found: dict[tuple[int, int], tuple[str, ...]] = {}
     for topic in view.topics.values():
         places = [_Place(view, topic, p) for p in range(topic.partitions)]
@@ -170,14 +162,14 @@ def _evened(view: ClusterView, racks: Collection[str]) -> dict[tuple[int, int], 
 
 
 def initial_placements(view: ClusterView, willing: Collection[str]) -> list[PartitionChange]:
-    """Places for partitions that were made when there was no node, and so are empty."""
+    """Place the empty partitions that were created while no node was available."""
     racks = {node: rack for node, rack in homes(view).items() if node in willing}
     empty = [(one, one.best(racks)) for one in _places(view) if not one.replicas]
     return [one.altered(placed, placed) for one, placed in empty if placed]
 
 
 def immovable(view: ClusterView, node: str) -> TopicInfo | None:
-    """A topic of whose copies a node could not give one away if it were drained; None: it could all."""
+    """Return a topic whose replica on `node` no other node can take, if there is one."""
     racks = homes(view)
     for one in _places(view):
         if node in one.bound_for and len(_without(one, {node}, racks)) < one.enough:
@@ -186,10 +178,10 @@ def immovable(view: ClusterView, node: str) -> TopicInfo | None:
 
 
 def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionChange]]:
-    """What gets a node that is gone for good out of everything, however few copies remain.
+    """Plan the removal of a permanently lost node, however few replicas remain.
 
-    The changes are of partitions of which those who are left cannot tell what was acknowledged, for too
-    many who may know it were given up, this node and others before it: what only those had is lost.
+    Return safe moves, and unclean changes for partitions where a quorum of the ISR is lost. Those
+    partitions may lose acknowledged records.
     """
     racks = {name: rack for name, rack in homes(view).items() if name != node}
     given_up = {node, *(n.node for n in view.nodes.values() if n.state is NodeState.LOST)}
@@ -198,43 +190,44 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
         if node not in {*one.replicas, *one.bound_for}:
             continue
         left = tuple(other for other in one.isr if other not in given_up)
-        # Old copies, be their nodes away: what they have is not lost. Who came last has least, and is last.
-        heirs = tuple(other for other in one.replicas if other not in given_up)
+        # Prefer existing replicas, even on nodes that are down. The newest has the least data and
+        # is last.
+        successors = tuple(other for other in one.replicas if other not in given_up)
         if len(one.isr) - len(left) < quorum(len(one.isr)):
             moves.append(one.to(_without(one, given_up, racks)))
         elif left:
-            # An election among them finds out who has most.
-            losses.append(replace(one.altered(heirs, left), leader=NO_LEADER, unclean=True))
-        elif heirs := heirs or one.best(racks):
-            losses.append(replace(one.altered(heirs, heirs[:1]), unclean=True))
+            # An election finds the best remaining log.
+            losses.append(replace(one.altered(successors, left), leader=NO_LEADER, unclean=True))
+        elif successors := successors or one.best(racks):
+            losses.append(replace(one.altered(successors, successors[:1]), unclean=True))
     return moves, losses
 
 
 def replica_count(view: ClusterView, node: str) -> int:
-    """How many partitions a node has copies of."""
+    """Return the number of replicas on a node."""
     return sum(node in one.replicas for one in _places(view))
 
 
 def unfinished(view: ClusterView) -> int:
-    """How many partitions are on their way to somewhere else."""
+    """Return the number of unfinished reassignments."""
     return sum(bool(target) for topic in view.topics.values() for target in topic.targets)
 
 
 @dataclass(frozen=True, slots=True)
 class Steps:
-    """What can be done now."""
+    """The reassignment steps that can be taken now."""
 
     changes: tuple[PartitionChange, ...]
-    #: Leaderships that are to go to the one that each wants, by an orderly handover; once for each heir.
+    #: Leadership transfers, one entry per possible target.
     transfers: tuple[PartitionLeadership, ...]
 
 
 def next_steps(view: ClusterView, eligibility: LeaderEligibility, in_flight_max: int) -> Steps:
-    """For all partitions that have a target; at most so many get new copies at one time."""
+    """Plan each reassignment's next step, with at most `in_flight_max` catching up at once."""
     moving = [
         (topic, p) for topic in view.topics.values() for p, to in enumerate(topic.targets) if to
     ]
-    # Where the leader is away nothing is copied, and others need not wait for that.
+    # A partition without a live leader copies nothing, so it does not use a slot.
     room = in_flight_max - sum(
         topic.leaders[p] in eligibility.able and _catches_up(topic, p) for topic, p in moving
     )
@@ -261,11 +254,11 @@ def _change(
     target, replicas, isr = topic.target(p), topic.replicas[p], topic.isrs[p]
     new = [node for node in target if node not in replicas]
     if new:
-        # Nobody copies from nobody, or to a node that is away.
+        # Copying needs a live leader and live targets.
         ready = topic.leaders[p] in eligibility.able and eligibility.able.issuperset(new)
         return _with(topic, p, (*replicas, *new), isr) if ready and room > 0 else None
-    only_ordered_anew = set(target) == set(replicas)
-    if only_ordered_anew or set(isr) == set(target):
+    only_reordered = set(target) == set(replicas)
+    if only_reordered or set(isr) == set(target):
         return _with(topic, p, target, tuple(node for node in target if node in isr))
     return None
 
@@ -279,40 +272,40 @@ def _with(
 def _prepare_transfer(
     topic: TopicInfo, p: int, eligibility: LeaderEligibility
 ) -> Iterator[PartitionLeadership]:
-    """A leader that is to go cannot let itself go."""
+    """Yield transfers for a leader outside the target: it cannot remove itself from the ISR."""
     if topic.leaders[p] in {NO_LEADER, *topic.target(p)}:
         return
-    for heir in topic.target(p):
-        if heir in eligibility.willing:
-            yield leadership_of(topic, p, wanted=heir)
+    for successor in topic.target(p):
+        if successor in eligibility.willing:
+            yield leadership_of(topic, p, wanted=successor)
 
 
 def leaders_to_relieve(
     view: ClusterView, eligibility: LeaderEligibility
 ) -> list[PartitionLeadership]:
-    """Leaderships of nodes that are drained, or about to stop, once for each who could have them."""
+    """List transfers away from draining or resigning nodes, one per possible target."""
     return [
-        leadership_of(topic, p, wanted=heir)
+        leadership_of(topic, p, wanted=successor)
         for topic in view.topics.values()
         for p, leader in enumerate(topic.leaders)
         if leader in eligibility.able and leader not in eligibility.willing
-        for heir in _in_sync(topic, p, eligibility.willing)
+        for successor in _in_sync(topic, p, eligibility.willing)
     ]
 
 
 def leaders_to_return(
     view: ClusterView, eligibility: LeaderEligibility, settled: Collection[str]
 ) -> list[PartitionLeadership]:
-    """Leaderships that a more preferred replica can have back, which is in sync and here to stay."""
-    seats = []
+    """List transfers back to more preferred replicas that are in sync and on `settled` nodes."""
+    leaderships = []
     for topic in view.topics.values():
         for p, leader in enumerate(topic.leaders):
             if leader not in eligibility.willing or topic.target(p):
                 continue
             better = _in_sync(topic, p, eligibility.willing & set(settled))
             if better and topic.replicas[p].index(better[0]) < topic.replicas[p].index(leader):
-                seats.append(leadership_of(topic, p, wanted=better[0]))
-    return seats
+                leaderships.append(leadership_of(topic, p, wanted=better[0]))
+    return leaderships
 
 
 def _in_sync(topic: TopicInfo, p: int, nodes: Collection[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Changes a topic's settings in the metadata, and keeps its dead-letter topic as durable as the topic."""
+"""Updates topic settings, and keeps each dead-letter topic as durable as its source topic."""
 
 from __future__ import annotations
 

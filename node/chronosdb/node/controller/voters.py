@@ -1,4 +1,4 @@
-"""Who should vote (pure): three nodes, or five of five or more; never an even number for long."""
+"""Chooses Raft voters (pure): three, or five in larger clusters; even counts are transient."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ _FEW, _MANY = 3, 5
 
 
 def removed_voter(view: ClusterView) -> str | None:
-    """A node that votes though it was removed: it was given the vote in that very moment."""
+    """Return a removed node that still votes, because its promotion raced with its removal."""
     known = (view.nodes.get(voter) for voter in view.voters)
     return next((info.node for info in known if info is not None and info.has_left), None)
 
 
 def next_voter(view: ClusterView, eligibility: LeaderEligibility, most: int = 0) -> str | None:
-    """The node that should be given a vote now, or None; `most`: voters there may be, 0: any number."""
+    """Choose the next node to make a voter, if any. `most` limits the voters; 0 is no limit."""
     voters = set(view.voters)
     if not voters or 0 < most <= len(voters) or not _should_grow(view, eligibility, voters):
         return None
@@ -60,5 +60,5 @@ def _should_grow(view: ClusterView, eligibility: LeaderEligibility, voters: set[
     wanted = min(nodes, _FEW) if nodes < _MANY else _MANY
     if len(voters) % 2 == 0:
         return len(voters) < _MANY
-    # One more than an odd number only makes the majority larger: not while a voter is missing.
+    # Growing from an odd count raises the majority, which is unsafe while a voter is down.
     return len(voters) < wanted and voters <= eligibility.able

@@ -34,7 +34,7 @@ _REPUBLISHABLE: Final = frozenset({Kind.PUBLISH, Kind.CANCEL, Kind.MOVE})
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """Describes the log in whose directory it lies."""
+    """The topic and lost range of a quarantined log, stored in its directory."""
 
     #: Empty if unknown.
     topic: str

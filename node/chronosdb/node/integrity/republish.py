@@ -26,18 +26,18 @@ _REASONS_MAX: Final = 10
 
 @dataclass(slots=True)
 class Report:
-    """The outcome for one log."""
+    """The outcome of republishing one log."""
 
     published: int = 0
     duplicates: int = 0
     #: Cancels and reschedules that took effect on events the cluster still had.
     changed: int = 0
     rejected: int = 0
-    #: Of the first few rejections.
+    #: The reasons for the first few rejections.
     reasons: list[str] = field(default_factory=list)
 
     def reject(self, what: str, why: object) -> None:
-        """Count something that could not be repeated."""
+        """Count an event or change that could not be republished."""
         self.rejected += 1
         if len(self.reasons) < _REASONS_MAX:
             self.reasons.append(f"{what}: {why}")
@@ -62,7 +62,7 @@ class Republisher:
 
         Raises:
             ChronosError: the cluster is unavailable, or the topic does not exist.
-            DamagedRecord: the log is corrupt.
+            CorruptRecord: the log is corrupt.
         """
         self._read_changes()
         unmatched = set(self._changes)

@@ -97,7 +97,7 @@ class Watermarks:
                 self._free.append(cell.position)
 
     def retain(self, log_ids: Collection[bytes]) -> None:
-        """Erase the cells of all other logs."""
+        """Erase the cells of all logs except `log_ids`."""
         for log_id in sorted(self.log_ids.difference(log_ids)):
             self.release(log_id)
 
@@ -125,7 +125,10 @@ class LogWatermarks:
         self._epoch = file.cell(log_id, Mark.SYNCED_EPOCH)
 
     def is_ahead_of(self, last_epoch: int, end_lsn: int) -> bool:
-        """Tell whether a log has lost synced records. An old copy can be longer, by a tail cut since."""
+        """Return whether a log has lost synced records.
+
+        The epoch matters too: an old copy can be longer, by a tail that was truncated since.
+        """
         return end_lsn < self.synced.value or 0 < last_epoch < self._epoch.value
 
     def track(self, log: Log, last_epoch: int) -> None:
@@ -150,7 +153,7 @@ class LogWatermarks:
         self.committed.set(max(self.committed.value, self._high_watermark()))
 
     def lower(self, lsn: int) -> None:
-        """Withdraw, durably, every claim beyond `lsn`."""
+        """Lower the synced and committed watermarks to at most `lsn`, durably."""
         beyond = [cell for cell in (self.synced, self.committed) if cell.value > lsn]
         for cell in beyond:
             cell.set(lsn)

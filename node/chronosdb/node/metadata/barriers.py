@@ -1,4 +1,4 @@
-"""One round for all who wait: a costly step that many need, each after it asked."""
+"""Shares one run of an expensive operation among concurrent callers."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ class _Round:
 
 
 class Barriers:
-    """Runs `step` for everyone who calls `wait`; rounds do not overlap.
+    """Runs `step` for all callers of `wait`, one round at a time.
 
-    Whoever comes while one is under way waits for the next: that one began after it came.
+    A caller that arrives during a round waits for the next, so its step starts after its call.
     """
 
     def __init__(self, step: Callable[[], Awaitable[object]]) -> None:
@@ -29,10 +29,10 @@ class Barriers:
         self._running = trio.Lock()
 
     async def wait(self) -> None:
-        """Return when a step has succeeded that began after this call.
+        """Wait for the success of a step that started after this call.
 
         Raises:
-            ChronosError: it failed.
+            ChronosError: the step failed.
         """
         while True:
             mine = self._next
@@ -45,7 +45,7 @@ class Barriers:
                 return
             if mine.error is not None:
                 raise type(mine.error)(mine.error.message)
-            # Whoever ran it was cancelled: the next one runs another.
+            # The task that ran the round was cancelled; start another.
 
     async def _run(self, mine: _Round) -> None:
         try:

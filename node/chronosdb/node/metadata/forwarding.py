@@ -1,4 +1,4 @@
-"""The outcome of a command as the leader tells it to the node that forwarded the command (pure)."""
+"""Encodes the Raft leader's response to a forwarded command (pure)."""
 
 from __future__ import annotations
 
@@ -19,44 +19,44 @@ _REFUSED: Final = "refused"
 _UNKNOWN: Final = "unknown"
 
 
-class _Told(msgspec.Struct, frozen=True, array_like=True):
+class _Response(msgspec.Struct, frozen=True, array_like=True):
     #: A result's four fields, if there is one.
     result: tuple[str, str, bool, int] | None
-    #: Otherwise, why not, and what that means.
+    #: Otherwise, the kind of error and its message.
     meaning: str
     text: str
-    #: The leader had applied so much: whoever has, too, sees what the command did.
+    #: A node that has applied up to this index sees the command's effect.
     applied_index: int
 
 
-_DECODER = msgspec.msgpack.Decoder(_Told)
+_DECODER = msgspec.msgpack.Decoder(_Response)
 
 
 def pack(outcome: Outcome, applied_index: int) -> bytes:
-    """The answer's bytes."""
+    """Encode a command's outcome with the leader's applied index."""
     match outcome:
         case Result():
             fields = (outcome.status.value, outcome.detail, outcome.created, outcome.id)
-            told = _Told(fields, "", "", applied_index)
+            response = _Response(fields, "", "", applied_index)
         case NotLeadingError():
-            told = _Told(None, _NOT_LEADING, str(outcome), applied_index)
+            response = _Response(None, _NOT_LEADING, str(outcome), applied_index)
         case RefusedError():
-            told = _Told(None, _REFUSED, str(outcome), applied_index)
+            response = _Response(None, _REFUSED, str(outcome), applied_index)
         case _:
-            told = _Told(None, _UNKNOWN, str(outcome), applied_index)
-    return msgspec.msgpack.encode(told)
+            response = _Response(None, _UNKNOWN, str(outcome), applied_index)
+    return msgspec.msgpack.encode(response)
 
 
 def unpack(body: bytes) -> tuple[Outcome, int]:
-    """Inverse of `pack`; what cannot be read is an unknown outcome."""
+    """Decode the result of `pack`. An invalid response becomes an unknown outcome."""
     try:
-        told = _DECODER.decode(body)
-        if told.result is not None:
-            return Result.from_plain(told.result), told.applied_index
+        response = _DECODER.decode(body)
+        if response.result is not None:
+            return Result.from_plain(response.result), response.applied_index
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        return OutcomeUnknownError(f"the leader's answer cannot be read: {error}"), 0
-    if told.meaning == _NOT_LEADING:
-        return NotLeadingError(told.text), told.applied_index
-    if told.meaning == _REFUSED:
-        return RefusedError(told.text), told.applied_index
-    return OutcomeUnknownError(told.text), told.applied_index
+        return OutcomeUnknownError(f"cannot decode the Raft leader's response: {error}"), 0
+    if response.meaning == _NOT_LEADING:
+        return NotLeadingError(response.text), response.applied_index
+    if response.meaning == _REFUSED:
+        return RefusedError(response.text), response.applied_index
+    return OutcomeUnknownError(response.text), response.applied_index

@@ -1,7 +1,7 @@
-"""The node's side of the metadata replica: ticks it, submits commands, waits for their results.
+"""Drives the node's Raft replica: ticks it, submits commands and waits for their results.
 
-On any node of a cluster: a command goes to whoever leads, under one request id for all attempts, and
-is answered once this node's own view shows what it did.
+Any node accepts a command and forwards it to the Raft leader, with the same request id on every
+attempt. The call returns once the local view shows the command's effect.
 """
 
 from __future__ import annotations
@@ -54,21 +54,21 @@ from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 logger = logging.getLogger(__name__)
 
 #: A cluster of one has no heartbeats: ticks serve submissions, and an occasional compaction.
-_TICK_ALONE_S: Final = 60.0
+_TICK_STANDALONE_S: Final = 60.0
 _TICK_S: Final = 0.05
-#: After the loop stood still for so long, what came in meanwhile is read before anyone is judged.
+#: After an event loop stall of this length, pending messages are read before timeouts are checked.
 _STALL_S: Final = 0.2
 _CATCH_UP_PASSES: Final = 8
 _SUBMIT_TIMEOUT_S: Final = 10.0
-#: One attempt at a leader; then another, or the same again.
+#: Timeout of one request to the Raft leader.
 _ATTEMPT_S: Final = 3.0
 #: The longest wait for another node to apply a change.
 _PROPAGATE_S: Final = 1.0
 _RETRY_MIN_S: Final = 0.02
 _RETRY_MAX_S: Final = 0.3
-#: Requests from the oldest open one on; the metadata remembers answers to so many, for retries.
+#: The maximum span of open sequence numbers. The metadata keeps this many results for retries.
 _WINDOW: Final = Options().in_flight_max // 2
-#: Of a node's name in what its requests are known by.
+#: The length of the node name's prefix in the client id.
 _SHOWN_CHARS: Final = 64
 #: Free disk space below which clients may change nothing: the replica's own writes must not fail.
 _SPARE_BYTES: Final = 1024 * 1024
@@ -76,15 +76,16 @@ _SPARE_BYTES: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """What makes a node one of several."""
+    """The peer transport and bootstrap data of a clustered node."""
 
     bootstrap_record: BootstrapRecord
     peers: Peers
     calls: RpcEndpoint
-    #: Where peers connect.
+    #: The listeners for peer connections.
     listeners: Listeners
     options: Options | None = None
-    #: Others, and where they are: all that the charter knows may have been replaced while this one was away.
+    #: Configured peer addresses. All peers in the bootstrap record may have been replaced while
+    #: this node was down.
     named: Mapping[str, str] = field(default_factory=dict)
     #: Whether the nodes are the workers of one supervisor, which cannot be replaced singly.
     of_workers: bool = False
@@ -97,11 +98,11 @@ class RaftGuard(Protocol):
         """Examine a replica that was just opened."""
 
     def track_raft(self, replica: Replica) -> None:
-        """Record its progress after a tick."""
+        """Record the replica's progress after a tick."""
 
 
 class Metadata:
-    """Topics, groups and nodes, replicated; this node's view of them."""
+    """This node's access to the replicated metadata: topics, groups and nodes."""
 
     def __init__(
         self,
@@ -124,19 +125,19 @@ class Metadata:
         self._guard = guard
         if guard is not None:
             guard.check_raft(self._replica)
-        # A new name for each life: sequence numbers start again, and must not look like retries. The node's
-        # is for people, and may be longer than there is room.
+        # Unique per start, so that restarted sequence numbers do not look like retries. The node
+        # name is only for readability.
         self._client_id = f"{node_id[:_SHOWN_CHARS]}/{env.random.getrandbits(64):016x}"
         self._seq = 0
         self._wake = Signal()
-        #: Raised after each tick: the view may have changed, or the leader.
+        #: Set and replaced after each tick.
         self._ticked = trio.Event()
         self._stopped = False
         self._changed = trio.Event()
-        #: What `changed` was raised for last: the view, and who led.
+        #: The view and the leader when `changed` was last set.
         self._shown: tuple[ClusterView, str | None] = (self._replica.view, None)
         self._founding = False
-        #: The view that the peers were told of last.
+        #: The view from which the peer list was last updated.
         self._known: ClusterView | None = None
         self._barriers = Barriers(lambda: self.submit(Noop()))
         #: Sequence numbers of requests without an outcome, in order.
@@ -144,7 +145,7 @@ class Metadata:
         self._answered = trio.Event()
 
     def _remedy(self) -> str:
-        """Say what to do about corrupt metadata files."""
+        """Return advice for recovering from corrupt metadata files."""
         if self._cluster is None or self._cluster.of_workers or not self._members:
             return "restore the whole data directory from a backup"
         return (
@@ -163,8 +164,8 @@ class Metadata:
                 rng=env.random,
             )
         channel = RaftChannel(cluster.peers, self._deliver)
-        told = {**cluster.bootstrap_record.peers, **cluster.named}
-        first = {name: PeerInfo(address) for name, address in told.items()}
+        reported = {**cluster.bootstrap_record.peers, **cluster.named}
+        first = {name: PeerInfo(address) for name, address in reported.items()}
         self._members = first | read_peer_list(env.disk, f"{self._directory}/roster")
         cluster.peers.watch(self._peer_up, self._peer_down)
         cluster.calls.serve("submit", self._serve_submit)
@@ -184,22 +185,22 @@ class Metadata:
 
     @property
     def view(self) -> ClusterView:
-        """What is committed, as far as this node knows; immutable."""
+        """An immutable snapshot of the metadata that this node has applied."""
         return self._replica.view
 
     @property
     def changed(self) -> trio.Event:
-        """Raised once, when the view or the leader is another. Take it before looking at them."""
+        """An event set at the next change of view or leader. Get it before reading either."""
         return self._changed
 
     @property
     def leader(self) -> str | None:
-        """The node that leads the metadata, as far as this one knows."""
+        """The Raft leader known to this node, if any."""
         return self._replica.leader
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads the metadata, or believes so."""
+        """Whether this node believes that it is the Raft leader."""
         return self._replica.is_leader
 
     @property
@@ -209,35 +210,37 @@ class Metadata:
 
     @property
     def applied_index(self) -> int:
-        """Up to which entry of the metadata's log the view is complete."""
+        """The index of the last Raft entry applied to the view."""
         return self._replica.applied_index
 
     @property
     def term(self) -> int:
-        """The latest term of leaders that this node heard of."""
+        """The latest Raft term known to this node."""
         return self._replica.term
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Drive the replica until cancelled; started once this node knows what is committed.
+        """Drive the Raft replica until cancelled. Reports started once the view is current.
 
         Raises:
-            MetadataFailedError: the disk failed; nothing after that was answered.
-            Expelled: the cluster removed this node, or knows its name with another directory.
+            MetadataFailedError: the disk failed; no later request was acknowledged.
+            RemovedFromCluster: this node was removed, or its name belongs to another directory.
         """
         if self._cluster is None:
-            await self._drive(_TICK_ALONE_S, task_status)
+            await self._drive(_TICK_STANDALONE_S, task_status)
             return
-        self._tell_peers()
+        self._update_peers()
         async with trio.open_nursery() as nursery:
             await nursery.start(self._cluster.calls.run)
             await nursery.start(self._cluster.peers.run, self._cluster.listeners)
             nursery.start_soon(self._enroll, self._cluster.bootstrap_record)
-            meeting = PeerDiscovery(self._cluster.calls, lambda: self._members, self._meet)
-            nursery.start_soon(meeting.run, self._is_lost)
+            discovery = PeerDiscovery(
+                self._cluster.calls, lambda: self._members, self._add_discovered
+            )
+            nursery.start_soon(discovery.run, self._is_lost)
             await self._drive(_TICK_S, task_status)
 
     def _is_lost(self) -> bool:
-        """Whether it may not know who leads: one that has no vote goes on believing in the last leader."""
+        """Return whether contact with the leader is lost. A non-voter keeps naming the last one."""
         one = self._replica
         return one.leader is None or not (one.ready and one.has_leader_contact)
 
@@ -275,26 +278,26 @@ class Metadata:
             self._changed = trio.Event()
         if self._cluster is not None:
             if self._known is not self._replica.view:
-                self._tell_peers()
-            self._found()
+                self._update_peers()
+            self._commit_initial_voters()
             if self._cluster.peers.expelled is not None:
                 raise self._cluster.peers.expelled
 
     async def change(self, command: Command, *, as_leader: bool = False) -> Result:
-        """As `submit`, for what clients ask for: refused while the disk is full."""
+        """Submit a client's command like `submit`, but raise Overloaded if the disk is full."""
         if self._env.disk.free_bytes(self._directory) < _SPARE_BYTES:
-            raise Overloaded("no disk space for changes of topics and groups: free some")
+            raise Overloaded("no disk space to change topics or groups: free some space")
         return await self.submit(command, as_leader=as_leader)
 
     async def submit(self, command: Command, *, as_leader: bool = False) -> Result:
-        """Have `command` committed, by whichever node leads; `as_leader`: by this one or not at all.
+        """Commit `command` through the Raft leader. With `as_leader`, never forward it.
 
         Raises:
-            ChronosError: it was refused, or its outcome is not known in time.
+            ChronosError: the command was rejected, or its outcome was not known in time.
         """
         require_level(self.view, required_level(command), type(command).__name__)
         with trio.move_on_after(_SUBMIT_TIMEOUT_S):
-            await self._turn()
+            await self._wait_for_window()
             request = self._request(command)
             self._unanswered[request.seq] = None
             try:
@@ -303,12 +306,15 @@ class Metadata:
                 del self._unanswered[request.seq]
                 self._answered.set()
                 self._answered = trio.Event()
-        raise Timeout(f"the metadata did not answer within {_SUBMIT_TIMEOUT_S} s")
+        raise Timeout(
+            f"the metadata request timed out after {_SUBMIT_TIMEOUT_S} s: check that a majority of"
+            " the nodes is running"
+        )
 
     async def read(self) -> ClusterView:
-        """A view that shows everything committed before this was called, on any node.
+        """Return a view with everything committed before this call (a linearizable read).
 
-        Readers share the log entry that this costs.
+        Concurrent readers share one Raft entry.
 
         Raises:
             ChronosError: no leader was reached in time.
@@ -331,10 +337,10 @@ class Metadata:
                 nursery.start_soon(wait_for, node)
 
     async def change_voters(self, *, add: str = "", remove: str = "") -> Result:
-        """Give a node a vote, once it is level, or take one. A leader must be relieved first.
+        """Add a caught-up node to the Raft voters, or remove a voter other than the leader.
 
         Raises:
-            ChronosError: it is not possible now; the message says why.
+            ChronosError: the change is not possible now; the message says why.
         """
         view = await self.read()
         voters = tuple(sorted({*view.voters, add} - {remove, ""}))
@@ -343,10 +349,10 @@ class Metadata:
         return await self.submit(ChangeVoters(voters, view.voters_base))
 
     async def transfer(self, to: str) -> None:
-        """Have another voter lead the metadata; returns when this node sees it lead.
+        """Transfer the Raft leadership to voter `to`, and wait until this node sees it lead.
 
         Raises:
-            ChronosError: it did not come to that.
+            Timeout: the transfer did not complete.
         """
         with trio.move_on_after(_SUBMIT_TIMEOUT_S):
             while self._replica.leader != to:
@@ -355,7 +361,7 @@ class Metadata:
                     while self._replica.leader != to:
                         await self._ticked.wait()
             return
-        raise Timeout(f"{to} does not lead; it must be a voter that is connected and level")
+        raise Timeout(f"cannot make {to} the Raft leader: it must be a connected, caught-up voter")
 
     async def _ask_to_transfer(self, to: str) -> None:
         leader = self._replica.leader
@@ -366,11 +372,11 @@ class Metadata:
                 try:
                     await self._cluster.calls.request(leader, "transfer", to.encode())
                 except RpcFailed as error:
-                    logger.debug("transfer: %s", error)
+                    logger.debug("Raft leadership transfer failed: %s", error)
         await trio.sleep(_RETRY_MIN_S)
 
-    async def _turn(self) -> None:
-        """Wait while a request is open that is so old that its answer might be forgotten."""
+    async def _wait_for_window(self) -> None:
+        """Wait until a new request cannot evict the stored result of the oldest open one."""
         while self._unanswered and self._seq - next(iter(self._unanswered)) >= _WINDOW:
             await self._answered.wait()
 
@@ -379,9 +385,9 @@ class Metadata:
         return Request(self._client_id, self._seq, self._env.clock.now_ms(), command)
 
     async def _outcome_of(self, request: Request, *, as_leader: bool) -> Outcome:
-        """Ask until there is an outcome for sure. A cluster of one need not be asked twice."""
+        """Retry a request until its outcome is certain. A standalone node tries only once."""
         pause_s = _RETRY_MIN_S
-        # Of an attempt that may yet be applied: a later one that is refused does not take it back.
+        # An attempt with an unknown outcome may still apply, even if a later one is rejected.
         unknown: OutcomeUnknownError | None = None
         while self._replica.is_leader or not as_leader:
             outcome = await self._attempt(request)
@@ -392,25 +398,25 @@ class Metadata:
                 return outcome
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, _RETRY_MAX_S)
-        return unknown or NotLeadingError("this node leads the metadata no more")
+        return unknown or NotLeadingError("this node is no longer the Raft leader")
 
     async def _attempt(self, request: Request) -> Outcome:
         leader = self._replica.leader
         if self._cluster is None or self._replica.is_leader:
             return await self._submit_here(request)
         if leader is None:
-            return NotLeadingError("no leader is known")
+            return NotLeadingError("no Raft leader is known")
         with trio.move_on_after(_ATTEMPT_S):
             try:
-                answer = await self._cluster.calls.request(leader, "submit", encode(request))
+                response = await self._cluster.calls.request(leader, "submit", encode(request))
             except RpcFailed as error:
                 return OutcomeUnknownError(str(error))
-            outcome, applied_index = forwarding.unpack(answer)
+            outcome, applied_index = forwarding.unpack(response)
             if isinstance(outcome, Result):
                 while self._replica.applied_index < applied_index:
                     await self._ticked.wait()
             return outcome
-        return OutcomeUnknownError(f"leader {leader} did not answer within {_ATTEMPT_S} s")
+        return OutcomeUnknownError(f"Raft leader {leader} did not respond within {_ATTEMPT_S} s")
 
     async def _submit_here(self, request: Request) -> Outcome:
         if self._stopped:
@@ -421,7 +427,7 @@ class Metadata:
         return await reply.get()
 
     async def _serve_submit(self, _peer: str, body: bytes) -> bytes:
-        """A follower forwards a command: take it in under our own time."""
+        """Submit a command that a follower forwarded, with this node's timestamp."""
         try:
             request = replace(decode(body), ts_ms=self._env.clock.now_ms())
         except RaftError as error:
@@ -431,12 +437,12 @@ class Metadata:
 
     async def _serve_transfer(self, _peer: str, body: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
-        if self._stopped:  # and leads no more; who asked will see
+        if self._stopped:  # the caller will see the leader change
             return b""
         try:
             self._replica.transfer(body.decode(errors="replace"))
         except RefusedError as error:
-            logger.info("leadership stays here: %s", error)
+            logger.info("cannot transfer the Raft leadership: %s", error)
         self._wake.set()
         return b""
 
@@ -446,8 +452,8 @@ class Metadata:
                 await self._ticked.wait()
         return b""
 
-    def _found(self) -> None:
-        """The first leader writes down who the voters are: nodes that join later need to know."""
+    def _commit_initial_voters(self) -> None:
+        """Commit the initial voters as the first leader, for nodes that join later."""
         replica = self._replica
         if self._founding or replica.view.voters or not (replica.is_leader and replica.ready):
             return
@@ -459,7 +465,7 @@ class Metadata:
         replica.submit(self._request(ChangeVoters(replica.voters, 0)), founded)
 
     async def _enroll(self, bootstrap_record: BootstrapRecord) -> None:
-        """Say where this node is, and which directory it has, until the cluster has heard it."""
+        """Commit this node's peer address and directory id, retrying until it succeeds."""
         while True:
             try:
                 await self.submit(
@@ -468,22 +474,22 @@ class Metadata:
             except Conflict as error:
                 raise RemovedFromCluster(str(error)) from None
             except ChronosError as error:
-                logger.info("not enrolled yet: %s", error)
+                logger.info("cannot enroll in the cluster, will retry: %s", error)
             else:
                 return
 
-    def _meet(self, told: Mapping[str, PeerInfo]) -> None:
-        """Another node knows these: what this one knows itself goes first."""
-        new = {name: one for name, one in told.items() if name not in self._members}
+    def _add_discovered(self, reported: Mapping[str, PeerInfo]) -> None:
+        """Add the peers that another node reported, without overwriting known ones."""
+        new = {name: one for name, one in reported.items() if name not in self._members}
         new.pop(self._node_id, None)
         if new:
-            logger.info("heard of other nodes: %s", ", ".join(sorted(new)))
-            self._tell_peers(new)
+            logger.info("heard of other nodes: %s", "discovered nodes: %s".join(sorted(new)))
+            self._update_peers(new)
 
-    def _tell_peers(self, told: Mapping[str, PeerInfo] | None = None) -> None:
+    def _update_peers(self, reported: Mapping[str, PeerInfo] | None = None) -> None:
         assert self._cluster is not None
         self._known = view = self._replica.view
-        members = peers_of({**self._members, **(told or {})}, view.nodes)
+        members = peers_of({**self._members, **(reported or {})}, view.nodes)
         me = members.pop(self._node_id, None)
         if me is not None and me.removed:
             raise RemovedFromCluster(f"node {self._node_id} was removed from the cluster for good")

@@ -17,7 +17,7 @@ _DECODER: msgspec.msgpack.Decoder[dict[str, Any]] = msgspec.msgpack.Decoder(dict
 
 
 class RaftChannel(Transport):
-    """Implements `chronosdb.raft.Transport`; `deliver` gets what comes in."""
+    """The Raft transport over peer connections. Incoming messages go to `deliver`."""
 
     def __init__(self, peers: Peers, deliver: Callable[[str, Message], None]) -> None:
         self._peers = peers
@@ -36,4 +36,4 @@ class RaftChannel(Transport):
         try:
             self._deliver(peer, _DECODER.decode(body))
         except (*UNREADABLE, BadMessageError) as error:
-            raise BadFrame(f"no Raft message: {error}") from None
+            raise BadFrame(f"invalid Raft message: {error}") from None

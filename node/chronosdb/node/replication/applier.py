@@ -1,7 +1,7 @@
-"""Applying what is committed: the state of a copy follows its log, but never ahead of the high watermark.
+"""Applies committed records to a replica's state, never beyond the high watermark.
 
-The state changes on the event loop only, some records at a time; records that are not in memory any
-more are read by a thread.
+The state changes only on the event loop, in small batches. A thread reads records that are no
+longer cached.
 """
 
 from __future__ import annotations
@@ -16,45 +16,45 @@ from chronosdb.node.partition.opening import OpenReplica
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import Log, Record
 
-#: Between two breaths.
+#: Limits of one batch, after which the task yields.
 _STEP_RECORDS: Final = 32
 _STEP_BYTES: Final = 256 * 1024
-#: Written and not yet committed, kept so that it need not be read again.
+#: Size of the cache of records that are written but not yet applied.
 _KEPT_BYTES: Final = 8 * 1024 * 1024
 
 
 class Applier:
-    """Of one copy."""
+    """Applies one replica's log to its state."""
 
-    def __init__(self, threads: Threads, copy: OpenReplica) -> None:
+    def __init__(self, threads: Threads, opened: OpenReplica) -> None:
         self._threads = threads
-        self._log = copy.log
-        self._state = copy.state
-        #: Invariant: neighbours, the last of them at the end of the log.
+        self._log = opened.log
+        self._state = opened.state
+        #: Invariant: the records are consecutive, and the last one ends the log.
         self._recent: deque[Record] = deque()
         self._nbytes = 0
 
     def written(self, records: Sequence[Record]) -> None:
-        """These were just added to the log."""
+        """Cache records that were just appended to the log."""
         self._recent.extend(records)
         self._nbytes += sum(record.nbytes for record in records)
         while self._nbytes > _KEPT_BYTES:
             self._nbytes -= self._recent.popleft().nbytes
 
     def forget(self) -> None:
-        """The end of the log was taken back."""
+        """Clear the cache after the log was truncated."""
         self._recent.clear()
         self._nbytes = 0
 
     async def apply_up_to(
         self, lsn: int, pause: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     ) -> None:
-        """Apply all records below `lsn`, where a record ends; all of them are committed.
+        """Apply all records below `lsn`, which must be a committed record boundary.
 
-        `pause` is awaited after every few records.
+        `pause` is awaited after each batch.
 
         Raises:
-            DamagedRecord: one of them cannot be read.
+            CorruptRecord: a record cannot be read.
         """
         state = self._state
         while state.applied_lsn < lsn:
@@ -68,7 +68,7 @@ class Applier:
         while self._recent and self._recent[0].lsn < applied:
             self._nbytes -= self._recent.popleft().nbytes
         if not self._recent or self._recent[0].lsn > applied:
-            return await self._threads.run(_some, self._log, applied, lsn)
+            return await self._threads.run(_read_batch, self._log, applied, lsn)
         records: list[Record] = []
         nbytes = 0
         while self._recent and len(records) < _STEP_RECORDS and nbytes < _STEP_BYTES:
@@ -80,8 +80,7 @@ class Applier:
         return records
 
 
-def _some(log: Log, start_lsn: int, stop_lsn: int) -> list[Record]:
-    """The first records of a range."""
+def _read_batch(log: Log, start_lsn: int, stop_lsn: int) -> list[Record]:
     records: list[Record] = []
     nbytes = 0
     for record in log.scan(start_lsn, stop_lsn):

@@ -1,4 +1,4 @@
-"""Who holds a partition, as the metadata say it; and what replication wants of the rest of the node."""
+"""A partition's replica assignment, and the interfaces that replication needs from the node."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ from chronosdb.node.partition.partition_id import PartitionId
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """One partition, at one moment."""
+    """A snapshot of one partition's leader and replicas in the metadata."""
 
-    #: Empty: nobody leads it now.
+    #: Empty if the partition has no leader.
     leader: str
     epoch: int
-    #: Who holds it, the preferred leader first.
+    #: The preferred leader comes first.
     replicas: tuple[str, ...]
-    #: Of them, who counts for what is committed.
+    #: The in-sync replicas, which count towards a commit.
     isr: tuple[str, ...]
-    #: Tells one state of it from the next: the precondition of a change.
+    #: Rises with each change; used for compare-and-set.
     version: int
-    #: Replicas that are about to be taken away: they are to leave the ISR.
+    #: Replicas that are being reassigned away and must leave the ISR.
     leaving: tuple[str, ...] = ()
-    #: The ISR may not become smaller than this. It may be smaller, while copies are being made: then
-    #: publishing goes on with those that there are.
+    #: The ISR never shrinks below this size. It can be smaller while new replicas catch up, and
+    #: publishing continues meanwhile.
     min_insync: int = 1
 
 
-#: (partition, what is to be changed, its next ISR) → the partition as it is in the metadata afterwards:
-#: if it has the version that was to be changed, the change was refused for good. None: nobody knows.
+#: (partition, current assignment, new ISR) → the resulting assignment. An unchanged version means
+#: that the proposal was rejected for good. None means that the outcome is unknown.
 Propose: TypeAlias = Callable[
     [PartitionId, Assignment, tuple[str, ...]], Awaitable[Assignment | None]
 ]
 
 
 class LeaseView(Protocol):
-    """Whether this node may lead at all, now: while the controller hears it."""
+    """The node lease, which allows this node to lead while the controller gets its heartbeats."""
 
     @property
     def held(self) -> bool:
-        """Whether it may."""
+        """Whether the node holds its lease now."""
         ...
 
     def watch(self, on_change: Callable[[bool], None]) -> None:
-        """Call this whenever that has changed."""
+        """Register a callback for changes of `held`."""
         ...
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
-        """This node cannot lead the partition under this `epoch` any more: it is promised to a newer one."""
+        """Request an election, because this node can no longer lead a partition in `epoch`."""
         ...

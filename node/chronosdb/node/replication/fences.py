@@ -1,10 +1,10 @@
-"""What this node has promised about its copies, and must not forget: one small file, replaced whole.
+"""The fences file: durable facts about this node's replicas, replaced atomically.
 
-*Epochs*: below which epoch it takes nothing any more, partition by partition. A promise is on disk before
-anyone is told of it; what a quorum was promised cannot be overtaken, for an old leader finds nobody to
-commit with. *Parts*: which copies lack something that was committed, and must not be asked who leads. *Held*:
-which copies there are, so that one that was lost is not taken for one that never was.
-*Unverified*: which replicas may have been rolled back, and have not caught up since.
+A replica rejects leaders below its *fencing epoch*. The epoch is persisted before it is confirmed,
+so an old leader cannot commit once enough replicas are fenced.
+
+The file also lists the replicas that are *incomplete* (lack committed records), *unverified* (may
+have been rolled back) and *held*, which distinguishes a lost replica from a new one.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ class _File(msgspec.Struct, frozen=True):
     format: int
     #: By directory name of the partition.
     epochs: Mapping[str, int]
+    #: The incomplete replicas.
     parts: frozenset[str]
-    #: Missing in older files: each copy is noted when it is opened.
+    #: Missing in older files; each replica is added when it is opened.
     held: frozenset[str] = frozenset()
     unverified: frozenset[str] = frozenset()
     #: The topic name of each held replica.
@@ -37,17 +38,17 @@ _DECODER: Final = msgspec.json.Decoder(_File)
 
 
 class Fences:
-    """One node's promises. What changes them blocks, one call at a time."""
+    """One node's fences file. Writes block, and callers must serialize them."""
 
     def __init__(self, disk: Disk, path: str) -> None:
-        """Read what was promised.
+        """Load the fences file, if it exists.
 
         Raises:
             ConfigError: the file cannot be read.
         """
         self._disk = disk
         self._path = path
-        #: Invariant: it is on disk.
+        #: Invariant: equal to the content on disk.
         self._file = _read(disk, path)
 
     @property
@@ -67,26 +68,26 @@ class Fences:
         return Trust.UNVERIFIED if name in self._file.unverified else Trust.WITNESS
 
     def epoch(self, name: str) -> int:
-        """What the partition was last promised to; 0: nothing."""
+        """Return a replica's fencing epoch, or 0 if it was never fenced."""
         return self._file.epochs.get(name, 0)
 
     def is_incomplete(self, name: str) -> bool:
-        """Whether the copy lacks something that it once had, or should have."""
+        """Return whether a replica is known to lack committed records."""
         return name in self._file.parts
 
     def was_held(self, name: str) -> bool:
-        """Whether there was a copy once, which may have acknowledged something."""
+        """Return whether this node has held a replica, and so may have acknowledged records."""
         return name in self._file.held
 
     def hold(self, topics: Mapping[str, str]) -> None:
-        """Note that there are these copies from now on. Durable on return; raises DiskFull."""
+        """Record replicas as held, with their topic names. Durable on return; raises DiskFull."""
         self._write(held=self._file.held.union(topics), topics={**self.topics, **topics})
 
     def persist_epochs(self, wants: Mapping[str, int]) -> None:
-        """Refuse everything below these epochs, for ever. Durable on return.
+        """Raise the fencing epochs of replicas. Durable on return.
 
         Raises:
-            DiskFull: nothing was promised.
+            DiskFull: no epoch was raised.
         """
         raised = {name: epoch for name, epoch in wants.items() if epoch > self.epoch(name)}
         if raised:
@@ -107,7 +108,7 @@ class Fences:
         self._write(parts=self._file.parts - {name}, unverified=self._file.unverified - {name})
 
     def forget(self, name: str) -> None:
-        """The partition is not held here any more. Raises DiskFull: it is not forgotten."""
+        """Remove the entries of a replica that this node no longer holds. Raises DiskFull."""
         file = self._file
         if name in file.epochs or self.trust(name) is not Trust.WITNESS or self.was_held(name):
             self._write(

@@ -1,8 +1,8 @@
-"""A copy that follows: takes what the leader sends, has it on disk, and applies what is committed.
+"""The follower role: stores the leader's records and applies the committed ones.
 
-The leader of a newer epoch begins with it: they find out up to where their logs agree, and the first
-append after that takes back whatever else this one has. A beginning has a number, its *session*, so that
-an append that was on its way since before can do nothing. One step at a time: who acts holds a lock.
+A leader starts with a `begin` request to find the common prefix of the two logs. Its first append
+truncates the follower's log to that prefix. Each `begin` opens a new *session*, so delayed appends
+from an earlier one are rejected. The replica's lock serializes all changes to the log.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from chronosdb.wal import BadCopy, CorruptRecord, DiskFull, Log, LogCorrupt, Poi
 logger = logging.getLogger(__name__)
 
 _SESSION_BITS: Final = 62
-#: Before what was damaged is read again.
-_DAMAGE_PAUSE_S: Final = 1.0
+#: Delay before a corrupt record is read again.
+_CORRUPTION_RETRY_S: Final = 1.0
 
 
 class CommittedLost(Exception):
-    """The leader lacks what this copy knows to be committed."""
+    """The leader lacks records that this replica knows to be committed."""
 
     def __init__(self, message: str, lsn: int) -> None:
         super().__init__(message)
@@ -49,12 +49,12 @@ class CommittedLost(Exception):
 
 
 class Follower:
-    """One copy, while another node leads, or nobody does."""
+    """The role of a replica while it is not the leader."""
 
     def __init__(
         self,
         plan: OpenPartition,
-        copy: OpenReplica,
+        opened: OpenReplica,
         *,
         name: str,
         lock: trio.Lock,
@@ -64,46 +64,46 @@ class Follower:
         self._watermarks = watermarks
         self._plan = plan
         self._env = plan.env
-        self._copy = copy
+        self._opened = opened
         self._name = name
-        self._applier = Applier(self._env.threads, copy)
+        self._applier = Applier(self._env.threads, opened)
         self._checkpointer = Checkpointer(
             self._env,
-            copy.state,
+            opened.state,
             nbytes=plan.options.checkpoint_bytes,
             interval_ms=plan.options.checkpoint_interval_ms,
-            has_space=copy.log.has_space,
+            has_space=opened.log.has_space,
             timings=plan.counters.disk.checkpoint_s,
             name=name,
         )
-        self._indexer = Indexer(self._env.threads, copy.state.index, plan.reads.indexers, name)
+        self._indexer = Indexer(self._env.threads, opened.state.index, plan.reads.indexers, name)
         self._checkpointer.before = self._tidy
-        #: Held by who changes the log.
+        #: Guards changes to the log.
         self._lock = lock
-        #: The number of the last beginning; 0: no append is taken.
+        #: The current session id; 0 rejects all appends.
         self._session = 0
         #: Pieces of a record that is too large for one append.
         self._pieces: list[bytes] = []
-        #: Whether the end of the log is known to be the leader's too.
+        #: Whether this log is known to be a prefix of the leader's.
         self._agreed = False
         #: Invariant: never falls; everything below it is committed, and in this log.
         self.high_watermark = high_watermark
-        #: What the leader has let go, and may go here, too, is below this.
+        #: Segments below this LSN may be deleted, because the leader has deleted them.
         self._leader_start_lsn = 0
-        self._news = Signal()
-        self._news.set()
+        self._wake = Signal()
+        self._wake.set()
         #: `periodic` only: records were written, and not synced.
         self._unsynced = Signal()
-        #: Where the log is to begin anew, with nothing in it.
+        #: Set when the log must be emptied and restarted at this point.
         self.reset_at: Point | None = None
-        #: Whether it has had all that was committed at some time since it was opened.
-        self.is_whole = False
+        #: Whether the replica has caught up at least once since it was opened.
+        self.has_caught_up = False
 
     async def run(self) -> None:
-        """Apply what is committed and save the views, until cancelled.
+        """Apply committed records and write checkpoints, until cancelled.
 
         Raises:
-            DamagedRecord: in a group; a checkpoint was not finished, so this state can have no other.
+            CorruptRecord: (in an exception group) a checkpoint failed midway; reopen the replica.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._checkpointer.run)
@@ -114,25 +114,25 @@ class Follower:
                 try:
                     await self._apply()
                 except CorruptRecord as error:
-                    # Whoever looks after damage has it mended; then it can be read.
-                    logger.warning("%s: it waits until this is mended: %s", self._name, error)
-                await trio.sleep(_DAMAGE_PAUSE_S)
-                self._news.set()
+                    # The replica manager repairs the record in the background.
+                    logger.warning("%s: applying is paused until a repair: %s", self._name, error)
+                await trio.sleep(_CORRUPTION_RETRY_S)
+                self._wake.set()
 
     async def _sync_late(self) -> None:
-        """Have on disk what came an interval ago, also if nothing comes behind it."""
+        """Sync appended records after the fsync interval, even if no more arrive."""
         self._unsynced.set()
         while True:
             await self._unsynced.wait()
             await trio.sleep(self._plan.options.fsync_interval_ms / 1000)
             async with self._lock:
-                await self._env.threads.run(self._copy.log.sync)
+                await self._env.threads.run(self._opened.log.sync)
 
     async def _apply(self) -> None:
-        """Raises DamagedRecord: what is committed cannot be read."""
+        """Apply records as they are committed. Raises CorruptRecord."""
         while True:
-            await self._news.wait()
-            # What is under way may be finished: what is cancelled here begins elsewhere.
+            await self._wake.wait()
+            # Safe to cancel: the next role resumes at the applied LSN.
             await self._applier.apply_up_to(self.high_watermark, self._keep_pace)
             self._checkpointer.changed()
             await self._drop_segments()
@@ -144,98 +144,100 @@ class Follower:
         await trio.lowlevel.checkpoint()
 
     def is_over(self, damage: LogCorrupt | CorruptRecord) -> bool:
-        """Whether the leader has let go what is damaged: nobody can mend it, and it goes here, too."""
+        """Return whether the leader has deleted a corrupt record, which then needs no repair."""
         return first_corrupt_lsn(damage) < self._leader_start_lsn
 
     async def save(self) -> None:
-        """Save the views."""
-        if self._copy.log.has_space():
+        """Write a checkpoint, if the disk has space."""
+        if self._opened.log.has_space():
             with suppress(CorruptRecord):  # the next start finds it, too
                 await self._checkpointer.save()
 
     def begin(self, epoch: int) -> BeginResult:
-        """A leader of `epoch`, the newest there is, begins; the caller holds the lock."""
-        log = self._copy.log
-        # Never again the number of an earlier one, also not of one before a restart.
+        """Open a session with the newest leader. The caller holds the lock."""
+        log = self._opened.log
+        # Random, so that ids do not repeat after a restart.
         self._session = self._env.random.getrandbits(_SESSION_BITS) + 1
         self._pieces.clear()
         self._agreed = False
         epoch_starts = [
-            (reign.epoch, reign.lsn) for reign in self._copy.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
+            (entry.epoch, entry.lsn)
+            for entry in self._opened.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
         ]
-        known = self._copy.epochs.fingerprints
+        known = self._opened.epochs.fingerprints
         fingerprints = {number: known[number] for number, _ in epoch_starts if number in known}
         return BeginResult(
             Status.OK, epoch, self._session, log.start_lsn, log.end_lsn, epoch_starts, fingerprints
         )
 
     def end_session(self) -> None:
-        """Take no append before another beginning."""
+        """Reject appends until the next `begin`."""
         self._session = 0
 
     async def append(self, item: AppendItem) -> AppendResult:
-        """Records, or news; the caller holds the lock, and has looked at the epoch.
+        """Handle an append. The caller holds the lock and has checked the epoch.
 
         Raises:
-            CommittedLost: the leader would take back what is committed.
+            CommittedLost: the append would discard committed records.
             LogFailed: the disk failed.
         """
         if item.session != self._session:
             return AppendResult(Status.AGAIN, item.epoch)
-        log = self._copy.log
+        log = self._opened.log
         try:
             status = await self._follow(item)
         except DiskFull:
             status = Status.FULL
         except (BadCopy, CorruptRecord) as error:
-            status = self._misfit(str(error))
+            status = self._reject(str(error))
         if status is Status.FULL:
-            # What the leader has let go makes room, though what it stored again may not be here yet.
+            # Free space by following the leader's retention, even though the live state that it
+            # rewrote may not have arrived yet.
             self._leader_start_lsn = item.start_lsn
-            self._news.set()
+            self._wake.set()
         return AppendResult(status, item.epoch, log.end_lsn)
 
     async def _follow(self, item: AppendItem) -> Status:
-        log = self._copy.log
+        log = self._opened.log
         if not self._agreed:
             self._check_committed(item)
             if item.reset is not None:
-                return self._begin_anew(item.reset)
+                return self._reset_log(item.reset)
             await self._cut(item)
             self._agreed = True
         if item.lsn != log.end_lsn:
-            return self._misfit(f"they begin at lsn {item.lsn}, not {log.end_lsn}")
+            return self._reject(f"they begin at lsn {item.lsn}, not {log.end_lsn}")
         if not await self._take(item):
             return Status.FULL
         self._learn(item)
         return Status.OK
 
-    def _begin_anew(self, plain: PlainPoint) -> Status:
-        """The leader has lost what this log would need next: one that begins where the leader's does."""
+    def _reset_log(self, plain: PlainPoint) -> Status:
+        """Request a log reset, because the leader has deleted the records needed next."""
         self.end_session()
         self.reset_at = Point(plain.lsn, plain.offset, plain.position, plain.ts_ms)
         return Status.AGAIN
 
-    def _misfit(self, why: str) -> Status:
-        logger.warning("%s: records from its leader do not fit here: %s", self._name, why)
+    def _reject(self, why: str) -> Status:
+        logger.warning("%s: rejected records from the leader: %s", self._name, why)
         self.end_session()
         return Status.AGAIN
 
     def _check_committed(self, item: AppendItem) -> None:
-        """That the leader has what is committed."""
+        """Raise CommittedLost if the leader lacks committed records of this log."""
         committed_lsn = max(self.high_watermark, self._watermarks.committed.value)
         shared_lsn = item.lsn if item.forked_lsn is None else min(item.lsn, item.forked_lsn)
         if shared_lsn < committed_lsn:
             raise CommittedLost(
-                f"{self._name}: the leader of epoch {item.epoch} shares this copy's log only up to"
-                f" lsn {shared_lsn}, but everything up to {committed_lsn} was committed: a node was"
-                " rolled back, an election was unclean, or power cuts met fsync = periodic",
+                f"{self._name}: the log diverges from the leader of epoch {item.epoch} at lsn"
+                f" {shared_lsn}, but everything up to {committed_lsn} was committed: a node was"
+                " rolled back, an election was unclean, or power failed with fsync = periodic",
                 shared_lsn,
             )
 
     async def _cut(self, item: AppendItem) -> None:
-        """Take back what the leader does not have."""
-        log = self._copy.log
+        """Remove the records that the leader lacks, after saving a copy of them."""
+        log = self._opened.log
         if item.lsn < log.end_lsn:
             saved = await self._env.threads.run(save_tail, self._plan, log, item.lsn)
             if saved is not None:
@@ -244,18 +246,18 @@ class Follower:
                 )
             await self._env.threads.run(self._watermarks.lower, item.lsn)
             logger.info(
-                "%s: cut back from lsn %d to %d, where it left the log of epoch %d",
+                "%s: truncating the log from lsn %d to %d to match the leader of epoch %d",
                 self._name,
                 log.end_lsn,
                 item.lsn,
                 item.epoch,
             )
             await self._env.threads.run(log.truncate, item.lsn)
-            self._copy.epochs.truncate(item.lsn)
+            self._opened.epochs.truncate(item.lsn)
             self._applier.forget()
 
     async def _take(self, item: AppendItem) -> bool:
-        """Write the records and sync them; False if there was not space for all."""
+        """Write and sync the records. Return False if the disk lacks space for some."""
         self._pieces.append(item.raw)
         if not item.whole:
             return True
@@ -264,41 +266,42 @@ class Follower:
         if not raw:
             return True
         sync = self._plan.options.fsync != "periodic"
-        records = await self._env.threads.run(_write, self._copy.log, raw, sync)
+        records = await self._env.threads.run(_write, self._opened.log, raw, sync)
         if not sync:
             self._unsynced.set()
         for record in records:
-            self._copy.epochs.note_record(record)
+            self._opened.epochs.note_record(record)
         self._applier.written(records)
         return bool(records) and records[-1].next_lsn == item.lsn + len(raw)
 
     def _learn(self, item: AppendItem) -> None:
-        """What of this log is committed."""
-        committed = min(item.high_watermark, self._copy.log.end_lsn)
+        """Adopt the leader's high watermark and log start."""
+        committed = min(item.high_watermark, self._opened.log.end_lsn)
         if self._has_all(item):
-            self.is_whole = True
+            self.has_caught_up = True
             if item.start_lsn > self._leader_start_lsn:
-                self._news.set()
-            # Not before: what is alive there was stored again behind all that was deleted.
+                self._wake.set()
+            # Only after catching up: the live state of deleted segments is rewritten later in the
+            # log.
             self._leader_start_lsn = item.start_lsn
         if committed > self.high_watermark:
             self.high_watermark = committed
-            self._news.set()
+            self._wake.set()
 
     def _has_all(self, item: AppendItem) -> bool:
-        """Whether everything that was ever committed is in this log.
+        """Return whether this log holds every committed record.
 
-        A leader knows how much that is only once a record of its own epoch is committed: after a
-        restart it begins with what its last checkpoint says.
+        The leader's high watermark is reliable only once a record of its own epoch is committed:
+        after a restart it starts at the last checkpoint.
         """
-        epoch_starts = self._copy.epochs.epoch_starts
+        epoch_starts = self._opened.epochs.epoch_starts
         if not epoch_starts or epoch_starts[-1].epoch != item.epoch:
             return False
-        return epoch_starts[-1].lsn < item.high_watermark <= self._copy.log.end_lsn
+        return epoch_starts[-1].lsn < item.high_watermark <= self._opened.log.end_lsn
 
     async def _drop_segments(self) -> None:
-        """Let go what the leader has let go, and no checkpoint needs."""
-        log, state = self._copy.log, self._copy.state
+        """Delete the segments that the leader has deleted and that a checkpoint covers."""
+        log, state = self._opened.log, self._opened.state
         if state.saved_lsn < self._leader_start_lsn <= state.applied_lsn:
             await self.save()  # An idle partition does not come here after its next checkpoint.
         limit_lsn = min(self._leader_start_lsn, state.saved_lsn)
@@ -307,10 +310,10 @@ class Follower:
             return
         lsn = ends[-1]
         reached = state.dedup_expired_lsn
-        if reached < lsn and log.has_space():  # nothing else tells the ids of what is deleted
+        if reached < lsn and log.has_space():  # dedup expiry reads the ids from these segments
             await self.save()
             if reached < state.dedup_expired_lsn < lsn:
-                self._news.set()
+                self._wake.set()
                 return
         gone = await self._env.threads.run(find_obsolete_entries, log, lsn)
         async with self._checkpointer.saving, self._lock:
@@ -321,20 +324,20 @@ class Follower:
         state.index.on_change()
         state.timers.cancelled.discard_all(gone.cancels)
         start = log.segments()[0].start
-        self._copy.epochs.begin_at(start.lsn)
+        self._opened.epochs.begin_at(start.lsn)
         state.first_position = max(state.first_position, start.position)
 
     def _tidy(self) -> None:
-        """What a leader does all the time."""
-        state = self._copy.state
+        """Sweep the timers and advance the dedup window, which a leader does continuously."""
+        state = self._opened.state
         state.timers.sweep(self._env.clock.now_ms())
         state.slide_window(state.applied_ms, self._plan.options.dedup_window_ms)
 
 
 def _drop(log: Log, carried: CarryIndex, gone: ObsoleteEntries, lsn: int) -> None:
-    log.sync()  # first what says again what was alive there
+    log.sync()  # the rewritten live state must be durable first
     log.drop_before(lsn)
-    if log.has_space():  # rows that stay mean nothing
+    if log.has_space():  # leftover rows are harmless
         carried.forget(gone.carries)
 
 
@@ -346,5 +349,5 @@ def _write(log: Log, raw: bytes, sync: bool) -> list[Record]:
 
 
 def first_corrupt_lsn(damage: LogCorrupt | CorruptRecord) -> int:
-    """The LSN of the first record that is missing."""
+    """Return the LSN of the first corrupt record."""
     return damage.recovery.end_lsn if isinstance(damage, LogCorrupt) else damage.lsn

@@ -1,7 +1,7 @@
-"""What one follower of one partition is sent: where it is, and what comes next.
+"""The leader's view of one follower: its position, and the next records to send.
 
-It begins by finding out what the follower has; then it streams, one append at a time. Whatever goes
-wrong, it begins again.
+A session starts with a `begin` request and then streams one append at a time. Any failure starts a
+new session.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from chronosdb.node.replication.messages import (
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import Log, LogClosed, OutOfRange
 
-#: So far back from its end a log is in memory: reading there does not wait for the disk.
+#: This much of the log's tail is assumed to be in the page cache, and is read on the event loop.
 _HOT_BYTES: Final = 4 * 1024 * 1024
-#: Before it is tried again.
+#: Bounds of the retry backoff.
 _PAUSE_MIN_S: Final = 0.02
 _PAUSE_MAX_S: Final = 1.0
 
 
 class LeaderEpoch(Protocol):
-    """A leader's term, as its feeds see it."""
+    """The part of a partition leader that `FollowerProgress` uses."""
 
     identity: PartitionId
     epoch: int
@@ -43,117 +43,123 @@ class LeaderEpoch(Protocol):
 
     @property
     def high_watermark(self) -> int:
-        """Below this everything is committed."""
+        """The LSN below which all records are committed."""
         ...
 
     def counts(self, node: str) -> bool:
-        """Whether a follower is in the ISR."""
+        """Return whether a follower is in the ISR."""
         ...
 
     @property
     def version(self) -> int:
-        """Of the partition, as the metadata have it."""
+        """The partition's version in the metadata."""
         ...
 
     def begun(self, node: str, lsn: int) -> None:
-        """A follower has everything below `lsn`, and no more, whatever it had before."""
+        """Record that a follower's log now ends at `lsn`, even if it was longer before."""
         ...
 
     def reached(self, node: str, lsn: int, sent_lsn: int, sent_s: float) -> None:
-        """A follower has synced everything below `lsn`; at `sent_s` the log ended at `sent_lsn`."""
+        """Record a follower's sync up to `lsn`. At `sent_s`, this log ended at `sent_lsn`."""
         ...
 
     def refused(self, epoch: int) -> None:
-        """A follower knows of a newer epoch."""
+        """Step down, because a follower knows of a newer epoch."""
         ...
 
 
 class FollowerProgress:
-    """One follower's."""
+    """The replication state of one follower of one partition."""
 
-    def __init__(self, term: LeaderEpoch, node: str, piece_bytes: int) -> None:
-        self._term = term
+    def __init__(self, leader: LeaderEpoch, node: str, piece_bytes: int) -> None:
+        self._leader = leader
         self.node = node
         self._piece_bytes = piece_bytes
-        #: The term ended, or the follower is none any more.
+        #: The epoch has ended, or the follower was removed.
         self.over = False
-        #: A call about it is under way.
+        #: A request to the follower is in flight.
         self.busy = False
-        #: When the sender is to look at it again; None: only if it is woken.
+        #: The time of the sender's next check; None: only when woken.
         self.due_s: float | None = None
-        #: None: it has to begin.
+        #: None: a `begin` request is needed.
         self._session: int | None = None
         self._next_lsn = 0
         self._reset: PlainPoint | None = None
         self._forked_lsn: int | None = None
         #: The end of the follower's log in its last acknowledgement.
         self._acked_lsn = 0
-        #: What is left of a record that is sent in pieces.
+        #: The unsent remainder of a record that is sent in pieces.
         self._rest = b""
-        #: What it knows to be committed; -1: it has to be sent something before it counts.
-        self._told_lsn = -1
+        #: The high watermark last sent; -1 forces the session's first append.
+        self._sent_watermark = -1
         #: The start of the leader's log, as last reported to the follower.
-        self._told_start_lsn = 0
+        self._sent_start_lsn = 0
         self._pause_s = _PAUSE_MIN_S
 
     @property
     def name(self) -> str:
-        """Of the partition, for people."""
-        return f"{self._term.identity.topic}/{self._term.identity.partition}"
+        """The partition's name in log messages."""
+        return f"{self._leader.identity.topic}/{self._leader.identity.partition}"
 
     @property
     def streams(self) -> bool:
-        """Whether the follower is known to follow."""
+        """Whether the follower has a session and needs no log reset."""
         return self._session is not None and self._reset is None
 
     @property
     def must_begin(self) -> bool:
-        """Whether it is to be asked first what it has."""
+        """Whether the next request must be `begin`."""
         return self._session is None
 
     @property
     def end_lsn(self) -> int:
-        """Where the log ends."""
-        return self._term.log.end_lsn
+        """The end of the leader's log."""
+        return self._leader.log.end_lsn
 
     @property
     def counts(self) -> bool:
-        """Whether what is committed may have to wait for it."""
-        return self._term.counts(self.node)
+        """Whether the follower is in the ISR."""
+        return self._leader.counts(self.node)
 
     @property
     def backlog(self) -> int:
-        """How many bytes it has not been sent."""
-        return self._term.log.end_lsn - self._next_lsn
+        """The number of bytes not yet sent to the follower."""
+        return self._leader.log.end_lsn - self._next_lsn
 
     @property
-    def has_news(self) -> bool:
-        """Whether there is something that it does not know, if only what is committed."""
+    def has_updates(self) -> bool:
+        """Whether there is anything to send, even if only a new high watermark."""
         return self._session is None or self.backlog > 0 or self.is_behind
 
     @property
     def is_behind(self) -> bool:
-        """Whether it has to be told what is committed, or what retention has deleted."""
-        term = self._term
-        return self._told_lsn < term.high_watermark or self._told_start_lsn < term.log.start_lsn
+        """Whether the follower lacks the latest high watermark or log start."""
+        leader = self._leader
+        return (
+            self._sent_watermark < leader.high_watermark
+            or self._sent_start_lsn < leader.log.start_lsn
+        )
 
     def begin_item(self) -> BeginItem:
-        """The question what it has."""
-        identity = self._term.identity
-        # What is in sync stays: nothing is to wait until its node has heard of the last election.
-        version = 0 if self.counts else self._term.version
-        return BeginItem(identity.topic_id, identity.partition, self._term.epoch, version)
+        """Build the `begin` request item for this follower."""
+        identity = self._leader.identity
+        # An in-sync replica has not been dropped, so there is no need to wait for its node's
+        # metadata.
+        version = 0 if self.counts else self._leader.version
+        return BeginItem(identity.topic_id, identity.partition, self._leader.epoch, version)
 
-    def begun(self, answer: BeginResult) -> None:
-        """It has answered that."""
-        if answer.status is Status.STALE:
-            self._term.refused(answer.epoch)
-        if answer.status is not Status.OK:
+    def begun(self, response: BeginResult) -> None:
+        """Handle the response to `begin`: find the LSN at which replication resumes."""
+        if response.status is Status.STALE:
+            self._leader.refused(response.epoch)
+        if response.status is not Status.OK:
             self.failed()
             return
-        log, epochs = self._term.log, self._term.epochs
+        log, epochs = self._leader.log, self._leader.epochs
         mine = Extent(log.start_lsn, log.end_lsn, epochs.epoch_starts, epochs.fingerprints)
-        theirs = Extent(answer.start_lsn, answer.end_lsn, answer.epoch_starts, answer.fingerprints)
+        theirs = Extent(
+            response.start_lsn, response.end_lsn, response.epoch_starts, response.fingerprints
+        )
         lsn = common_prefix_end(mine, before_fork(mine, theirs))
         start = log.segments()[0].start
         self._reset = self._forked_lsn = None
@@ -161,35 +167,35 @@ class FollowerProgress:
             self._forked_lsn = epochs.epoch_starts[0].lsn if lsn is None else lsn
             lsn = start.lsn
             self._reset = PlainPoint(start.lsn, start.offset, start.position, start.ts_ms)
-        self._term.begun(self.node, lsn)
-        self._session, self._next_lsn = answer.session, lsn
+        self._leader.begun(self.node, lsn)
+        self._session, self._next_lsn = response.session, lsn
         self._rest = b""
-        self._told_lsn = -1
+        self._sent_watermark = -1
 
     async def append_item(self, max_bytes: int, threads: Threads) -> AppendItem | None:
-        """What it is sent next; None: it has to begin anew.
+        """Build the next append, or return None if a new session is needed.
 
         Raises:
-            DamagedRecord: what it needs next cannot be read here.
+            CorruptRecord: the next record cannot be read from the leader's log.
         """
         assert self._session is not None
         raw = self._rest
         if not raw and self._reset is None and self.backlog > 0:
             try:
                 raw = await self._read(max_bytes, threads)
-            except (OutOfRange, LogClosed):  # it was deleted just now, or the term ended
+            except (OutOfRange, LogClosed):  # the segment was just deleted, or the epoch ended
                 self.failed()
                 return None
         piece, self._rest = raw[: self._piece_bytes], raw[self._piece_bytes :]
-        identity, term = self._term.identity, self._term
+        identity, leader = self._leader.identity, self._leader
         return AppendItem(
             identity.topic_id,
             identity.partition,
-            term.epoch,
+            leader.epoch,
             self._session,
             self._next_lsn,
-            term.high_watermark,
-            term.log.start_lsn,
+            leader.high_watermark,
+            leader.log.start_lsn,
             self._reset,
             not self._rest,
             piece,
@@ -198,33 +204,33 @@ class FollowerProgress:
         )
 
     def appended(
-        self, item: AppendItem, answer: AppendResult, sent_lsn: int, sent_s: float
+        self, item: AppendItem, response: AppendResult, sent_lsn: int, sent_s: float
     ) -> None:
-        """It has answered; when it was sent, the log ended at `sent_lsn`."""
-        if answer.status is Status.STALE:
-            self._term.refused(answer.epoch)
-        if answer.status is not Status.OK:
+        """Handle the response to an append that was sent when the log ended at `sent_lsn`."""
+        if response.status is Status.STALE:
+            self._leader.refused(response.epoch)
+        if response.status is not Status.OK:
             self.failed()
             return
-        if item.whole:  # else it may yet be refused, as by a full disk
+        if item.whole:  # a partial record can still be rejected, e.g. by a full disk
             self._pause_s = _PAUSE_MIN_S
-            self._next_lsn = self._acked_lsn = answer.end_lsn
-            self._told_lsn = item.high_watermark
-            self._told_start_lsn = item.start_lsn
-            self._term.reached(self.node, answer.end_lsn, sent_lsn, sent_s)
+            self._next_lsn = self._acked_lsn = response.end_lsn
+            self._sent_watermark = item.high_watermark
+            self._sent_start_lsn = item.start_lsn
+            self._leader.reached(self.node, response.end_lsn, sent_lsn, sent_s)
 
     def failed(self) -> None:
-        """Nobody knows what it has now: begin again, after a while."""
+        """End the session, because the follower's position is no longer known."""
         self._session = None
         self._rest = b""
 
     def pause_s(self) -> float:
-        """How long to wait after something failed: longer each time."""
+        """Return the next retry delay, with exponential backoff."""
         pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _PAUSE_MAX_S)
         return pause_s
 
     async def _read(self, max_bytes: int, threads: Threads) -> bytes:
-        log = self._term.log
+        log = self._leader.log
         if self.backlog <= _HOT_BYTES:
             return log.raw(self._next_lsn, max_bytes)
         return await threads.run(log.raw, self._next_lsn, max_bytes)

@@ -1,8 +1,8 @@
-"""Who counts for what is committed: the ISR of a partition, as its leader keeps it.
+"""The leader's bookkeeping of a partition's in-sync replicas (ISR).
 
-A replica that has not been level with the leader for too long is proposed out, one that is level, in. A
-proposal's outcome may stay unknown for long; until the metadata show that it was decided, what is
-committed must be so by the old ISR and by the new one.
+The leader proposes to remove replicas that lag for too long and to add those that have caught up.
+Until the metadata shows the outcome of a proposal, a commit needs a quorum of both the old and the
+new ISR.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from chronosdb.node.runtime.clock import Signal
 
 logger = logging.getLogger(__name__)
 
-#: The ISR is looked at so often.
+#: Interval between checks of the ISR.
 _REVIEW_S: Final = 0.5
-#: A proposal that nobody decided is made again after so long.
-_PATIENCE_S: Final = 5.0
+#: Timeout of a proposal, and the delay before a rejected one is retried.
+_TIMEOUT_S: Final = 5.0
 
 
 class IsrTracker:
-    """The ISR during one term."""
+    """Tracks the ISR during one leader epoch."""
 
     def __init__(
         self,
@@ -46,104 +46,103 @@ class IsrTracker:
         self._lag_max_s = lag_max_s
         self._propose = propose
         self._name = name
-        #: How far each replica's log is known to be the leader's, and durable.
+        #: The LSN up to which each replica has synced the leader's log.
         self.synced: dict[str, int] = {}
         #: Nothing above this was ever committed, as far as this leader knows.
         self.high_watermark = 0
-        #: Since when each replica has not been level with the leader; missing: it is level.
+        #: The time at which each lagging replica was last caught up.
         self._behind_s: dict[str, float] = {}
-        #: An ISR that was proposed. Invariant: as long as it may become the ISR, it is in here.
+        #: Invariant: holds a proposed ISR for as long as the proposal can still be committed.
         self._proposed: tuple[str, ...] | None = None
         #: Whether an earlier attempt at the same proposal may still be on its way.
         self._unsure = False
         self._changed = Signal()
-        #: Nothing is to be looked at until something happens: most partitions are so most of the time.
-        self._rests = False
-        #: Whether a replica is known to follow just now.
+        #: No periodic check is needed, which is the usual state of a partition.
+        self._is_idle = False
+        #: Returns whether a replica has an active session.
         self.streams: Callable[[str], bool] = lambda _node: False
-        #: Told when `isrs` has changed by what was proposed.
+        #: Called when the outcome of a proposal changes `isrs`.
         self.on_changed: Callable[[], None] = lambda: None
 
     @property
     def isrs(self) -> list[tuple[str, ...]]:
-        """The ISR, and the one that may have taken its place already."""
+        """The current ISR, and the proposed one if its outcome is unknown."""
         return [self.assignment.isr, *([self._proposed] if self._proposed else [])]
 
     def begin(self, lsn: int) -> None:
-        """The term begins with a log that ends at `lsn`: all that was ever committed is below."""
+        """Start the epoch. All records committed so far are below `lsn`, the end of the log."""
         self.high_watermark = lsn
 
     def assign(self, assignment: Assignment) -> None:
-        """The metadata have changed; this is not older than what was known."""
+        """Adopt an assignment that is at least as new as the current one."""
         assert assignment.version >= self.assignment.version
         before, self.assignment = self.assignment, assignment
         self._changed.set()
         if assignment.version == before.version:
-            return  # something else about it has changed
+            return  # only settings or the reassignment target changed
         if assignment.isr != before.isr:
             logger.info(
-                "%s: in sync are %s now, before %s",
+                "%s: the ISR is now %s (was %s)",
                 self._name,
                 ", ".join(assignment.isr),
                 ", ".join(before.isr),
             )
-        # It was for an earlier version: either it is this one, or it never will be.
+        # The proposal named an earlier version: it was either applied or can no longer be.
         self._proposed = None
         self._unsure = False
 
     def reached(self, node: str, lsn: int) -> None:
-        """A replica has synced everything below `lsn`."""
+        """Record that a replica has synced everything below `lsn`."""
         self.synced[node] = max(lsn, self.synced.get(node, 0))
         if node not in self.assignment.isr:
             self._changed.set()
 
     def has_only(self, node: str, lsn: int, now_s: float) -> None:
-        """A replica has nothing above `lsn`. If it once had, it lost its log, and is copied anew."""
+        """Lower a replica's position to `lsn` if it has lost records."""
         if self.synced.get(node, 0) > lsn:
             self.synced[node] = lsn
             self.grew(node, now_s)
 
     def has(self, node: str, lsn: int) -> bool:
-        """Whether a replica is known to have everything below `lsn`."""
+        """Return whether a replica is known to have synced everything below `lsn`."""
         return self.synced.get(node, 0) >= lsn
 
     def grew(self, node: str, now_s: float) -> None:
-        """There is more in the log than this replica has."""
+        """Start a replica's lag timer, unless it is already running."""
         self._behind_s.setdefault(node, now_s)
-        if self._rests:
-            self._rests = False
+        if self._is_idle:
+            self._is_idle = False
             self._changed.set()
 
-    def was_level(self, node: str, at_s: float | None) -> None:
-        """A replica had all that there was at this time; None: it is level now."""
+    def was_caught_up(self, node: str, at_s: float | None) -> None:
+        """Record that a replica was caught up at `at_s`, or is now if `at_s` is None."""
         if at_s is None:
             self._behind_s.pop(node, None)
         elif node in self._behind_s:
             self._behind_s[node] = max(self._behind_s[node], at_s)
 
     def gone(self, node: str) -> None:
-        """It is no replica any more."""
+        """Stop tracking a replica."""
         self.synced.pop(node, None)
         self._behind_s.pop(node, None)
 
     async def run(self) -> None:
-        """Propose what should change, until cancelled."""
+        """Propose ISR changes, until cancelled."""
         while True:
-            self._rests = self._is_in_order()
-            with trio.move_on_after(inf if self._rests else _REVIEW_S):
+            self._is_idle = self._is_steady()
+            with trio.move_on_after(inf if self._is_idle else _REVIEW_S):
                 await self._changed.wait()
             wanted = self._proposed or self._wanted()
             if wanted != self.assignment.isr:
                 await self._try(wanted)
 
-    def _is_in_order(self) -> bool:
-        """Whether time alone changes nothing: all are in, all are level, and nobody is to go."""
+    def _is_steady(self) -> bool:
+        """Return whether every replica is in sync and caught up, with no change pending."""
         one = self.assignment
         is_full = set(one.isr) == set(one.replicas) and not one.leaving
         return is_full and not self._behind_s and self._proposed is None
 
     def _wanted(self) -> tuple[str, ...]:
-        """What the ISR should be."""
         now_s = trio.current_time()
         one = self.assignment
         leaving = [
@@ -158,27 +157,27 @@ class IsrTracker:
         smaller = shrunk(one.isr, out, self.synced, self.high_watermark, one.min_insync)
         if smaller != one.isr:
             return smaller
-        level = [n for n in one.replicas if n not in one.leaving and self.streams(n)]
-        return grown(one.isr, one.replicas, level, self.synced, self.high_watermark)
+        caught_up = [n for n in one.replicas if n not in one.leaving and self.streams(n)]
+        return grown(one.isr, one.replicas, caught_up, self.synced, self.high_watermark)
 
     async def _try(self, wanted: tuple[str, ...]) -> None:
         base = self.assignment
-        # Before anyone can decide it.
+        # Set before the proposal can be committed.
         self._proposed = wanted
         result: Assignment | None = None
-        with trio.move_on_after(_PATIENCE_S):
+        with trio.move_on_after(_TIMEOUT_S):
             result = await self._propose(self._identity, base, wanted)
         if self.assignment.version != base.version:
             return
         if result is None:
             self._unsure = True
         elif (result.leader, result.epoch) != (base.leader, base.epoch):
-            # Whoever tells this node what it leads will say so, too.
-            await trio.sleep(_PATIENCE_S)
+            # The leader has changed, and this epoch is about to be ended.
+            await trio.sleep(_TIMEOUT_S)
         elif result.version != base.version:
             self.assign(result)
             self.on_changed()
         elif not self._unsure:
             self._proposed = None
             self.on_changed()
-            await trio.sleep(_PATIENCE_S)
+            await trio.sleep(_TIMEOUT_S)

@@ -1,8 +1,8 @@
-"""A term: this node leads a partition in one epoch, from its EPOCH record until it is deposed.
+"""The leader role: one epoch of one partition, from its EPOCH record until it is deposed.
 
-Nothing of the log above what was committed before is applied, and nothing is served, until a quorum has
-this leader's EPOCH record: from then on no other leader can be without all that comes before it. What is
-counted as committed never moves back, and never over a record of an earlier epoch alone.
+The leader applies and serves nothing new until a quorum has its EPOCH record. From then on, every
+future leader has all earlier records. The high watermark never falls, and passes records of earlier
+epochs only together with a record of this one.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from chronosdb.wire.errors import ChronosError, NotLeader
 
 logger = logging.getLogger(__name__)
 
-#: A follower has so long to become level; then the next leader has so long to be elected.
-_HANDOVER_S: Final = 1.0
-_LOOK_S: Final = 0.005
+#: Time for a transfer target to catch up, and again for its election.
+_TRANSFER_S: Final = 1.0
+_POLL_S: Final = 0.005
 
 
 async def no_hook(_partition: Partition) -> None:
-    """Nobody needs to know."""
+    """Do nothing; the default `on_opened` hook."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderHooks:
-    """Who is told of partitions that are led."""
+    """Callbacks for the start and end of a partition's leadership."""
 
     on_opened: Callable[[Partition], Awaitable[None]]
     on_led: Callable[[Partition], None]
@@ -52,7 +52,7 @@ class LeaderHooks:
 
 @dataclass(frozen=True, slots=True)
 class LeaderContext:
-    """What a term needs of its node."""
+    """The node-wide dependencies of a partition leader."""
 
     me: str
     lease: LeaseView
@@ -62,13 +62,13 @@ class LeaderContext:
 
 
 class Leadership(Replication, LeaderEpoch):
-    """One term of one partition; implements `Replication` for its committer and `LeaderEpoch` for its feeds."""
+    """Leads one partition for one epoch, connecting its committer to its followers."""
 
     def __init__(
         self,
-        owner: LeaderContext,
+        context: LeaderContext,
         plan: OpenPartition,
-        copy: OpenReplica,
+        opened: OpenReplica,
         in_sync: IsrTracker,
         *,
         name: str,
@@ -77,38 +77,38 @@ class Leadership(Replication, LeaderEpoch):
     ) -> None:
         self.identity = plan.identity
         self.epoch = in_sync.assignment.epoch
-        self.log: Log = copy.log
-        self.epochs = copy.epochs
-        self._owner = owner
+        self.log: Log = opened.log
+        self.epochs = opened.epochs
+        self._context = context
         self._plan = plan
-        self._copy = copy
-        self._in_sync = in_sync
+        self._opened = opened
+        self._isr = in_sync
         self._name = name
         self._high_watermark = high_watermark
-        #: Awaited before anything is served: this log is what was committed, also if it was elected without
-        #: being whole.
+        #: Awaited before serving. By then this log defines the committed history, even after an
+        #: unclean election.
         self._on_committed = on_committed
-        #: The end of this term's EPOCH record; None: it is not written yet.
+        #: The end of the EPOCH record; None until it is written.
         self._epoch_end_lsn: int | None = None
         in_sync.on_changed = self._reassigned
-        self._feeds: dict[str, FollowerProgress] = {}
-        #: Of the assignment by which they are.
-        self._fed_version = in_sync.assignment.version
-        #: Set, and replaced, when anything has moved that somebody may wait for.
+        self._followers: dict[str, FollowerProgress] = {}
+        #: The assignment version for which the followers were set up.
+        self._followers_version = in_sync.assignment.version
+        #: Set and replaced when replication advances or the epoch ends.
         self._moved = trio.Event()
         self._error: ChronosError | None = None
-        #: What ended the term, if it was that: damage, or no room for its EPOCH record.
-        self.trouble: CorruptRecord | DiskFull | None = None
+        #: The fault that ended the epoch, if any: corruption, or no space for the EPOCH record.
+        self.fault: CorruptRecord | DiskFull | None = None
         self._partition: Partition | None = None
         self._leads = False
-        self._handed_over = Signal()
-        #: Ends what may take minutes, when somebody else is to lead.
+        self._transfer_prepared = Signal()
+        #: Cancels the initial apply, which can take minutes, if the leader is deposed.
         self._applying = trio.CancelScope()
 
     @property
     @override
     def high_watermark(self) -> int:
-        """Below this everything is committed. Invariant: never falls."""
+        """The LSN below which all records are committed. Invariant: never falls."""
         return self._high_watermark
 
     @property
@@ -117,47 +117,47 @@ class Leadership(Replication, LeaderEpoch):
         return self._partition if self._leads else None
 
     def lag(self) -> dict[str, int]:
-        """How many bytes each follower is behind."""
-        synced = self._in_sync.synced
-        return {node: self.log.end_lsn - synced.get(node, 0) for node in self._feeds}
+        """Return each follower's lag in bytes."""
+        synced = self._isr.synced
+        return {node: self.log.end_lsn - synced.get(node, 0) for node in self._followers}
 
     async def run(self) -> None:
-        """Lead until deposed or stopped; the log is closed then.
+        """Lead until deposed or stopped, then close the log.
 
         Raises:
             LogFailed: the disk failed.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._in_sync.run)
-            nursery.start_soon(self._take_back)
+            nursery.start_soon(self._isr.run)
+            nursery.start_soon(self._resume_after_transfer)
             try:
                 with suppress(Deposed):
                     await unless_corrupt(self, self._begin)
                     self._check()
                     await self._serve()
             finally:
-                for node, feed in self._feeds.items():
-                    self._owner.sender(node).remove(feed)
+                for node, follower in self._followers.items():
+                    self._context.sender(node).remove(follower)
             await self._plan.env.threads.run(self.log.close)
             nursery.cancel_scope.cancel()
 
     def assign(self, assignment: Assignment) -> None:
-        """The metadata say something new of this term."""
-        self._in_sync.assign(assignment)
+        """Adopt a new assignment within the same epoch."""
+        self._isr.assign(assignment)
         self._reassigned()
 
     def _reassigned(self) -> None:
-        self._feed_replicas()
+        self._update_followers()
         self.count()
 
     def depose(self, why: str) -> None:
-        """Lead no more: another node may, under a newer epoch."""
+        """Stop leading, and fail pending requests with NotLeader."""
         if self._error is not None:
             return
-        logger.info("%s: epoch %d is over here: %s", self._name, self.epoch, why)
+        logger.info("%s: stopped leading epoch %d: %s", self._name, self.epoch, why)
         self._error = NotLeader(
-            f"{self._name}: this node does not lead it any more ({why}); whether what was asked is"
-            " stored will be known to the next leader: ask again",
+            f"{self._name}: this node is no longer the leader ({why}); the request may or may not"
+            " have been stored: retry on the new leader",
             details={"leader": ""},
         )
         self._end()
@@ -167,134 +167,132 @@ class Leadership(Replication, LeaderEpoch):
         self._move()
 
     def lease_changed(self) -> None:
-        """Nothing is delivered without a lease: another node may be the leader already."""
+        """Wake deliveries and replays, which pause while the node has no lease."""
         if self._partition is not None:
             self._partition.dispatcher.wake()
             for replay in list(self._partition.committer.listeners):
                 replay()
 
     async def transfer_leadership(self, to: str) -> bool:
-        """Let a follower become level, and write nothing more for a moment; whether it is level.
+        """Pause writes until follower `to` has caught up, and return whether it did.
 
-        Whoever asked has another leader elected meanwhile. Should that fail, this one goes on.
+        The caller then holds an election. If that fails, writes resume after a timeout.
         """
         partition = self.partition
-        if to not in self._feeds:
+        if to not in self._followers:
             return False
         if partition is None:
-            # Nothing is written yet; what is still to be applied may take minutes.
-            return self._in_sync.has(to, self.log.end_lsn)
+            # No writes to pause yet; do not wait for the initial apply, which can take minutes.
+            return self._isr.has(to, self.log.end_lsn)
         partition.committer.pause(True)
-        is_level = False
+        caught_up = False
         try:
-            with trio.move_on_after(_HANDOVER_S):
-                while partition.committer.is_writing or not self._in_sync.has(to, self.log.end_lsn):
+            with trio.move_on_after(_TRANSFER_S):
+                while partition.committer.is_writing or not self._isr.has(to, self.log.end_lsn):
                     if self._error is not None:
                         return False
-                    await trio.sleep(_LOOK_S)
-                is_level = True
-                self._handed_over.set()
+                    await trio.sleep(_POLL_S)
+                caught_up = True
+                self._transfer_prepared.set()
         finally:
-            # Also when whoever asked, on this node, has lost patience and cancels: nobody else would lead on.
-            if not is_level:
+            # Also runs when a local caller is cancelled: nothing else would resume writes.
+            if not caught_up:
                 partition.committer.pause(False)
-        return is_level
+        return caught_up
 
-    async def _take_back(self) -> None:
-        """What was handed over and nobody took is led on."""
+    async def _resume_after_transfer(self) -> None:
+        """Resume writes if no election follows a prepared transfer."""
         while True:
-            await self._handed_over.wait()
-            await trio.sleep(_HANDOVER_S)
+            await self._transfer_prepared.wait()
+            await trio.sleep(_TRANSFER_S)
             if self._partition is not None:
                 self._partition.committer.pause(False)
 
     def stop(self) -> None:
-        """Finish what is queued, and let `run` return."""
+        """Finish the queued writes, then make `run` return."""
         if self._partition is None:
             self.depose("the node is shutting down")
         else:
             self._partition.stop()
 
     def _end(self) -> None:
-        """This node serves the partition no more."""
         if self._leads:
             assert self._partition is not None
             self._leads = False
-            self._owner.hooks.on_deposed(self._partition)
+            self._context.hooks.on_deposed(self._partition)
 
     async def _begin(self) -> None:
-        """Write the EPOCH record, see it committed, and apply all that comes before it.
+        """Write and commit the EPOCH record, then apply all records before it.
 
         Raises:
-            Deposed: another node was quicker.
+            Deposed: the leadership ended meanwhile.
         """
         begin_lsn = self.log.end_lsn
-        self._in_sync.begin(begin_lsn)
+        self._isr.begin(begin_lsn)
         try:
             record = await self._plan.env.threads.run(self._write_epoch)
         except DiskFull as error:
-            # Whoever has room should lead; waiting for it here, nobody would be looked for.
-            self.trouble = error
-            self.depose(f"it cannot begin: {error}")
+            # Step down instead of waiting, so that a node with free space is elected.
+            self.fault = error
+            self.depose(f"cannot write the epoch record: {error}")
             self._check()
         self.epochs.note_record(record)
         self._epoch_end_lsn = self.log.end_lsn
-        logger.info("%s: epoch %d begins here, at lsn %d", self._name, self.epoch, begin_lsn)
-        self._feed_replicas()
+        logger.info("%s: leading epoch %d from lsn %d", self._name, self.epoch, begin_lsn)
+        self._update_followers()
         self.appended()
         await self._plan.env.threads.run(self.log.sync)
         self.synced()
         await self.committed(self._epoch_end_lsn)
         await self._on_committed()
-        applier = Applier(self._plan.env.threads, self._copy)
+        applier = Applier(self._plan.env.threads, self._opened)
         with self._applying:
             await applier.apply_up_to(self._epoch_end_lsn)
         self._check()
 
     def _write_epoch(self) -> Record:
-        """In a thread. Raises DiskFull: nothing was written."""
-        reserve_epoch_record(self.log, self._owner.me)
+        """Append the EPOCH record. Blocks; raises DiskFull without writing anything."""
+        reserve_epoch_record(self.log, self._context.me)
         now_ms = self._plan.env.clock.now_ms()
-        return self.log.append([records.epoch_start(self._owner.me, now_ms, self.epoch)])[0]
+        return self.log.append([records.epoch_start(self._context.me, now_ms, self.epoch)])[0]
 
     async def _serve(self) -> None:
-        """Be the partition's leader, for all to see."""
-        self._partition = partition = self._plan.serve(self._copy, self)
-        partition.dispatcher.may_send = lambda: self._owner.lease.held
-        await self._owner.hooks.on_opened(partition)
+        self._partition = partition = self._plan.serve(self._opened, self)
+        partition.dispatcher.may_send = lambda: self._context.lease.held
+        await self._context.hooks.on_opened(partition)
         async with trio.open_nursery() as nursery:
             await nursery.start(partition.serve)
             if self._error is None:
                 self._leads = True
-                logger.info("%s: served here from lsn %d", self._name, self.log.end_lsn)
-                self._owner.hooks.on_led(partition)
+                logger.info("%s: serving from lsn %d", self._name, self.log.end_lsn)
+                self._context.hooks.on_led(partition)
         self._end()
 
     def _check(self) -> None:
-        """Raises Deposed."""
+        """Raise Deposed if the leadership has ended."""
         if self._error is not None:
             raise Deposed(self._error)
 
-    # What its committer wants.
+    # Called by the committer.
 
     @override
     def appended(self) -> None:
         now_s = trio.current_time()
-        for node, feed in self._feeds.items():
-            self._in_sync.grew(node, now_s)
-            self._owner.sender(node).wake(feed)
+        for node, follower in self._followers.items():
+            self._isr.grew(node, now_s)
+            self._context.sender(node).wake(follower)
 
     @override
     def synced(self) -> None:
         periodic = self._plan.options.fsync == "periodic"
         lsn = self.log.end_lsn if periodic else self.log.synced_lsn
-        self._in_sync.reached(self._owner.me, lsn)
+        self._isr.reached(self._context.me, lsn)
         self.count()
 
     @override
     def trimmed(self) -> None:
-        for node, feed in self._feeds.items():
-            self._owner.sender(node).linger(feed)
+        for node, follower in self._followers.items():
+            self._context.sender(node).linger(follower)
 
     @override
     async def committed(self, lsn: int) -> None:
@@ -304,83 +302,83 @@ class Leadership(Replication, LeaderEpoch):
 
     @override
     async def fully_replicated(self, lsn: int) -> None:
-        while quorum.everywhere(self._in_sync.isrs, self._in_sync.synced) < lsn:
+        while quorum.everywhere(self._isr.isrs, self._isr.synced) < lsn:
             self._check()
             await self._moved.wait()
 
     @override
     def report_corruption(self, error: CorruptRecord) -> None:
-        self.trouble = error
-        self.depose(f"its log is damaged here: {error}")
+        self.fault = error
+        self.depose(f"the local log is corrupt: {error}")
 
-    # What its followers say.
+    # Called by FollowerProgress.
 
     @override
     def counts(self, node: str) -> bool:
-        return node in self._in_sync.assignment.isr
+        return node in self._isr.assignment.isr
 
     @property
     @override
     def version(self) -> int:
-        return self._in_sync.assignment.version
+        return self._isr.assignment.version
 
     @override
     def begun(self, node: str, lsn: int) -> None:
-        self._in_sync.has_only(node, lsn, trio.current_time())
+        self._isr.has_only(node, lsn, trio.current_time())
 
     @override
     def reached(self, node: str, lsn: int, sent_lsn: int, sent_s: float) -> None:
-        is_level = lsn >= self.log.end_lsn
-        self._in_sync.reached(node, lsn)
-        self._in_sync.was_level(node, None if is_level else sent_s if lsn >= sent_lsn else 0.0)
+        caught_up = lsn >= self.log.end_lsn
+        self._isr.reached(node, lsn)
+        self._isr.was_caught_up(node, None if caught_up else sent_s if lsn >= sent_lsn else 0.0)
         self.count()
 
     @override
     def refused(self, epoch: int) -> None:
         identity = self.identity
-        self._owner.lease.refused(identity.topic_id, identity.partition, self.epoch)
-        self.depose(f"a replica was promised to epoch {epoch}")
+        self._context.lease.refused(identity.topic_id, identity.partition, self.epoch)
+        self.depose(f"a replica was fenced at epoch {epoch}")
 
     def count(self) -> None:
-        """Look what is committed by now."""
+        """Advance the high watermark as far as the replicas' positions allow."""
         if self._error is not None or self._epoch_end_lsn is None:
             return
-        lsn = quorum.watermark(self._in_sync.isrs, self._in_sync.synced, self._owner.me)
-        # Records of earlier epochs are committed by one of this epoch only: a log that ends with theirs
-        # may still be overruled by one that ends with another, newer epoch's.
+        lsn = quorum.watermark(self._isr.isrs, self._isr.synced, self._context.me)
+        # Records of earlier epochs commit only together with one of this epoch. Until then, a log
+        # that ends in a newer epoch than theirs could still win an election.
         if lsn >= self._epoch_end_lsn and lsn > self._high_watermark:
-            self._high_watermark = self._in_sync.high_watermark = lsn
-            for node, feed in self._feeds.items():
-                self._owner.sender(node).linger(feed)
+            self._high_watermark = self._isr.high_watermark = lsn
+            for node, follower in self._followers.items():
+                self._context.sender(node).linger(follower)
         self._move()
 
     def _move(self) -> None:
         self._moved.set()
         self._moved = trio.Event()
 
-    def _feed_replicas(self) -> None:
-        """Have a feed for each follower that there is to be.
+    def _update_followers(self) -> None:
+        """Create and remove `FollowerProgress` objects to match the assignment.
 
-        Between two versions that are seen here, who is not in sync may have been no replica, and have
-        begun with nothing since: it is asked again what it has.
+        A replica outside the ISR may have been dropped and recreated empty between two observed
+        versions, so its progress is discarded.
         """
-        one = self._in_sync.assignment
-        wanted = [n for n in one.replicas if n != self._owner.me]
-        stay = wanted if one.version == self._fed_version else one.isr
-        self._fed_version = one.version
-        for node in [node for node in self._feeds if node not in stay]:
-            self._owner.sender(node).remove(self._feeds.pop(node))
-            self._in_sync.gone(node)
+        one = self._isr.assignment
+        wanted = [n for n in one.replicas if n != self._context.me]
+        stay = wanted if one.version == self._followers_version else one.isr
+        self._followers_version = one.version
+        for node in [node for node in self._followers if node not in stay]:
+            self._context.sender(node).remove(self._followers.pop(node))
+            self._isr.gone(node)
         if self._epoch_end_lsn is None or self._error is not None:
             return
         for node in wanted:
-            if node not in self._feeds:
-                self._feeds[node] = FollowerProgress(self, node, self._owner.piece_bytes)
-                self._in_sync.grew(node, trio.current_time())
-                self._owner.sender(node).add(self._feeds[node])
-        self._in_sync.streams = lambda node: node in self._feeds and self._feeds[node].streams
+            if node not in self._followers:
+                self._followers[node] = FollowerProgress(self, node, self._context.piece_bytes)
+                self._isr.grew(node, trio.current_time())
+                self._context.sender(node).add(self._followers[node])
+        self._isr.streams = lambda node: node in self._followers and self._followers[node].streams
 
 
 def reserve_epoch_record(log: Log, me: str) -> None:
-    """Have space for the record that a term begins with. Blocks; raises DiskFull."""
+    """Reserve log space for an EPOCH record. Blocks; raises DiskFull."""
     log.reserve(records.epoch_start(me, 0, 0).nbytes, emergency=True)

@@ -1,6 +1,6 @@
-"""What nodes say to each other about the copies of a partition: bodies of calls (node/PEERS.md).
+"""Bodies of the replication RPCs (see node/PEERS.md).
 
-One call is about many partitions; an answer has a row for each row of the question, in the same order.
+One request covers many partitions. Its response has one result per item, in the same order.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ from chronosdb.wire.unreadable import UNREADABLE
 ITEMS_MAX: Final = 64
 #: Partitions in one `fence`.
 FENCES_MAX: Final = 4096
-#: The newest reigns of a log are enough to find where it left the leader's.
+#: The newest epochs of a log suffice to find where it diverges from the leader's.
 EPOCH_STARTS_MAX: Final = 256
 
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 _Epoch: TypeAlias = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 #: (epoch, lsn of its first record in this log).
-_Reign: TypeAlias = tuple[_Epoch, _Number]
+_EpochStart: TypeAlias = tuple[_Epoch, _Number]
 
 
 class BadMessage(Exception):
-    """A peer said what this version does not understand."""
+    """A peer sent a message that cannot be decoded."""
 
 
 class Status(IntEnum):
-    """How a follower took a row."""
+    """A follower's result for one request item."""
 
     OK = 0
-    #: Its log is not where the leader thinks: begin again.
+    #: The leader must start a new session.
     AGAIN = 1
-    #: It was promised to a newer epoch, or knows of one.
+    #: The follower knows of a newer epoch.
     STALE = 2
-    #: Its disk is full; it goes on when there is space.
+    #: The follower's disk is full.
     FULL = 3
-    #: It does not hold the partition, or not yet.
+    #: The node has no open replica of the partition.
     ABSENT = 4
 
 
@@ -55,32 +55,33 @@ class Trust(IntEnum):
 
 
 class BeginItem(Struct, frozen=True, array_like=True):
-    """A leader wants to send its log."""
+    """A leader's request to start a replication session for one partition."""
 
     topic_id: _Number
     partition: _Number
     epoch: _Epoch
-    #: Of the partition in the metadata: a follower that has not heard of it has perhaps yet to drop its copy.
+    #: The partition's metadata version. A follower with an older one may still have to drop its
+    #: replica.
     version: _Number = 0
 
 
 class BeginResult(Struct, frozen=True, array_like=True):
-    """What the follower has."""
+    """A follower's log range and epoch history, in response to `begin`."""
 
     status: Status
-    #: The newest epoch that it knows of.
+    #: The newest epoch that the follower knows of.
     epoch: _Epoch
-    #: To be said in every append: one that was on its way since before means nothing any more.
+    #: Repeated in every append, so that delayed appends of older sessions are rejected.
     session: _Number = 0
     start_lsn: _Number = 0
     end_lsn: _Number = 0
-    epoch_starts: Annotated[list[_Reign], Meta(max_length=EPOCH_STARTS_MAX)] = []
+    epoch_starts: Annotated[list[_EpochStart], Meta(max_length=EPOCH_STARTS_MAX)] = []
     #: By epoch; tell two uses of one epoch number apart.
     fingerprints: Annotated[dict[_Epoch, _Number], Meta(max_length=EPOCH_STARTS_MAX)] = {}
 
 
 class PlainPoint(Struct, frozen=True, array_like=True):
-    """A `wal.Point`."""
+    """The wire form of a `wal.Point`."""
 
     lsn: _Number
     offset: _Number
@@ -89,21 +90,21 @@ class PlainPoint(Struct, frozen=True, array_like=True):
 
 
 class AppendItem(Struct, frozen=True, array_like=True):
-    """Records for a follower; perhaps none, but news of what is committed."""
+    """Records for one follower, or only a new high watermark."""
 
     topic_id: _Number
     partition: _Number
     epoch: _Epoch
     session: _Number
-    #: Where the records begin. Whatever the follower has from there on is not in the leader's log.
+    #: The start of the records. The follower truncates its log here.
     lsn: _Number
     #: Below this everything is committed.
     high_watermark: _Number
-    #: The leader's log begins here; the follower may drop what is before.
+    #: The start of the leader's log; the follower may delete earlier segments.
     start_lsn: _Number
-    #: The follower's log is to begin anew at this point, which is at `lsn`.
+    #: If set, the follower empties its log and restarts it at this point, which is at `lsn`.
     reset: PlainPoint | None
-    #: Whether the records end with these bytes; else the next append continues them.
+    #: False if the last record continues in the next append.
     whole: bool
     raw: bytes
     #: With `reset`: from here on the follower's records never were the leader's.
@@ -113,60 +114,60 @@ class AppendItem(Struct, frozen=True, array_like=True):
 
 
 class AppendResult(Struct, frozen=True, array_like=True):
-    """Where the follower is now."""
+    """A follower's position after an append."""
 
     status: Status
     epoch: _Epoch
-    #: Everything below this is durable there.
+    #: The follower has synced everything below this LSN.
     end_lsn: _Number = 0
 
 
 class BeginRequest(Struct, frozen=True, array_like=True):
-    """Body of `begin`."""
+    """The request body of the `begin` RPC."""
 
     items: Annotated[list[BeginItem], Meta(max_length=ITEMS_MAX)]
 
 
 class BeginResponse(Struct, frozen=True, array_like=True):
-    """Answer to `begin`."""
+    """The response body of the `begin` RPC."""
 
     answers: Annotated[list[BeginResult], Meta(max_length=ITEMS_MAX)]
 
 
 class AppendRequest(Struct, frozen=True, array_like=True):
-    """Body of `append`."""
+    """The request body of the `append` RPC."""
 
     items: Annotated[list[AppendItem], Meta(max_length=ITEMS_MAX)]
 
 
 class AppendResponse(Struct, frozen=True, array_like=True):
-    """Answer to `append`."""
+    """The response body of the `append` RPC."""
 
     answers: Annotated[list[AppendResult], Meta(max_length=ITEMS_MAX)]
 
 
 class FenceRequest(Struct, frozen=True, array_like=True):
-    """Body of `fence`: refuse from now on everything below these epochs."""
+    """Asks replicas to reject leaders below the given epochs from now on."""
 
     #: (topic id, partition, epoch).
     wants: Annotated[list[tuple[_Number, _Number, _Epoch]], Meta(max_length=FENCES_MAX)]
 
 
 class FenceResponse(Struct, frozen=True, array_like=True):
-    """Answer to `fence`: how far the copies are that were fenced. One that is missing cannot be vouched for."""
+    """The log positions of the fenced replicas. Unavailable replicas are omitted."""
 
-    #: (topic id, partition, epoch of the last record, end of what is durable).
+    #: (topic id, partition, epoch of the last record, synced LSN).
     positions: Annotated[
         list[tuple[_Number, _Number, _Epoch, _Number]], Meta(max_length=FENCES_MAX)
     ]
-    #: The same for replicas that are no witnesses, each with the reason.
+    #: The same for replicas that are not witnesses, each with its trust level.
     suspects: Annotated[
         list[tuple[_Number, _Number, _Epoch, _Number, Trust]], Meta(max_length=FENCES_MAX)
     ] = []
 
 
 class TransferRequest(Struct, frozen=True, array_like=True):
-    """Body of `prepare_transfer`: let `to` have everything, and stop leading; the answer is whether that is so."""
+    """Names a leadership transfer to node `to`, in the `handover` and `ready` RPCs."""
 
     topic_id: _Number
     partition: _Number
@@ -175,7 +176,7 @@ class TransferRequest(Struct, frozen=True, array_like=True):
 
 
 class RecordRequest(Struct, frozen=True, array_like=True):
-    """Body of `record`: somebody's record at `lsn` is damaged; a piece of it from this byte on, please."""
+    """Requests the record at `lsn` for a repair, starting at byte `skip`."""
 
     topic_id: _Number
     partition: _Number
@@ -184,11 +185,11 @@ class RecordRequest(Struct, frozen=True, array_like=True):
 
 
 class RecordResponse(Struct, frozen=True, array_like=True):
-    """What the log says that it comes from, and the piece; empty: it has no such record."""
+    """A piece of a record (empty if unavailable), with the source log's epoch history."""
 
     start_lsn: _Number
     end_lsn: _Number
-    epoch_starts: Annotated[list[_Reign], Meta(max_length=EPOCH_STARTS_MAX)]
+    epoch_starts: Annotated[list[_EpochStart], Meta(max_length=EPOCH_STARTS_MAX)]
     #: Below this everything is committed.
     high_watermark: _Number
     #: Whether the record ends with these bytes.
@@ -202,7 +203,7 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class _Decoders(dict[type, "msgspec.msgpack.Decoder[Any]"]):
-    """One for each kind, made by the event loop's thread alone: it is the only one that has peers."""
+    """A cache of decoders by message type. Used only on the event loop."""
 
     def __missing__(self, kind: type) -> msgspec.msgpack.Decoder[Any]:
         self[kind] = msgspec.msgpack.Decoder(kind)
@@ -213,13 +214,13 @@ _decoders: Final = _Decoders()
 
 
 def decode(body: bytes, kind: type[T]) -> T:
-    """A message of this kind.
+    """Decode a message of type `kind`.
 
     Raises:
-        BadMessage: these bytes are none.
+        BadMessage: `body` is not a valid message of that type.
     """
     try:
         message: T = _decoders[kind].decode(body)
     except UNREADABLE as error:
-        raise BadMessage(f"no {kind.__name__}: {error}") from None
+        raise BadMessage(f"invalid {kind.__name__}: {error}") from None
     return message

@@ -1,9 +1,8 @@
-"""What is committed, and who may count for it (pure).
+"""Quorum rules for commits and ISR changes (pure).
 
-The *in-sync replicas* (ISR) of a partition are in the metadata. Committed is what a quorum of them has on
-disk, the leader's among them; the controller elects with so many of them that every quorum is
-represented. While a change of the ISR is on its way nobody knows which of the two the next election
-will see: both must agree.
+A record is committed once a majority of the in-sync replicas (ISR), including the leader, has
+synced it. An election hears from enough of the ISR to intersect every majority. While an ISR change
+is pending, the next election may use either set, so a commit needs a majority of both.
 """
 
 from __future__ import annotations
@@ -12,30 +11,27 @@ from collections.abc import Collection, Mapping, Sequence
 
 
 def quorum(size: int) -> int:
-    """How many of so many in-sync replicas must have what is committed."""
+    """Return the number of replicas that a commit needs in an ISR of `size`."""
     return size // 2 + 1
 
 
 def default_min_insync(replication: int) -> int:
-    """How small the ISR may become, unless the topic says otherwise: two failures lose nothing of three."""
+    """Return the default minimum ISR size: a majority, or 1 with at most two replicas."""
     return 1 if replication <= 2 else replication // 2 + 1
 
 
 def watermark(isrs: Sequence[Collection[str]], synced: Mapping[str, int], leader: str) -> int:
-    """Up to which lsn every one of these ISRs has a quorum; 0: nothing.
-
-    `synced` says how far each node's log is known to be the leader's, and durable.
-    """
+    """Return the highest LSN that the leader and a quorum of each ISR have synced."""
     return min(synced.get(leader, 0), *(_reached(isr, synced) for isr in isrs))
 
 
 def everywhere(isrs: Sequence[Collection[str]], synced: Mapping[str, int]) -> int:
-    """Up to which lsn all in-sync replicas have the log."""
+    """Return the highest LSN that every in-sync replica has synced."""
     return min(synced.get(node, 0) for isr in isrs for node in isr)
 
 
 def holds(isr: Collection[str], synced: Mapping[str, int], lsn: int) -> bool:
-    """Whether a quorum of this ISR has everything below `lsn`."""
+    """Return whether a quorum of `isr` has synced everything below `lsn`."""
     return _reached(isr, synced) >= lsn
 
 
@@ -46,9 +42,9 @@ def shrunk(
     high_watermark: int,
     min_insync: int,
 ) -> tuple[str, ...]:
-    """The ISR without those of `lagging`, the worst first, that can be spared.
+    """Remove as many `lagging` replicas from the ISR as is safe, in the order given.
 
-    Nobody can who leaves the rest without a quorum that has all that is committed.
+    At least `min_insync` must remain, and a quorum of them must hold all committed records.
     """
     kept = tuple(isr)
     for node in lagging:
@@ -61,13 +57,13 @@ def shrunk(
 def grown(
     isr: Sequence[str],
     replicas: Sequence[str],
-    level: Collection[str],
+    caught_up: Collection[str],
     synced: Mapping[str, int],
     high_watermark: int,
 ) -> tuple[str, ...]:
-    """The ISR with one of `level` more, in the order of `replicas`: one at a time."""
+    """Add at most one caught-up replica to the ISR, keeping the order of `replicas`."""
     for node in replicas:
-        if node not in isr and node in level and synced.get(node, 0) >= high_watermark:
+        if node not in isr and node in caught_up and synced.get(node, 0) >= high_watermark:
             larger = tuple(one for one in replicas if one in isr or one == node)
             if len(larger) == len(isr) + 1 and holds(larger, synced, high_watermark):
                 return larger

@@ -1,4 +1,4 @@
-"""Whether another node's copy could lead at once: asked before a leadership is handed over, or given."""
+"""Checks whether a remote replica could serve at once if it became the leader."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import trio
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.replication.messages import BadMessage, TransferRequest, decode, encode
 
-#: Who says nothing for so long could not.
-_PATIENCE_S: Final = 0.3
+#: A node that does not respond in time counts as not ready.
+_TIMEOUT_S: Final = 0.3
 
 
-async def could_lead(calls: RpcEndpoint, question: TransferRequest) -> bool:
-    """What the heir says."""
-    with trio.move_on_after(_PATIENCE_S):
+async def could_lead(calls: RpcEndpoint, request: TransferRequest) -> bool:
+    """Ask the transfer target whether it is ready to lead."""
+    with trio.move_on_after(_TIMEOUT_S):
         try:
-            return decode(await calls.request(question.to, "ready", encode(question)), bool)
-        except (RpcFailed, BadMessage):  # an older version does not know this question
+            return decode(await calls.request(request.to, "ready", encode(request)), bool)
+        except (RpcFailed, BadMessage):  # older versions lack this RPC
             return True
     return False

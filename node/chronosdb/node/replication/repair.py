@@ -1,15 +1,11 @@
 """Repairs corrupt records from other replicas.
 
-Damaged records, put right with the bytes of another copy.
+Two logs are identical up to `epochs.common_prefix_end`, and committed records are identical
+everywhere. Another replica's record is therefore accepted if the logs agree up to its end, or if
+they agree up to its start and that replica knows it to be committed.
 
-Two logs are equal up to where their epochs say so (`epochs.common_prefix_end`), and whatever is committed is equal
-everywhere. So another copy's record is believed if both logs agree up to its end; or, where this log cannot be
-read behind the damage, if they agree up to its beginning and the other knows that it is committed.
-
-A copy whose log cannot be opened: mended where it lies, or set aside and copied anew.
-
-Nothing is ever deleted: it may be the only one that has it. A folder that was set aside stays beside the
-new one, under a name that no partition can have, until an operator removes it.
+A log that cannot be opened or repaired is quarantined and replicated again. Only an operator
+deletes the quarantined directory, since it may hold the only copy of some records.
 """
 
 from __future__ import annotations
@@ -53,10 +49,9 @@ from chronosdb.wal import (
 
 logger = logging.getLogger(__name__)
 
-#: A node that does not answer for so long is not asked any further.
 _CALL_S: Final = 5.0
 
-#: What keeps a copy from following and leading.
+#: Errors that prevent a replica from following or leading.
 ReplicaFault: TypeAlias = LogCorrupt | CorruptRecord | CommittedLost | DiskFull
 #: A log with read errors is quarantined only after they have lasted this long.
 _READ_ERROR_GRACE_S: Final = 10.0
@@ -64,16 +59,15 @@ _READ_ERROR_GRACE_S: Final = 10.0
 
 @dataclass(slots=True)
 class RepairCounters:
-    """What became of damage on this node. Invariant: none ever falls."""
+    """Counts of repairs on this node since it started."""
 
-    #: Records that were put right.
     records: int = 0
-    #: Copies that were set aside, to be copied anew.
+    #: Replicas that were quarantined and replicated again.
     quarantined: int = 0
 
 
 class Repairer:
-    """One node's: asks the others for what is damaged here."""
+    """Replaces corrupt local records with those of other replicas."""
 
     def __init__(self, me: str, calls: RpcEndpoint, threads: Threads) -> None:
         self._me = me
@@ -91,9 +85,9 @@ class Repairer:
         lsn: int,
         lock: trio.Lock,
     ) -> bool:
-        """Whether the record at `lsn` is right now; `mine` is what is known of this log.
+        """Repair the record at `lsn`, and return whether it is intact now.
 
-        Whoever takes records back holds the lock.
+        `mine` describes the local log, and `lock` guards it against truncation.
 
         Raises:
             UnreadableTail: a replica has the records, but the log must be closed to write them.
@@ -105,7 +99,7 @@ class Repairer:
                 continue
             try:
                 written = await self._repair(
-                    log, lsn, partial(self._ask, node, identity, mine), lock
+                    log, lsn, partial(self._request, node, identity, mine), lock
                 )
             except UnreadableTail:
                 raise
@@ -118,7 +112,7 @@ class Repairer:
                 return True
             self.repairs.records += len(written)
             logger.warning(
-                "%s: the record at lsn %d was damaged; %d bytes were put right as node %s has them",
+                "%s: repaired the corrupt record at lsn %d with %d bytes from node %s",
                 name,
                 lsn,
                 sum(map(len, written)),
@@ -152,7 +146,7 @@ class Repairer:
             else:
                 return records if was_corrupt else []
 
-    async def _ask(
+    async def _request(
         self, node: str, identity: PartitionId, mine: Extent, first_lsn: int, lsn: int
     ) -> bytes:
         """Fetch the record at `lsn` for a repair that begins at `first_lsn`.
@@ -162,39 +156,43 @@ class Repairer:
         raw = b""
         while True:
             item = RecordRequest(identity.topic_id, identity.partition, lsn, len(raw))
-            answer: RecordResponse | None = None
+            response: RecordResponse | None = None
             with trio.move_on_after(_CALL_S):
                 try:
                     body = await self._calls.request(node, "record", encode(item))
-                    answer = decode(body, RecordResponse)
+                    response = decode(body, RecordResponse)
                 except RpcFailed:
                     return b""
                 except BadMessage as error:
-                    logger.warning("peer %s answers record with %s", node, error)
+                    logger.warning(
+                        "peer %s sent a bad response to a record request: %s", node, error
+                    )
                     return b""
-            if answer is None or not answer.raw:
+            if response is None or not response.raw:
                 return b""
-            raw += answer.raw
-            if answer.whole:
-                return raw if is_valid_source(answer, mine, first_lsn, lsn + len(raw)) else b""
+            raw += response.raw
+            if response.whole:
+                return raw if is_valid_source(response, mine, first_lsn, lsn + len(raw)) else b""
 
 
-def is_valid_source(answer: RecordResponse, mine: Extent, lsn: int, next_lsn: int) -> bool:
-    """Whether a record from `lsn` to `next_lsn` in another log must be the one that belongs into this log."""
-    theirs = Extent(answer.start_lsn, answer.end_lsn, answer.epoch_starts)
-    # Neither leads: what is equal is equal, whoever is asked.
+def is_valid_source(response: RecordResponse, mine: Extent, lsn: int, next_lsn: int) -> bool:
+    """Return whether another log's records from `lsn` to `next_lsn` belong in this log too."""
+    theirs = Extent(response.start_lsn, response.end_lsn, response.epoch_starts)
+    # The comparison is valid even though neither log need be the leader's.
     equal_lsn = common_prefix_end(theirs, mine)
     if equal_lsn is None or equal_lsn < lsn:
         return False
-    return next_lsn <= max(equal_lsn, answer.high_watermark)
+    return next_lsn <= max(equal_lsn, response.high_watermark)
 
 
 def extent_around(log: Log, lsn: int) -> Extent:
-    """What is known for sure of a log that is damaged at `lsn`: where a reign ends in damage, too little. Blocks.
+    """Reconstruct the epoch history around a corrupt record at `lsn`. Blocks.
+
+    An epoch that ends inside a corrupt range is reported as ending where that range starts.
 
     Raises:
-        DamagedRecord: the record before it cannot be read either.
-        OutOfRange: the log does not reach there.
+        CorruptRecord: the preceding record is corrupt too.
+        OutOfRange: `lsn` is outside the log.
     """
     epoch, end_lsn = log.epoch_before(lsn), lsn
     epoch_starts = [(epoch, log.start_lsn)] if epoch else []
@@ -207,12 +205,12 @@ def extent_around(log: Log, lsn: int) -> Extent:
 
 
 def serve_record(
-    copy: OpenReplica, item: RecordRequest, high_watermark: int, piece_bytes: int
+    opened: OpenReplica, item: RecordRequest, high_watermark: int, piece_bytes: int
 ) -> RecordResponse:
-    """What another node asks for; an empty piece: there is no such record, or it is damaged here too. Blocks."""
-    log = copy.log
+    """Read a piece of a record for a peer; empty if the record is missing or corrupt. Blocks."""
+    log = opened.log
     epoch_starts = [
-        (reign.epoch, reign.lsn) for reign in copy.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
+        (entry.epoch, entry.lsn) for entry in opened.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
     ]
     try:
         raw = log.raw(item.lsn, 1)
@@ -229,21 +227,21 @@ class ReadErrorGrace:
     """Delays quarantining a log that has read errors: unlike wrong bytes, they may be transient."""
 
     def __init__(self) -> None:
-        self._trouble: ReplicaFault | None = None
+        self._fault: ReplicaFault | None = None
         self._since_s = 0.0
 
-    def is_over(self, trouble: ReplicaFault) -> bool:
+    def is_over(self, fault: ReplicaFault) -> bool:
         """Return whether the log may be quarantined. Call this after each failed repair."""
-        if trouble is not self._trouble:
-            self._trouble, self._since_s = trouble, trio.current_time()
-        unreadable = isinstance(trouble, UnreadableRecord) or (
-            isinstance(trouble, LogCorrupt) and trouble.recovery.unreadable
+        if fault is not self._fault:
+            self._fault, self._since_s = fault, trio.current_time()
+        unreadable = isinstance(fault, UnreadableRecord) or (
+            isinstance(fault, LogCorrupt) and fault.recovery.unreadable
         )
         return not unreadable or trio.current_time() - self._since_s >= _READ_ERROR_GRACE_S
 
 
 async def until_corrupt(follower: Follower) -> CorruptRecord | None:
-    """Follow until the views cannot be saved for what is damaged; the log must be opened anew then."""
+    """Run a follower until corruption fails a checkpoint. The log must then be reopened."""
     try:
         await follower.run()
     except* CorruptRecord as errors:
@@ -258,7 +256,7 @@ async def repair_closed(
     damage: LogCorrupt | CorruptRecord,
     lock: trio.Lock,
 ) -> bool:
-    """Whether another copy could put the first damaged record of a log right, that nobody has open.
+    """Try to repair the first corrupt record of a closed log, and return whether it worked.
 
     Raises:
         LogFailed: the disk failed.
@@ -266,18 +264,18 @@ async def repair_closed(
     run = plan.env.threads.run
     try:
         log = await run(_open_for_repair, plan)
-    except (LogCorrupt, LogMissing, DiskFull):  # not a record of the last segment, or not now
+    except (LogCorrupt, LogMissing, DiskFull):  # not repairable by record, or not now
         return False
-    # It may be damaged further ahead by now.
+    # An earlier record may have become corrupt meanwhile.
     lsn = log.recovery.end_lsn if log.recovery.damage else first_corrupt_lsn(damage)
     try:
         if lsn < log.start_lsn:
-            return True  # it has been let go meanwhile
+            return True  # retention has deleted the record
         if not log.recovery.damage and await run(_was_transient, log, damage):
             return True
         mine = await run(extent_around, log, lsn)
         return await repairer.repair(plan.identity, replicas, log, mine, lsn=lsn, lock=lock)
-    except (CorruptRecord, OutOfRange, OSError):  # what comes before it is, too
+    except (CorruptRecord, OutOfRange, OSError):  # the preceding record is unreadable too
         return False
     finally:
         await run(log.close)
@@ -295,14 +293,14 @@ def _was_transient(log: Log, damage: LogCorrupt | CorruptRecord) -> bool:
 
 
 def _open_for_repair(plan: OpenPartition) -> Log:
-    """The log, to be repaired and closed; read-only if it cannot be opened otherwise. Blocks.
+    """Open a log for repair, read-only if it is too corrupt to open for writing. Blocks.
 
     Raises:
-        LogMissing: there is no segment left.
-        DiskFull: there is no room for what opening writes.
+        LogMissing: no segment is left.
+        DiskFull: there is no space to open the log.
     """
     if not plan.env.disk.exists(plan.directory):
-        raise LogMissing(f"there is no {plan.directory}")
+        raise LogMissing(f"log directory {plan.directory} does not exist")
     try:
         return _open(plan, writable=True)
     except LogCorrupt:

@@ -1,4 +1,4 @@
-"""All copies of partitions on this node, and what other nodes may ask of them."""
+"""Manages this node's replicas and serves the replication RPCs."""
 
 from __future__ import annotations
 
@@ -52,38 +52,38 @@ logger = logging.getLogger(__name__)
 Q = TypeVar("Q")
 A = TypeVar("A")
 
-#: Partitions of one call that are worked at at a time.
-_AT_ONCE: Final = 16
-#: A copy that is busy for longer, as while its log is opened anew, is not waited for where others would
-#: have to wait with it. Both are less than the controller's patience with a node (controller/elections.py).
-_PATIENCE_S: Final = 0.3
-_PER_COPY_S: Final = 0.001
-#: Who has more than this of its log to apply could not lead at once. As much as any copy may have after a
-#: start, since its last checkpoint; what is just on its way to all of them is less.
+#: Items of one request that are processed concurrently.
+_CONCURRENCY: Final = 16
+#: Timeout for a busy replica, e.g. one that is reopening, so that it does not delay a whole
+#: request. Both values are below the fence timeout in controller/elections.py.
+_TIMEOUT_S: Final = 0.3
+_PER_REPLICA_S: Final = 0.001
+#: A replica with more unapplied log than this is not ready to lead. The limit allows for a normal
+#: restart from a checkpoint, and for appends in flight.
 _UNAPPLIED_BYTES: Final = 16 * 1024 * 1024
-#: So often it is looked whether damage was met.
-_MEND_S: Final = 1.0
-#: A power cut can take back the watermarks of this long.
+#: Interval between checks for corruption that readers have found.
+_REPAIR_INTERVAL_S: Final = 1.0
+#: A power cut can lose the watermarks of this interval.
 _WATERMARK_SYNC_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStatus:
-    """One copy, now."""
+    """A snapshot of one replica's role and position."""
 
-    #: "leader", "follower", or "opening" while it becomes one or the other; "damaged" until it is mended.
+    #: "leader", "follower", "opening" (changing role) or "damaged" (awaiting repair).
     role: str
-    #: The newest that it knows of.
+    #: The newest epoch that the replica knows of.
     epoch: int
     high_watermark: int
     end_lsn: int
-    #: Of a leader: how many bytes each follower is behind.
+    #: Leaders only: each follower's lag in bytes.
     lag: dict[str, int] = field(default_factory=dict)
     log_bytes: int = 0
 
 
 class ReplicaManager:
-    """One node's."""
+    """Owns all replicas on one node."""
 
     def __init__(
         self,
@@ -105,195 +105,195 @@ class ReplicaManager:
         self._options = options or ReplicationOptions()
         self._fences = fences
         self._watermarks = watermarks
-        self._promising = trio.Lock()
+        self._fences_lock = trio.Lock()
         #: Held while a thread writes the watermarks of many replicas.
         self._recording = trio.Lock()
-        self._copies: dict[tuple[int, int], Replica] = {}
+        self._replicas: dict[tuple[int, int], Replica] = {}
         self._senders: dict[str, Sender] = {}
         self._nursery: trio.Nursery | None = None
         self._stopping = trio.Event()
-        #: Told of a partition that is about to be served: all that is committed is applied, and
-        #: nothing new is before this returns.
+        #: Awaited before a partition is served. All committed records are applied, and no more are
+        #: until it returns.
         self.on_opened: Callable[[Partition], Awaitable[None]] = no_hook
-        #: Told of a partition that this node serves from now on.
+        #: Called when this node starts serving a partition.
         self.on_led: Callable[[Partition], None] = lambda _partition: None
-        #: Told of each of those once, when it takes in and delivers nothing more.
+        #: Called once when a served partition stops accepting and delivering events.
         self.on_deposed: Callable[[Partition], None] = lambda _partition: None
-        # They are set after this.
+        # Late binding: the callbacks are assigned after construction.
         hooks = LeaderHooks(
             lambda partition: self.on_opened(partition),  # noqa: PLW0108
             lambda partition: self.on_led(partition),  # noqa: PLW0108
             lambda partition: self.on_deposed(partition),  # noqa: PLW0108
         )
-        term = LeaderContext(me, lease, self._sender, self._options.piece_bytes, hooks)
-        self._owner = ReplicaContext(
+        leader = LeaderContext(me, lease, self._sender, self._options.piece_bytes, hooks)
+        self._context = ReplicaContext(
             env.threads,
-            term,
+            leader,
             propose,
             self._options.lag_max_ms / 1000,
             self._fences,
-            self._promising,
+            self._fences_lock,
             {},
             Repairer(me, calls, env.threads),
             watermarks,
         )
         lease.watch(self._lease_changed)
         peers.watch(self._peer_is_up, lambda _peer: None)
-        calls.serve("begin", _method(BeginRequest, self._answer_begin))
-        calls.serve("append", _method(AppendRequest, self._answer_append))
+        calls.serve("begin", _method(BeginRequest, self._serve_begin))
+        calls.serve("append", _method(AppendRequest, self._serve_append))
         calls.serve("fence", _method(FenceRequest, self.fence))
         calls.serve("handover", _method(TransferRequest, self.prepare_transfer))
         calls.serve("ready", _method(TransferRequest, self.ready))
         calls.serve("record", _method(RecordRequest, self._record))
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep what is held, until `stop`.
+        """Run the replicas until `stop` is called.
 
         Raises:
             LogFailed: the disk failed.
         """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            nursery.start_soon(self._mend_noticed)
+            nursery.start_soon(self._repair_reported)
             nursery.start_soon(self._sync_watermarks)
             task_status.started()
             await self._stopping.wait()
             nursery.cancel_scope.cancel()
 
     async def stop(self) -> None:
-        """Let leaders finish what is queued, save all views, close all logs; `run` returns then."""
-        copies = list(self._copies.values())
-        for copy in copies:
-            copy.stop()
-        for copy in copies:
-            await copy.closed.wait()
+        """Finish queued writes, checkpoint and close all replicas, then make `run` return."""
+        replicas = list(self._replicas.values())
+        for replica in replicas:
+            replica.stop()
+        for replica in replicas:
+            await replica.closed.wait()
         self._stopping.set()
 
     async def hold(
         self, identity: PartitionId, assignment: Assignment, opened: OpenPartition
     ) -> None:
-        """Hold a copy from now on; returns when it is open, or found to be damaged."""
+        """Add a replica. Returns once its log is open or has failed to open."""
         key = _key(identity)
-        assert key not in self._copies, identity
+        assert key not in self._replicas, identity
         assert self._nursery is not None
-        copy = Replica(self._owner, opened, assignment)
-        await copy.open()
-        # A file that is being opened is opened to the end, also if the node gives up its start meanwhile.
+        replica = Replica(self._context, opened, assignment)
+        await replica.open()
+        # Opening cannot be interrupted, so startup may have been cancelled meanwhile.
         await trio.lowlevel.checkpoint_if_cancelled()
-        self._copies[key] = copy
-        self._nursery.start_soon(copy.run)
+        self._replicas[key] = replica
+        self._nursery.start_soon(replica.run)
 
     def assign(self, identity: PartitionId, assignment: Assignment) -> None:
-        """The metadata say something new of a partition that is held."""
-        self._copies[_key(identity)].assign(assignment)
+        """Pass a new assignment to a local replica."""
+        self._replicas[_key(identity)].assign(assignment)
 
     async def drop(self, identity: PartitionId) -> None:
-        """Hold it no more; returns when its log is closed. Its files are the caller's."""
-        copy = self._copies.pop(_key(identity))
-        copy.drop()
-        await copy.closed.wait()
+        """Remove a replica and wait until its log is closed. The caller deletes its files."""
+        replica = self._replicas.pop(_key(identity))
+        replica.drop()
+        await replica.closed.wait()
         async with self._recording:
             self._watermarks.release(identity.log_id)
-        # What cannot be written now is remembered for nothing.
-        async with self._promising:
+        # On a full disk the entries stay, which is harmless.
+        async with self._fences_lock:
             with suppress(DiskFull):
                 await self._env.threads.run(self._fences.forget, identity.directory)
 
     def held(self) -> list[PartitionId]:
-        """All that is held, in order."""
-        return [self._copies[key].identity for key in sorted(self._copies)]
+        """List the partitions that have a replica here, by topic id and partition."""
+        return [self._replicas[key].identity for key in sorted(self._replicas)]
 
     def replicas(self) -> list[Replica]:
         """List this node's replicas, by topic id and partition."""
-        return [self._copies[key] for key in sorted(self._copies)]
+        return [self._replicas[key] for key in sorted(self._replicas)]
 
     def leading(self, identity: PartitionId) -> Partition | None:
-        """The partition, if this node serves it, and may just now."""
-        copy = self._copies.get(_key(identity))
-        return copy.partition if copy is not None and self._lease.held else None
+        """Return a partition if this node serves it and holds the node lease."""
+        replica = self._replicas.get(_key(identity))
+        return replica.partition if replica is not None and self._lease.held else None
 
     def status(self, identity: PartitionId) -> ReplicaStatus | None:
-        """How a copy does; None: it is not held."""
-        copy = self._copies.get(_key(identity))
-        if copy is None:
+        """Return a replica's status, or None if this node does not hold it."""
+        replica = self._replicas.get(_key(identity))
+        if replica is None:
             return None
-        term, log = copy.leadership, copy.log
-        role = "leader" if copy.partition else "opening" if term or log is None else "follower"
-        role = "damaged" if copy.is_corrupt else role
+        leader, log = replica.leadership, replica.log
+        role = "leader" if replica.partition else "opening" if leader or log is None else "follower"
+        role = "damaged" if replica.is_corrupt else role
         end_lsn = 0 if log is None else log.end_lsn
-        lag = {} if term is None else term.lag()
+        lag = {} if leader is None else leader.lag()
         log_bytes = 0 if log is None else end_lsn - log.start_lsn
-        return ReplicaStatus(role, copy.floor, copy.high_watermark, end_lsn, lag, log_bytes)
+        return ReplicaStatus(role, replica.floor, replica.high_watermark, end_lsn, lag, log_bytes)
 
     async def fence(self, fence: FenceRequest) -> FenceResponse:
-        """Refuse everything below these epochs from now on, and say how far the copies are.
+        """Persist the requested fencing epochs, and return the replicas' log positions.
 
         Raises:
             LogFailed: the disk failed.
         """
         held = [
-            (copy, epoch)
+            (replica, epoch)
             for topic_id, index, epoch in fence.wants
-            if (copy := self._copies.get((topic_id, index))) is not None
+            if (replica := self._replicas.get((topic_id, index))) is not None
         ]
-        for copy, epoch in held:
-            copy.see(epoch)
-        async with self._promising:
-            wants = {copy.identity.directory: epoch for copy, epoch in held}
+        for replica, epoch in held:
+            replica.see(epoch)
+        async with self._fences_lock:
+            wants = {replica.identity.directory: epoch for replica, epoch in held}
             try:
                 await self._env.threads.run(self._fences.persist_epochs, wants)
             except DiskFull:
                 return FenceResponse([])
-        rows = [row for row in await _promptly(_standing, held, None) if row is not None]
+        rows = [row for row in await _each_with_timeout(_position, held, None) if row is not None]
         return FenceResponse(
             [row[:4] for row in rows if row[4] is Trust.WITNESS],
             [row for row in rows if row[4] is not Trust.WITNESS],
         )
 
-    async def prepare_transfer(self, prepare_transfer: TransferRequest) -> bool:
-        """Let another node become level with this leader, and write nothing more for a second.
+    async def prepare_transfer(self, request: TransferRequest) -> bool:
+        """Pause writes briefly so that the transfer target can catch up.
 
-        True: it is. False: this node leads on, or does not lead.
+        Return False if the target is not ready in time, or if this node is not the leader.
         """
-        copy = self._copies.get((prepare_transfer.topic_id, prepare_transfer.partition))
-        term = None if copy is None else copy.leadership
-        if term is None or term.epoch != prepare_transfer.epoch:
+        replica = self._replicas.get((request.topic_id, request.partition))
+        leader = None if replica is None else replica.leadership
+        if leader is None or leader.epoch != request.epoch:
             return False
-        is_ready = await could_lead(self._calls, prepare_transfer)
-        return is_ready and await term.transfer_leadership(prepare_transfer.to)
+        is_ready = await could_lead(self._calls, request)
+        return is_ready and await leader.transfer_leadership(request.to)
 
-    async def ready(self, prepare_transfer: TransferRequest) -> bool:
-        """Whether this copy has applied about all of its log: nobody would lead before it has.
+    async def ready(self, request: TransferRequest) -> bool:
+        """Return whether the local replica has applied enough of its log to lead promptly.
 
-        Not only what it knows to be committed: after a start that is what it has applied, however little.
+        This compares with the end of the log, because the high watermark is low after a restart.
         """
-        copy = self._copies.get((prepare_transfer.topic_id, prepare_transfer.partition))
-        if copy is None or copy.opened is None:
+        replica = self._replicas.get((request.topic_id, request.partition))
+        if replica is None or replica.opened is None:
             return False
-        return copy.opened.log.end_lsn - copy.opened.state.applied_lsn <= _UNAPPLIED_BYTES
+        return replica.opened.log.end_lsn - replica.opened.state.applied_lsn <= _UNAPPLIED_BYTES
 
     @property
     def repairs(self) -> RepairCounters:
-        """What became of damage on this node since it was started."""
-        return self._owner.repairer.repairs
+        """The repair counters of this node."""
+        return self._context.repairer.repairs
 
     async def _record(self, item: RecordRequest) -> RecordResponse:
-        copy = self._copies.get((item.topic_id, item.partition))
-        if copy is None or copy.opened is None:
+        replica = self._replicas.get((item.topic_id, item.partition))
+        if replica is None or replica.opened is None:
             return RecordResponse(0, 0, [], 0, True, b"")
-        committed_lsn, piece_bytes = copy.high_watermark, self._options.piece_bytes
+        committed_lsn, piece_bytes = replica.high_watermark, self._options.piece_bytes
         run = self._env.threads.run
-        return await run(serve_record, copy.opened, item, committed_lsn, piece_bytes)
+        return await run(serve_record, replica.opened, item, committed_lsn, piece_bytes)
 
-    async def _mend_noticed(self) -> None:
-        """See to what was met while reading, by whomever, until cancelled."""
+    async def _repair_reported(self) -> None:
+        """Repair the corrupt records that readers have found, until cancelled."""
         while True:
-            await trio.sleep(_MEND_S)
-            for copy in list(self._copies.values()):
-                opened = copy.opened
+            await trio.sleep(_REPAIR_INTERVAL_S)
+            for replica in list(self._replicas.values()):
+                opened = replica.opened
                 if opened is not None and opened.log.damage is not None:
-                    await copy.repair_record(opened, opened.log.damage.lsn)
-                    # In vain or not: whoever meets it again will make it known.
+                    await replica.repair_record(opened, opened.log.damage.lsn)
+                    # If the repair failed, the next reader reports the record again.
                     opened.log.clear_corruption()
 
     async def _sync_watermarks(self) -> None:
@@ -301,7 +301,7 @@ class ReplicaManager:
         while True:
             await trio.sleep(_WATERMARK_SYNC_S)
             async with self._recording:
-                behind = [c.watermarks for c in self._copies.values() if c.watermarks.is_behind]
+                behind = [c.watermarks for c in self._replicas.values() if c.watermarks.is_behind]
                 if behind or self._watermarks.is_dirty:
                     await self._env.threads.run(self._write_watermarks, behind)
 
@@ -311,23 +311,23 @@ class ReplicaManager:
         self._watermarks.sync()
 
     async def _begin(self, item: BeginItem) -> BeginResult:
-        copy = self._copies.get((item.topic_id, item.partition))
-        return BeginResult(Status.ABSENT, 0) if copy is None else await copy.begin(item)
+        replica = self._replicas.get((item.topic_id, item.partition))
+        return BeginResult(Status.ABSENT, 0) if replica is None else await replica.begin(item)
 
     async def _append(self, item: AppendItem) -> AppendResult:
-        copy = self._copies.get((item.topic_id, item.partition))
-        return AppendResult(Status.ABSENT, 0) if copy is None else await copy.append(item)
+        replica = self._replicas.get((item.topic_id, item.partition))
+        return AppendResult(Status.ABSENT, 0) if replica is None else await replica.append(item)
 
-    async def _answer_begin(self, begin: BeginRequest) -> BeginResponse:
+    async def _serve_begin(self, begin: BeginRequest) -> BeginResponse:
         return BeginResponse(
-            await _promptly(self._begin, begin.items, BeginResult(Status.AGAIN, 0))
+            await _each_with_timeout(self._begin, begin.items, BeginResult(Status.AGAIN, 0))
         )
 
-    async def _answer_append(self, append: AppendRequest) -> AppendResponse:
+    async def _serve_append(self, append: AppendRequest) -> AppendResponse:
         return AppendResponse(await _each(self._append, append.items))
 
     def _sender(self, node: str) -> Sender:
-        """What sends to a node; made when it is first needed."""
+        """Return the sender for a node, starting it on first use."""
         if node not in self._senders:
             sender = Sender(self._env.threads, node, self._calls, self._peers, self._options)
             self._senders[node] = sender
@@ -340,60 +340,64 @@ class ReplicaManager:
             self._senders[node].peer_is_up()
 
     def _lease_changed(self, _held: bool) -> None:
-        for copy in self._copies.values():
-            if copy.leadership is not None:
-                copy.leadership.lease_changed()
+        for replica in self._replicas.values():
+            if replica.leadership is not None:
+                replica.leadership.lease_changed()
 
 
 def _method(kind: type[Q], work: Callable[[Q], Awaitable[A]]) -> Method:
-    """A call's method: what cannot be read is answered with nothing, which cannot be read either."""
+    """Wrap a typed handler as an RPC method. An invalid request gets an empty response."""
 
     async def method(peer: str, body: bytes) -> bytes:
         try:
-            question = decode(body, kind)
+            request = decode(body, kind)
         except BadMessage as error:
-            logger.warning("peer %s sends %s", peer, error)
+            logger.warning("peer %s sent a bad request: %s", peer, error)
             return b""
-        return encode(await work(question))
+        return encode(await work(request))
 
     return method
 
 
-async def _standing(want: tuple[Replica, int]) -> tuple[int, int, int, int, Trust] | None:
-    copy, epoch = want
-    found = await copy.position(epoch)
-    return None if found is None else (copy.identity.topic_id, copy.identity.partition, *found)
+async def _position(want: tuple[Replica, int]) -> tuple[int, int, int, int, Trust] | None:
+    replica, epoch = want
+    found = await replica.position(epoch)
+    return (
+        None if found is None else (replica.identity.topic_id, replica.identity.partition, *found)
+    )
 
 
-async def _promptly(work: Callable[[Q], Awaitable[A]], questions: Sequence[Q], late: A) -> list[A]:
-    """The answers to questions that cost nothing but waiting for a copy; `late` for those that are busy."""
-    answers = [late] * len(questions)
+async def _each_with_timeout(
+    work: Callable[[Q], Awaitable[A]], requests: Sequence[Q], late: A
+) -> list[A]:
+    """Run `work` on all items concurrently; those that time out get the result `late`."""
+    results = [late] * len(requests)
 
-    async def one(number: int, question: Q) -> None:
-        answers[number] = await work(question)
+    async def one(number: int, request: Q) -> None:
+        results[number] = await work(request)
 
-    with trio.move_on_after(_PATIENCE_S + _PER_COPY_S * len(questions)):
+    with trio.move_on_after(_TIMEOUT_S + _PER_REPLICA_S * len(requests)):
         async with trio.open_nursery() as nursery:
-            for number, question in enumerate(questions):
-                nursery.start_soon(one, number, question)
-    return answers
+            for number, request in enumerate(requests):
+                nursery.start_soon(one, number, request)
+    return results
 
 
-async def _each(work: Callable[[Q], Awaitable[A]], questions: list[Q]) -> list[A]:
-    """The answers to all questions, in their order; some are worked at at a time."""
-    if len(questions) == 1:
-        return [await work(questions[0])]
-    answers: dict[int, A] = {}
-    limit = trio.CapacityLimiter(_AT_ONCE)
+async def _each(work: Callable[[Q], Awaitable[A]], requests: list[Q]) -> list[A]:
+    """Run `work` on all items with limited concurrency, and return the results in order."""
+    if len(requests) == 1:
+        return [await work(requests[0])]
+    results: dict[int, A] = {}
+    limit = trio.CapacityLimiter(_CONCURRENCY)
 
-    async def one(number: int, question: Q) -> None:
+    async def one(number: int, request: Q) -> None:
         async with limit:
-            answers[number] = await work(question)
+            results[number] = await work(request)
 
     async with trio.open_nursery() as nursery:
-        for number, question in enumerate(questions):
-            nursery.start_soon(one, number, question)
-    return [answers[number] for number in range(len(questions))]
+        for number, request in enumerate(requests):
+            nursery.start_soon(one, number, request)
+    return [results[number] for number in range(len(requests))]
 
 
 def _key(identity: PartitionId) -> tuple[int, int]:

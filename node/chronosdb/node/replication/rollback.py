@@ -55,7 +55,7 @@ class RollbackGuard:
         """Examine the local evidence, before the Raft replica takes part in anything."""
         self._replica = replica
         if self.is_suspect:
-            self._suspect("an earlier start found that, and did not catch up")
+            self._suspect("an earlier start detected this and did not catch up")
         elif self._directory.value not in {0, self._identity}:
             self._suspect("its files were copied or restored")
         elif replica.term < self._term.value or replica.last_index < self._index.value:

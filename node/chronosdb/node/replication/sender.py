@@ -1,7 +1,7 @@
-"""What is sent to one other node: appends and beginnings for every partition that is led here.
+"""Sends the replication requests of all locally led partitions to one peer.
 
-One task for each node. Whoever has something new wakes its feed; the sender gathers what waits into
-few calls. A partition has one call under way at most, a node a few, and idle partitions cost nothing.
+One task per peer batches pending work into few requests. Each partition has at most one request in
+flight, and idle partitions cost nothing.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: Calls to one node at a time.
+#: Concurrent requests per peer.
 _CALLS_MAX: Final = 4
-#: A follower whose disk hangs for so long is given up, until it is begun with again.
+#: Base timeout of a request, after which its sessions are restarted.
 _CALL_S: Final = 10.0
-#: A line as slow as this has the time that it needs, also for what other calls send before.
+#: The timeout grows to allow for a link this slow, shared by all concurrent requests.
 _SLOW_BYTES_PER_S: Final = 32 * 1024
-#: News of what is committed wait so long for records to go along with.
+#: A high watermark update waits this long for records to be sent with.
 _LINGER_S: Final = 0.01
 
 
 class Sender:
-    """Feeds the followers on one node."""
+    """Replicates to the followers on one peer."""
 
     def __init__(
         self,
@@ -65,192 +65,197 @@ class Sender:
         self._calls = calls
         self._peers = peers
         self._options = options
-        #: All feeds, in the order in which they came.
-        self._feeds: dict[FollowerProgress, None] = {}
-        #: Feeds with something to send, in the order in which they were woken.
+        #: An ordered set.
+        self._followers: dict[FollowerProgress, None] = {}
+        #: Followers with something to send, in the order in which they were woken.
         self._ready: dict[FollowerProgress, None] = {}
-        #: When to look at others: (time, a number that makes it unique, feed).
+        #: A heap of scheduled checks: (time, tiebreaker, follower).
         self._later: list[tuple[float, int, FollowerProgress]] = []
         self._numbers = count()
         self._wake = Signal()
-        self._under_way = 0
-        #: Nothing more is sent to copies out of sync before this.
+        self._in_flight = 0
+        #: Replicas outside the ISR are throttled until this time.
         self._free_s = 0.0
 
-    def add(self, feed: FollowerProgress) -> None:
-        """Feed one more follower."""
-        self._feeds[feed] = None
-        self.wake(feed)
+    def add(self, follower: FollowerProgress) -> None:
+        """Start replicating to a follower."""
+        self._followers[follower] = None
+        self.wake(follower)
 
-    def remove(self, feed: FollowerProgress) -> None:
-        """Feed it no more."""
-        feed.over = True
-        self._feeds.pop(feed, None)
+    def remove(self, follower: FollowerProgress) -> None:
+        """Stop replicating to a follower."""
+        follower.over = True
+        self._followers.pop(follower, None)
 
-    def wake(self, feed: FollowerProgress) -> None:
-        """There may be something to send."""
-        if not feed.busy and not _rests(feed):
-            self._ready[feed] = None
+    def wake(self, follower: FollowerProgress) -> None:
+        """Schedule a send to a follower, unless it is busy or backing off."""
+        if not follower.busy and not _is_backing_off(follower):
+            self._ready[follower] = None
             self._wake.set()
 
-    def linger(self, feed: FollowerProgress) -> None:
-        """There is something to send, which may wait for more to come."""
-        if not feed.busy and not _rests(feed) and feed not in self._ready:
-            self._look_later(feed, _LINGER_S)
+    def linger(self, follower: FollowerProgress) -> None:
+        """Schedule a send to a follower after a short delay, to allow batching."""
+        if not follower.busy and not _is_backing_off(follower) and follower not in self._ready:
+            self._schedule(follower, _LINGER_S)
 
     def peer_is_up(self) -> None:
-        """The node can be reached from now on. It may have been started again: begin with all."""
-        for feed in self._feeds:
-            if not feed.busy:
-                feed.failed()
-                feed.due_s = None
-                self.wake(feed)
+        """Restart all sessions after the peer has connected, since it may have restarted."""
+        for follower in self._followers:
+            if not follower.busy:
+                follower.failed()
+                follower.due_s = None
+                self.wake(follower)
         self._wake.set()
 
     async def run(self) -> None:
-        """Send, until cancelled."""
+        """Send requests, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._wait()
-                while self._under_way < _CALLS_MAX and (feeds := self._gather()):
-                    self._under_way += 1
-                    exchange = self._begin if feeds[0].must_begin else self._append
-                    nursery.start_soon(exchange, feeds)
+                while self._in_flight < _CALLS_MAX and (followers := self._gather()):
+                    self._in_flight += 1
+                    exchange = self._begin if followers[0].must_begin else self._append
+                    nursery.start_soon(exchange, followers)
 
     async def _wait(self) -> None:
-        """Until something can be done, perhaps."""
+        """Wait until there may be something to send."""
         now_s = trio.current_time()
         wait_s = self._later[0][0] - now_s if self._later else float("inf")
-        if self._ready and not self._under_way and self._peers.is_up(self._node):
-            # What others send has taken the room, and nobody says when there is some again.
+        if self._ready and not self._in_flight and self._peers.is_up(self._node):
+            # Other traffic has filled the send buffer, and no event signals when it drains.
             wait_s = min(wait_s, _LINGER_S)
         with trio.move_on_after(max(0.0, wait_s)):
             await self._wake.wait()
         now_s = trio.current_time()
         while self._later and self._later[0][0] <= now_s:
-            due_s, _, feed = heappop(self._later)
-            if feed.due_s == due_s:
-                feed.due_s = None
-                self._ready[feed] = None
+            due_s, _, follower = heappop(self._later)
+            if follower.due_s == due_s:
+                follower.due_s = None
+                self._ready[follower] = None
 
-    def _look_later(self, feed: FollowerProgress, delay_s: float) -> None:
+    def _schedule(self, follower: FollowerProgress, delay_s: float) -> None:
         due_s = trio.current_time() + delay_s
-        if feed.due_s is None or due_s < feed.due_s:
-            feed.due_s = due_s
-            heappush(self._later, (due_s, next(self._numbers), feed))
+        if follower.due_s is None or due_s < follower.due_s:
+            follower.due_s = due_s
+            heappush(self._later, (due_s, next(self._numbers), follower))
             self._wake.set()
 
     def _gather(self) -> list[FollowerProgress]:
-        """The feeds of the next call: all of them begin, or none does."""
+        """Select the followers for the next request, which is either `begin` or `append`."""
         if not self._peers.is_up(self._node) or not self._peers.has_capacity(self._node):
             return []
         gathered: list[FollowerProgress] = []
         nbytes = 0
-        for feed in list(self._ready):
-            if feed.over or feed.busy or not feed.has_news or self._must_wait(feed):
-                del self._ready[feed]
+        for follower in list(self._ready):
+            if (
+                follower.over
+                or follower.busy
+                or not follower.has_updates
+                or self._must_wait(follower)
+            ):
+                del self._ready[follower]
                 continue
-            if gathered and feed.must_begin != gathered[0].must_begin:
+            if gathered and follower.must_begin != gathered[0].must_begin:
                 continue
-            del self._ready[feed]
-            feed.busy = True
-            gathered.append(feed)
-            nbytes += 0 if feed.must_begin else feed.backlog
+            del self._ready[follower]
+            follower.busy = True
+            gathered.append(follower)
+            nbytes += 0 if follower.must_begin else follower.backlog
             if len(gathered) == ITEMS_MAX or nbytes >= self._options.append_bytes:
                 break
         return gathered
 
-    async def _begin(self, feeds: Sequence[FollowerProgress]) -> None:
-        with self._busy(feeds):
-            question = BeginRequest([feed.begin_item() for feed in feeds])
-            begun = await self._ask("begin", question, BeginResponse)
-            if begun is None or len(begun.answers) != len(feeds):
-                for feed in feeds:
-                    feed.failed()
+    async def _begin(self, followers: Sequence[FollowerProgress]) -> None:
+        with self._busy(followers):
+            request = BeginRequest([follower.begin_item() for follower in followers])
+            begun = await self._request("begin", request, BeginResponse)
+            if begun is None or len(begun.answers) != len(followers):
+                for follower in followers:
+                    follower.failed()
                 return
-            for feed, answer in zip(feeds, begun.answers, strict=True):
-                if not feed.over:
-                    feed.begun(answer)
+            for follower, response in zip(followers, begun.answers, strict=True):
+                if not follower.over:
+                    follower.begun(response)
 
-    async def _append(self, feeds: Sequence[FollowerProgress]) -> None:
-        with self._busy(feeds):
+    async def _append(self, followers: Sequence[FollowerProgress]) -> None:
+        with self._busy(followers):
             rows = []
             room = self._options.append_bytes
-            for feed in feeds:
-                sent = feed.end_lsn, trio.current_time()
-                # What was written since they were gathered must not make the call too large.
-                item = await self._item(feed, room) if room > 0 else None
+            for follower in followers:
+                sent = follower.end_lsn, trio.current_time()
+                # Records written since the selection must not make the request too large.
+                item = await self._item(follower, room) if room > 0 else None
                 if item is not None:
                     room -= len(item.raw)
-                    rows.append((feed, item, sent))
+                    rows.append((follower, item, sent))
             nbytes = self._options.append_bytes - room
-            question = AppendRequest([item for _, item, _ in rows])
-            appended = await self._ask("append", question, AppendResponse) if rows else None
+            request = AppendRequest([item for _, item, _ in rows])
+            appended = await self._request("append", request, AppendResponse) if rows else None
             if appended is None or len(appended.answers) != len(rows):
-                for feed, _, _ in rows:
-                    feed.failed()
+                for follower, _, _ in rows:
+                    follower.failed()
                 return
-            for (feed, item, sent), answer in zip(rows, appended.answers, strict=True):
-                if not feed.over:
-                    feed.appended(item, answer, *sent)
-            self._throttle(feeds, nbytes)
+            for (follower, item, sent), response in zip(rows, appended.answers, strict=True):
+                if not follower.over:
+                    follower.appended(item, response, *sent)
+            self._throttle(followers, nbytes)
 
-    async def _item(self, feed: FollowerProgress, max_bytes: int) -> AppendItem | None:
+    async def _item(self, follower: FollowerProgress, max_bytes: int) -> AppendItem | None:
         try:
-            return await feed.append_item(max_bytes, self._threads)
+            return await follower.append_item(max_bytes, self._threads)
         except CorruptRecord as error:
             logger.warning(
-                "%s: peer %s cannot be sent what is damaged here: %s", feed.name, self._node, error
+                "%s: cannot send a corrupt record to peer %s: %s", follower.name, self._node, error
             )
-            feed.failed()
+            follower.failed()
             return None
 
-    async def _ask(self, method: str, question: Struct, kind: type[T]) -> T | None:
-        """The answer; None: there is none."""
-        body = encode(question)
+    async def _request(self, method: str, request: Struct, kind: type[T]) -> T | None:
+        """Send a request and return its response, or None on failure or timeout."""
+        body = encode(request)
         with trio.move_on_after(_CALL_S + _CALLS_MAX * len(body) / _SLOW_BYTES_PER_S):
             try:
                 return decode(await self._calls.request(self._node, method, body), kind)
             except RpcFailed:
                 return None
             except BadMessage as error:
-                logger.warning("peer %s answers %s with %s", self._node, method, error)
+                logger.warning("peer %s sent a bad response to %s: %s", self._node, method, error)
         return None
 
     @contextmanager
-    def _busy(self, feeds: Sequence[FollowerProgress]) -> Iterator[None]:
-        """A call about these is under way; afterwards they are looked at again."""
+    def _busy(self, followers: Sequence[FollowerProgress]) -> Iterator[None]:
+        """Release and reschedule the followers of a request when it ends."""
         try:
             yield
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
             self._wake.set()
-            for feed in feeds:
-                feed.busy = False
-                if feed.over:
+            for follower in followers:
+                follower.busy = False
+                if follower.over:
                     pass
-                elif feed.must_begin:
-                    self._look_later(feed, feed.pause_s())
-                elif feed.backlog:
-                    self.wake(feed)
-                elif feed.has_news:
-                    self.linger(feed)
+                elif follower.must_begin:
+                    self._schedule(follower, follower.pause_s())
+                elif follower.backlog:
+                    self.wake(follower)
+                elif follower.has_updates:
+                    self.linger(follower)
 
-    def _throttle(self, feeds: Sequence[FollowerProgress], nbytes: int) -> None:
-        """Remember how much was sent to copies that nothing waits for."""
+    def _throttle(self, followers: Sequence[FollowerProgress], nbytes: int) -> None:
+        """Charge the bytes sent to replicas outside the ISR against the catch-up rate limit."""
         rate = self._options.catch_up_bytes_per_s
-        if rate and not any(feed.counts for feed in feeds):
+        if rate and not any(follower.counts for follower in followers):
             self._free_s = max(self._free_s, trio.current_time()) + nbytes / rate
 
-    def _must_wait(self, feed: FollowerProgress) -> bool:
-        """Whether it is a copy out of sync, and enough was sent to such for now."""
+    def _must_wait(self, follower: FollowerProgress) -> bool:
+        """Return whether a follower is throttled, and if so schedule its next check."""
         wait_s = self._free_s - trio.current_time()
-        if wait_s <= 0 or feed.must_begin or feed.counts:
+        if wait_s <= 0 or follower.must_begin or follower.counts:
             return False
-        self._look_later(feed, wait_s)
+        self._schedule(follower, wait_s)
         return True
 
 
-def _rests(feed: FollowerProgress) -> bool:
-    """Whether it has failed, and is to be tried again at its time: not at each new record."""
-    return feed.must_begin and feed.due_s is not None
+def _is_backing_off(follower: FollowerProgress) -> bool:
+    """Return whether a follower is waiting for a retry, which new records must not hasten."""
+    return follower.must_begin and follower.due_s is not None
