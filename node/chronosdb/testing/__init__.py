@@ -15,8 +15,7 @@ __all__ = ["START", "Broker", "Delivered"]
 
 
 def __getattr__(name: str) -> object:
-    # Imported when first used: pytest loads the plug-in of this package, and with it this file, in
-    # every run, also in those that need no broker.
+    # Import lazily: pytest loads this package's plugin even in runs that need no broker.
     if name in __all__:
         from chronosdb.testing import broker  # noqa: PLC0415
 

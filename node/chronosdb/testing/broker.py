@@ -1,8 +1,8 @@
-"""`Broker`: a real node inside a test, whose time the test moves.
+"""`Broker`: a real in-process node whose clock the test controls.
 
-`advance` does not run through time, it leaps: to the next moment that anything in the node waits for
-(an event that is due, a retry, the end of a lease, an occurrence of a schedule), lets all tasks do
-what they do then, and leaps on. So each event fires on its own millisecond, and an idle year is one leap.
+`advance` jumps to the node's next deadline (a due event, retry, lease expiry or schedule
+occurrence), runs all tasks until they block, and repeats. Each event therefore fires on its exact
+millisecond, and an idle year takes a single jump.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from chronosdb.testing.deliveries import Delivered, DeliveryRecorder
 from chronosdb.testing.machine import Machine
 from chronosdb.wire import epoch_ms
 
-#: What a broker's wall clock shows at first, unless it is told otherwise.
+#: The default initial time of a broker's wall clock.
 START: Final = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 
-#: A client that heard nothing for longer than this may find its connection dead, and reconnect; …
-_SILENCE_MS: Final = 9_000
-#: … so a longer leap stops so long before its end, for the client to notice, dial, and dial again.
+#: A longer jump may time out the clients' connections.
+_IDLE_TIMEOUT_MS: Final = 9_000
+#: Such a jump pauses at these times before its end, so that clients can reconnect.
 _STOPS_BEFORE_MS: Final = (1_000, 900, 500)
 
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
@@ -36,13 +36,14 @@ _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 
 @final
 class Broker:
-    """A real node in this process, under trio's MockClock; used once, as a context manager.
+    """A real node in this process, under trio's MockClock. A single-use context manager.
 
-    `async with Broker() as broker:` starts it, and stops it in order at the end. `start` is what its
-    wall clock shows at first: an aware datetime or epoch ms. `settings` are those of the node, by
-    the names of `Config` (`ack_timeout_ms=5_000`). `seed` decides the jitter of node and clients.
+    `async with Broker() as broker:` starts the node and shuts it down cleanly at the end. `start`
+    is the initial wall-clock time: an aware datetime or epoch ms. `settings` are fields of the
+    node's `Config`, such as `ack_timeout_ms=5_000`. `seed` makes node and client jitter
+    reproducible. The errors below are raised on entry.
 
-    Raises, on entering:
+    Raises:
         RuntimeError: the test does not run under trio's MockClock.
         TypeError: a setting does not exist.
         ConfigError: the settings contradict each other.
@@ -53,9 +54,9 @@ class Broker:
         self._seed = seed
         self._settings = settings
         self._stack = AsyncExitStack()
-        #: The latest that the wall clock showed before it was stepped back.
+        #: The highest wall-clock time before a backward step.
         self._latest_ms = self._start_ms
-        #: Every delivery that left the node so far, to whichever client, in order.
+        #: All deliveries sent to any client so far, in order.
         self.deliveries: list[Delivered] = []
 
     async def __aenter__(self) -> Self:
@@ -64,12 +65,12 @@ class Broker:
         self._machine = Machine(
             self._nursery,
             self._settings,
-            # What the wall clock shows when trio's shows 0: the test may have slept before, or had another broker.
+            # Trio's clock need not be at 0: the test may have slept or used another broker.
             start_ms=self._start_ms - math.floor(trio.current_time() * 1000),
             seed=self._seed,
             make_clock=self._make_clock,
         )
-        self._machine.network.make_witness = self._make_witness
+        self._machine.network.make_recorder = self._make_recorder
         try:
             await self._machine.start()
         except BaseException:
@@ -91,17 +92,17 @@ class Broker:
 
     @property
     def now_ms(self) -> int:
-        """What the wall clock of node and clients shows, epoch ms."""
+        """The wall-clock time of the node and its clients, in epoch ms."""
         return self._machine.now_ms
 
     @asynccontextmanager
     async def connect(
         self,
         *,
-        timeout: float = 10.0,  # noqa: ASYNC109 - not of this call: of each request of the client
+        timeout: float = 10.0,  # noqa: ASYNC109 - applies to each request, not to this call
         client_name: str | None = None,
     ) -> AsyncIterator[Client]:
-        """A client of the real library; it and its consumers outlive a crash of the node.
+        """Connect a real client. The client and its consumers reconnect after a node crash.
 
         Arguments and errors are those of `chronosdb.client.connect`.
         """
@@ -125,21 +126,21 @@ class Broker:
         seconds: float = 0,
         ms: float = 0,
     ) -> None:
-        """Lets so much time pass; what falls due in it happens at its moment. See `advance_to`."""
+        """Advance virtual time by a duration, firing each event on time. See `advance_to`."""
         span = dt.timedelta(
             days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=ms
         )
         await self.advance_to(self.now_ms + span // _MILLISECOND)
 
     async def advance_to(self, when: dt.datetime | int) -> None:
-        """Lets time pass until the wall clock shows `when`; returns when every task waits.
+        """Advance virtual time to `when`, and return once all tasks are blocked.
 
-        Time stops at each moment that the node waits for. What your own tasks sleep for is noticed
-        at the next such stop, and at `when`; to stop at those too, sleep until `when` yourself.
+        Time stops at each of the node's deadlines. Your own sleeping tasks wake at the next such
+        stop or at `when`. To wake them exactly on time, use `trio.sleep` instead.
 
         Raises:
             ValueError: `when` is in the past.
-            TypeError: a naive datetime.
+            TypeError: `when` is a naive datetime.
         """
         when_ms = epoch_ms(when)
         if when_ms < self.now_ms:
@@ -153,27 +154,27 @@ class Broker:
         await self._leap_to(when_ms)
 
     def step_clock(self, seconds: float) -> None:
-        """Sets the wall clock forward, or back (negative), as an operator or NTP would.
+        """Step the wall clock forward, or back if negative, as an operator or NTP would.
 
-        No time passes. The node notices at once.
+        No monotonic time passes. The node notices at once.
         """
         self._latest_ms = max(self._latest_ms, self.now_ms)
         self._machine.wall.offset_ms += round(seconds * 1000)
         self._clock.wake()
 
     async def crash(self) -> None:
-        """Cuts the power: connections break, and what was not synced to disk is lost.
+        """Simulate a power cut: connections break and unsynced data is lost.
 
-        The node stays away until `restart`.
+        The node stays down until `restart`.
         """
         await self._machine.crash()
 
     async def restart(self) -> None:
-        """Starts the node again: after a crash, or, if it runs, after a stop in order."""
+        """Restart the node, first shutting it down cleanly if it is running."""
         await self._machine.restart()
 
     def assert_never_early(self) -> None:
-        """Fails if any delivery so far left the node before its event was due."""
+        """Assert that no delivery so far left the node before its event was due."""
         early = [delivered for delivered in self.deliveries if delivered.lateness_ms < 0]
         assert not early, (
             f"{len(early)} of {len(self.deliveries)} deliveries were early, the first of them"
@@ -184,25 +185,25 @@ class Broker:
         self._clock = LeapingClock(wall)
         return self._clock
 
-    def _make_witness(self) -> DeliveryRecorder:
+    def _make_recorder(self) -> DeliveryRecorder:
         return DeliveryRecorder(lambda: max(self.now_ms, self._latest_ms), self.deliveries.append)
 
     async def _leap_to(self, when_ms: int) -> None:
-        if when_ms - self.now_ms > _SILENCE_MS:
+        if when_ms - self.now_ms > _IDLE_TIMEOUT_MS:
             for before_ms in _STOPS_BEFORE_MS:
                 await self._jump_to(when_ms - before_ms)
         await self._jump_to(when_ms)
 
     async def _jump_to(self, when_ms: int) -> None:
-        # More than once where a century of seconds, a float, leaves no room for microseconds.
+        # One jump may fall short: a century of seconds in a float loses microseconds.
         while (left_ns := when_ms * 1_000_000 - self._machine.wall()) > 0:
             self._trio_clock.jump(left_ns / 1e9)
         self._clock.wake()
         await wait_all_tasks_blocked()
 
     async def _close(self) -> None:
-        # Nothing but the node runs in the nursery, and a node's errors are caught in there: so what
-        # the test raised leaves this block as it is, not in an exception group.
+        # The nursery runs only the node, whose errors are caught. Closing it without the test's
+        # exception keeps that from being wrapped in an exception group.
         self._nursery.cancel_scope.cancel()
         await self._stack.aclose()
 
@@ -210,7 +211,7 @@ class Broker:
 def _mock_clock() -> MockClock:
     clock = trio.lowlevel.current_clock()
     if not isinstance(clock, MockClock):
-        raise RuntimeError(  # noqa: TRY004 - nobody passed it: it is how the program runs
+        raise RuntimeError(  # noqa: TRY004 - the clock is not an argument
             "Broker needs virtual time: take the fixture chronos_broker or autojump_clock in the"
             " test, or trio.run(..., clock=trio.testing.MockClock(autojump_threshold=0))"
         )

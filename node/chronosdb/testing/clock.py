@@ -1,4 +1,4 @@
-"""Wall time made of trio's virtual time, and a clock that knows what the node waits for."""
+"""Wall clocks driven by trio's virtual time."""
 
 from __future__ import annotations
 
@@ -12,26 +12,25 @@ from chronosdb.node.runtime.clock import Clock, Signal
 
 @final
 class WallClock:
-    """Wall time in nanoseconds: trio's time plus what an operator has added."""
+    """Wall time in nanoseconds: trio's time plus an adjustable offset."""
 
     def __init__(self, offset_ms: int) -> None:
-        #: What the wall clock shows when trio's clock shows 0.
+        #: The wall time when trio's clock is 0.
         self.offset_ms = offset_ms
 
     def __call__(self) -> int:
-        """Nanoseconds since the epoch."""
-        # Whole microseconds: a float that fell a nanosecond short of a deadline would otherwise
-        # show the millisecond before, wait for the rest of it, and find that too small to add.
+        # Round to microseconds. Otherwise a float just short of a deadline would read as the
+        # previous millisecond, with a remaining wait too small to advance the clock.
         return self.offset_ms * 1_000_000 + round(trio.current_time() * 1e6) * 1000
 
 
 @final
 class LeapingClock(Clock):
-    """A clock whose owner moves it, and says so with `wake`: nobody has to look for steps."""
+    """A clock that tracks the node's deadlines. Call `wake` after changing the time."""
 
     def __init__(self, wall_ns: WallClock) -> None:
         super().__init__(wall_ns)
-        #: Until when each waiter waits. Invariant: has every wait of the node for a wall-clock time.
+        #: Invariant: holds the deadline of every task that waits for a wall-clock time.
         self._until_ms: dict[Signal, int] = {}
 
     @override
@@ -46,15 +45,15 @@ class LeapingClock(Clock):
             del self._until_ms[signal]
 
     async def watch(self) -> None:
-        """Leave it to `wake`: two looks a second would be sixty million in a year."""
+        """Do not poll for clock steps: a virtual year would take sixty million polls."""
         await trio.sleep_forever()
 
     def next_ms(self) -> int | None:
-        """The first moment in the future that anything in the node waits for."""
+        """Return the node's earliest future deadline, if any."""
         now_ms = self.now_ms()
         return min((ms for ms in self._until_ms.values() if ms > now_ms), default=None)
 
     def wake(self) -> None:
-        """Let every waiter look at the clock again."""
+        """Wake all waiting tasks so that they reread the clock."""
         for signal in tuple(self._until_ms):
             signal.set()

@@ -1,4 +1,4 @@
-"""What the node hands out, seen on the wire: a witness that believes neither node nor client."""
+"""Recording deliveries from the wire, independently of node and client state."""
 
 from __future__ import annotations
 
@@ -20,36 +20,36 @@ class Delivered:
     group: str
     partition: int
     offset: int
-    #: 1 for the first; more when it was nacked, or its ack did not come in time.
+    #: 1 for the first delivery; higher after a nack or an ack timeout.
     attempt: int
     message_id: str
     key: bytes | None
     payload: bytes
     #: When it was due, epoch ms.
     schedule_ts: int
-    #: What the node's wall clock showed when the delivery left it, epoch ms.
+    #: The node's wall-clock time when it sent the delivery, epoch ms.
     sent_ms: int
 
     @property
     def lateness_ms(self) -> int:
-        """How long after its time it was sent; negative: before."""
+        """The delay from due time to sending; negative if the delivery was early."""
         return self.sent_ms - self.schedule_ts
 
 
 @final
 class DeliveryRecorder:
-    """Reads along on one connection."""
+    """Decodes the traffic of one connection and reports each delivery."""
 
-    def __init__(self, now_ms: Callable[[], int], saw: Callable[[Delivered], None]) -> None:
+    def __init__(self, now_ms: Callable[[], int], on_delivery: Callable[[Delivered], None]) -> None:
         self._now_ms = now_ms
-        self._saw = saw
+        self._on_delivery = on_delivery
         self._from_client = FrameDecoder(MAX_FRAME_BYTES)
         self._from_node = FrameDecoder(MAX_FRAME_BYTES)
-        #: What each subscription of this connection subscribed to.
+        #: The connection's subscribe requests, by subscription number.
         self._subscriptions: dict[int, m.Subscribe] = {}
 
     def client_sent(self, data: bytes) -> None:
-        """Takes note of subscriptions."""
+        """Track the subscriptions in bytes sent by the client."""
         self._from_client.feed(data)
         while (body := self._from_client.next_frame()) is not None:
             message = m.decode_from_client(body)
@@ -57,7 +57,7 @@ class DeliveryRecorder:
                 self._subscriptions[message.subscription] = message
 
     def node_sent(self, data: bytes) -> None:
-        """Takes note of deliveries."""
+        """Report the deliveries in bytes sent by the node."""
         self._from_node.feed(data)
         while (body := self._from_node.next_frame()) is not None:
             message = m.decode_from_server(body)
@@ -69,7 +69,7 @@ class DeliveryRecorder:
         batch, sent_ms = EventBatch(frame.batch), self._now_ms()
         offsets, attempts = frame.offsets.cast("q"), frame.attempts.cast("H")
         for i in range(batch.count):
-            self._saw(
+            self._on_delivery(
                 Delivered(
                     topic=subscription.topic,
                     group=subscription.group,

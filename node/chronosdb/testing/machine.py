@@ -1,7 +1,7 @@
-"""The machine a node runs on, made of memory: it is started, stopped, and loses its power.
+"""A simulated machine on which a real node can start, stop and lose power.
 
-Nothing of the node is replaced but its `Environment`: the clock is derived from trio's MockClock, disk,
-views and network are in memory, threads run inline, chance is seeded.
+Only the node's `Environment` is replaced: the clock follows trio's MockClock; disk, views and
+network are in memory; threads run inline; and random numbers are seeded.
 """
 
 from __future__ import annotations
@@ -28,30 +28,30 @@ DATA_DIR: Final = "/data"
 
 @final
 class MemoryViews:
-    """The view store. A power cut may take back what was written to it, though a real one is synced."""
+    """An in-memory view store. Unlike the real, synced one, it can lose writes in a power cut."""
 
     def __init__(self) -> None:
         self.store = MemoryKV()
         self._when_opened: list[tuple[bytes, bytes]] = []
 
     def open(self, _path: str, _write_buffer_bytes: int) -> KeyValue:
-        """Opens the store."""
+        """Open the store, and remember its contents for `revert`."""
         self._when_opened = list(self.store.scan())
         return self.store
 
     def discard(self, _path: str = "") -> None:
-        """Deletes the folder."""
+        """Delete all stored views."""
         self.store = MemoryKV()
 
     def revert(self) -> None:
-        """Forgets what was written since the node opened it."""
+        """Undo all writes since the node opened the store."""
         self.discard()
         self.store.write(self._when_opened)
 
 
 @final
-class _Life:
-    """One process of the node, from its start to its end."""
+class _Process:
+    """One run of the node, from start to exit."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -63,21 +63,21 @@ class _Life:
     async def run(self) -> None:
         try:
             with self.scope:
-                # No `nursery.start`: a node that is stopped while it starts never says that it has.
+                # Not `nursery.start`: a node stopped during startup never calls `started`.
                 await self.node.run(self)
-        except Exception as error:  # noqa: BLE001 - whatever ended the node, the test looks at it
+        except Exception as error:  # noqa: BLE001 - the test inspects any error
             self.errors = list(_leaves(error))
         finally:
             self.settled.set()
             self.ended.set()
 
     def started(self, _value: object = None) -> None:
-        """Implements trio's TaskStatus: the node serves."""
+        """Signal that the node is serving. Implements trio's TaskStatus."""
         self.settled.set()
 
 
 class Machine:
-    """A node's machine. Disk, views, chance and wall clock outlive the node's processes."""
+    """A simulated machine. Its disk, views, random source and clock survive node restarts."""
 
     def __init__(
         self,
@@ -97,25 +97,25 @@ class Machine:
         self.wall = WallClock(start_ms)
         self._make_clock = make_clock
         self._nursery = nursery
-        self._life: _Life | None = None
+        self._process: _Process | None = None
 
     @property
     def now_ms(self) -> int:
-        """What the machine's wall clock shows."""
+        """The machine's wall-clock time, in epoch ms."""
         return self.wall() // 1_000_000
 
     @property
     def running(self) -> bool:
         """Whether a node was started here, and neither stopped nor crashed since."""
-        return self._life is not None
+        return self._process is not None
 
     @property
     def died(self) -> bool:
-        """Whether the node has ended by itself."""
-        return self._life is not None and self._life.ended.is_set()
+        """Whether the node has exited without being stopped."""
+        return self._process is not None and self._process.ended.is_set()
 
     def environment(self) -> Environment:
-        """What a process of the node finds here."""
+        """Build the environment for a new run of the node."""
         return Environment(
             clock=self._make_clock(self.wall),
             disk=self.disk,
@@ -128,62 +128,62 @@ class Machine:
         )
 
     async def start(self) -> None:
-        """Starts the node. Raises what it raises when it cannot."""
+        """Start the node and wait until it serves. Re-raises its startup error."""
         self.launch()
         await self.settled()
 
     def launch(self) -> None:
-        """Starts the node and does not wait for it: one of a cluster may wait for the others."""
-        assert self._life is None, "the node is running"
+        """Start the node without waiting, as cluster nodes may need each other to start."""
+        assert self._process is None, "the node is running"
         # No scrub unless a test asks for it: skipping a year would scrub the logs 365 times.
         settings: dict[str, Any] = {"scrub_rate_bytes": 0, **self.settings}
         config = Config(data_dir=DATA_DIR, http=None, **settings)
-        self._life = _Life(Node(config, self.environment()))
-        self._nursery.start_soon(self._life.run)
+        self._process = _Process(Node(config, self.environment()))
+        self._nursery.start_soon(self._process.run)
 
     async def settled(self) -> None:
-        """Waits until the node that was launched serves. Raises what it raises when it cannot."""
-        life = self._life
-        assert life is not None, "there is no node"
-        await life.settled.wait()
-        if life.errors and self._life is life:
-            self._life = None
-            raise life.errors[0]
+        """Wait until the launched node serves. Re-raises its startup error."""
+        process = self._process
+        assert process is not None, "there is no node"
+        await process.settled.wait()
+        if process.errors and self._process is process:
+            self._process = None
+            raise process.errors[0]
 
     @property
     def node(self) -> Node | None:
-        """The node that runs here, or died here."""
-        return None if self._life is None else self._life.node
+        """The current node, whether running or failed."""
+        return None if self._process is None else self._process.node
 
     @property
     def serves(self) -> bool:
-        """Whether the node that was launched has come so far that it serves, and lives."""
-        life = self._life
-        return life is not None and life.settled.is_set() and not life.ended.is_set()
+        """Whether the node has finished starting and is still running."""
+        process = self._process
+        return process is not None and process.settled.is_set() and not process.ended.is_set()
 
     async def stop(self) -> None:
-        """Stops the node as SIGTERM does. Raises what the node died of, if it did."""
-        if self._life is None:
+        """Stop the node as SIGTERM does. Re-raises the error if the node failed."""
+        if self._process is None:
             return
-        life, self._life = self._life, None
-        life.node.stop()
-        await life.ended.wait()
-        if life.errors:
-            raise life.errors[0]
+        process, self._process = self._process, None
+        process.node.stop()
+        await process.ended.wait()
+        if process.errors:
+            raise process.errors[0]
 
     async def failure(self) -> list[Exception]:
-        """Waits until the node has died; what it died of. TooSlowError: it lives on, after an hour."""
-        assert self._life is not None, "there is no node"
-        life = self._life
+        """Wait for the node to exit and return its errors. Raises TooSlowError after an hour."""
+        assert self._process is not None, "there is no node"
+        process = self._process
         with trio.fail_after(3600):
-            await life.ended.wait()
-        self._life = None
-        return life.errors
+            await process.ended.wait()
+        self._process = None
+        return process.errors
 
     async def crash(self, rng: Random | None = None) -> None:
-        """Cuts the power: the node stops where it is, and all that was not synced is lost.
+        """Simulate a power cut: kill the node and lose all unsynced data.
 
-        With `rng`, any part of it may survive instead.
+        With `rng`, a random part of that data survives.
         """
         await self.end_process()
         self.disk.crash(rng)
@@ -191,16 +191,16 @@ class Machine:
             self.views.revert()
 
     async def end_process(self) -> None:
-        """Ends the node where it is: from here on it reads and writes nothing more."""
-        if self._life is not None:
-            life, self._life = self._life, None
+        """Kill the node immediately, allowing no further disk access."""
+        if self._process is not None:
+            process, self._process = self._process, None
             self.disk.cut_power_at(1)
-            life.scope.cancel()
+            process.scope.cancel()
             self.threads.kill()
-            await life.ended.wait()
+            await process.ended.wait()
 
     async def restart(self) -> None:
-        """Stops in order, and starts again."""
+        """Stop the node cleanly and start it again."""
         await self.stop()
         await self.start()
 

@@ -1,9 +1,8 @@
-"""A Disk in memory with the manners of a real one: a page cache, power cuts, limits and errors.
+"""An in-memory Disk that models a page cache, power cuts, limited capacity and I/O errors.
 
-What is written lies in the cache until the file's fdatasync; a name, until its directory's fsync.
-``crash`` forgets what was not synced, or, given a random generator, keeps any part of it that a
-real machine might. A failed fdatasync does what Linux does: it forgets that the bytes were not
-written, so the next one succeeds and the bytes are in the cache only.
+File data is durable after fdatasync, and names after their directory's fsync. `crash` drops
+unsynced changes, or keeps a random part as a real machine might. As on Linux, a failed fdatasync
+marks the dirty data clean: the next one succeeds, but the data exists only in the cache.
 """
 
 from __future__ import annotations
@@ -23,31 +22,31 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# What a device writes as one: a larger write may come through in part, in any order.
+# The device's write unit. The sectors of a larger write may persist in any order.
 SECTOR_BYTES = 512
 
 
 @final
 class PowerCut(OSError):
-    """The machine lost power at this call. Crash the disk, then go on with new handles."""
+    """The machine lost power during this call. Call `MemoryDisk.crash`, then reopen files."""
 
 
 def apply_write(data: bytearray, pos: int, piece: bytes) -> None:
-    """Writes into a file image, filling a hole before ``pos`` with zeros."""
+    """Write into a file image, filling any hole before `pos` with zeros."""
     if len(data) < pos:
         data.extend(bytes(pos - len(data)))
     data[pos : pos + len(piece)] = piece
 
 
 def apply_size(data: bytearray, size: int) -> None:
-    """Cuts a file image, or extends it with zeros."""
+    """Truncate a file image, or extend it with zeros."""
     del data[size:]
     data.extend(bytes(size - len(data)))
 
 
 @final
 class Inode:
-    """A file's content: as readers see it, as it is on the device, and what lies between."""
+    """A file's cached content, durable content and unsynced changes."""
 
     def __init__(self, number: int = 0) -> None:
         self.number = number
@@ -72,7 +71,7 @@ class Inode:
         return bytes(data)
 
     def remap(self, n: int, pos: int) -> None:
-        """Heal the bad blocks that a write covers. Writing a part of one must read it, and fails."""
+        """Heal the bad blocks that a write covers. A partial write to a bad block fails."""
         for edge in (pos, pos + n):
             if edge % BLOCK_BYTES and edge // BLOCK_BYTES in self.bad_blocks:
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -95,10 +94,10 @@ class Inode:
         self.pending.clear()
 
     def crash(self, rng: Random | None) -> None:
-        """Keeps what is durable and, with ``rng``, a random part of what is pending.
+        """Keep the durable content and, with `rng`, a random part of the unsynced changes.
 
-        Sizes come through in order, up to some point: a file system journals them. Sectors come
-        through in any order, and one may be torn in the middle.
+        Size changes are journalled, so a prefix of them survives. Sectors survive in any order and
+        may be torn.
         """
         if rng is not None:
             kept_sizes = rng.randint(0, len(self.pending))
@@ -131,7 +130,7 @@ def _apply(data: bytearray, pos: int, piece: bytes | None) -> None:
 
 @final
 class MemoryFile:
-    """A handle; a crash makes it useless."""
+    """An open file handle, which a crash invalidates."""
 
     def __init__(self, disk: MemoryDisk, inode: Inode, *, writable: bool) -> None:
         self._disk = disk
@@ -210,22 +209,21 @@ class MemoryLock:
 
 @final
 class MemoryDisk:
-    """A file system in memory; ``capacity`` bytes of file content fit."""
+    """An in-memory file system that holds up to `capacity` bytes of file content."""
 
     def __init__(self, capacity: int = 1 << 40) -> None:
         self.capacity = capacity
         self.incarnation = 0
         self.calls: list[str] = []
-        """Names of the calls that could have failed, since the last crash."""
+        """The names of all fallible disk calls since the last crash."""
         self.overheard: Callable[[str, tuple[object, ...]], None] = lambda _call, _details: None
-        """Told each of these calls and its arguments, before anything of it happens."""
+        """A hook that receives each fallible call's name and arguments before the call runs."""
         self._fail_in: int | None = None
         self._error: OSError = OSError(errno.EIO, "injected")
         self._directories = {"/", "."}
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
-        # Changes of names that no fsync of their directory has covered yet, in order, all in one
-        # directory. Those of one entry become durable together.
+        # Unsynced directory changes, in order. Each entry is atomic and within one directory.
         self._pending_names: list[dict[str, Inode | None]] = []
         self._locked: set[str] = set()
         self._created = 0
@@ -277,13 +275,13 @@ class MemoryDisk:
         self.enter("rmdir", path)
         if self.listdir(path):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
-        # Durable at once, as mkdir is; the names in it that are still pending die with it.
+        # Durable at once, like mkdir.
         self._directories.remove(path)
         gone = [names for names in self._pending_names if layout.parent(next(iter(names))) == path]
         assert not gone, "removed before its names were durable"
 
     def _rename_directory(self, source: str, target: str) -> None:
-        """Durable at once, as mkdir is."""
+        """Rename a directory. The change is durable at once, like mkdir."""
         assert not self.exists(target), "directories are not replaced"
         self._directories ^= {source, target}
         _move_names(self._names, source, target)
@@ -325,14 +323,14 @@ class MemoryDisk:
         self._locked.add(path)
         return MemoryLock(self._locked, path)
 
-    # What only tests may do.
+    # Fault injection and inspection, for tests only.
 
     @property
     def used_bytes(self) -> int:
         return sum(len(inode.cached) for inode in self._names.values())
 
     def crash(self, rng: Random | None = None) -> None:
-        """Cuts the power: only what was synced survives, and with ``rng`` a random part of the rest."""
+        """Simulate a power cut. Synced data survives, and with `rng` a random part of the rest."""
         kept = rng.randint(0, len(self._pending_names)) if rng else 0
         for changes in self._pending_names[:kept]:
             _apply_names(self._durable_names, changes)
@@ -343,19 +341,19 @@ class MemoryDisk:
         self.abandon()
 
     def abandon(self) -> None:
-        """Ends the process that uses the disk: its handles and locks are gone, the cache is not."""
+        """Simulate a process exit: drop its handles and locks, but keep the page cache."""
         self.incarnation += 1
         self.calls.clear()
         self._fail_in = None
         self._locked.clear()
 
     def fail_at(self, n: int, code: int = errno.EIO) -> None:
-        """Lets the n-th call from now on (the first is 1) raise OSError with this errno, once."""
+        """Make the n-th call from now (counting from 1) raise OSError with errno `code`."""
         self._arm(n, OSError(code, os.strerror(code)))
 
     def cut_power_at(self, n: int) -> None:
-        """Lets the n-th call from now on, and all later ones until ``crash``, raise PowerCut."""
-        self._arm(n, PowerCut(errno.EIO, "the power is gone"))
+        """Make the n-th call from now, and all later ones until `crash`, raise PowerCut."""
+        self._arm(n, PowerCut(errno.EIO, "simulated power cut"))
 
     @property
     def armed(self) -> bool:
@@ -363,11 +361,11 @@ class MemoryDisk:
         return self._fail_in is not None and self._fail_in > 0
 
     def is_durable(self, path: str) -> bool:
-        """Whether all that was written to a file is on the device."""
+        """Tell whether all writes to a file have been synced."""
         return not self._inode(path).pending
 
     def damage(self, path: str, pos: int, data: bytes) -> None:
-        """Overwrites bytes behind everybody's back, durably."""
+        """Corrupt a file by silently and durably overwriting bytes."""
         inode = self._inode(path)
         assert not inode.pending
         for image in (inode.cached, inode.durable):
@@ -383,26 +381,27 @@ class MemoryDisk:
         self._inode(path).flipped.add(pos)
 
     def has_media_errors(self, path: str) -> bool:
-        """Return whether anything of ``break_sector`` or ``flip_bit`` is left in a file."""
+        """Tell whether a file still has a fault from `break_sector` or `flip_bit`."""
         inode = self._inode(path)
         return bool(inode.bad_blocks or inode.flipped)
 
     def resize(self, path: str, size: int) -> None:
-        """Sets a file's size behind everybody's back, durably."""
+        """Corrupt a file by silently and durably changing its size."""
         inode = self._inode(path)
         inode.resize(size)
         inode.sync()
 
     def copy(self) -> MemoryDisk:
-        """Another disk with the same durable content."""
+        """Return a new disk with the same durable content."""
         return self.survivor((), lambda inode: inode.durable)
 
     def survivor(
         self, kept_names: Iterable[int], content: Callable[[Inode], bytes | bytearray]
     ) -> MemoryDisk:
-        """Another disk, with what a power cut now could leave of this one.
+        """Return a new disk in one of the states that a power cut could leave.
 
-        Namely these of the ``pending_names`` changes, by number, and this content of each file.
+        `kept_names` are the indices of the unsynced directory changes that survive, and `content`
+        gives each file's surviving bytes.
         """
         names = dict(self._durable_names)
         for i in kept_names:
@@ -411,30 +410,30 @@ class MemoryDisk:
         other._created = self._created
         other._directories = set(self._directories)
         for name, inode in names.items():
-            twin = Inode(inode.number)
-            twin.durable[:] = twin.cached[:] = content(inode)
-            other._names[name] = other._durable_names[name] = twin
+            clone = Inode(inode.number)
+            clone.durable[:] = clone.cached[:] = content(inode)
+            other._names[name] = other._durable_names[name] = clone
         return other
 
     def files(self) -> list[str]:
-        """The paths of all files, sorted."""
+        """Return the paths of all files, sorted."""
         return sorted(self._names)
 
     @property
     def pending_names(self) -> int:
-        """How many changes of names no fsync of their directory has covered."""
+        """The number of unsynced directory changes."""
         return len(self._pending_names)
 
     def unsynced(self) -> list[Inode]:
-        """The files, named or not any more, of which something is not durable."""
+        """Return the files with unsynced changes, including unlinked ones."""
         changed = (inode for names in self._pending_names for inode in names.values() if inode)
         known = (*self._durable_names.values(), *self._names.values(), *changed)
         return [inode for inode in dict.fromkeys(known) if inode.pending]
 
-    # What only MemoryFile calls.
+    # Shared with MemoryFile.
 
     def enter(self, call: str, *details: object) -> None:
-        """Counts a call and raises the injected error when it is its turn."""
+        """Record a disk call, and raise the injected error if it is due."""
         self.overheard(call, details)
         self.calls.append(call)
         if self._fail_in is None:
@@ -444,7 +443,7 @@ class MemoryDisk:
             raise self._error
 
     def take_space(self, nbytes: int) -> None:
-        """Raises "no space" if so many more bytes do not fit."""
+        """Raise ENOSPC if another `nbytes` would exceed the disk's capacity."""
         if nbytes > 0 and self.used_bytes + nbytes > self.capacity:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

@@ -1,7 +1,4 @@
-"""A network in memory: listeners, and streams with small buffers, as sockets have them.
-
-A peer that does not read makes `send_all` wait, which is what the tests of slow readers are about.
-"""
+"""An in-memory network. Buffers are bounded, so a slow reader blocks `send_all`."""
 
 from __future__ import annotations
 
@@ -16,12 +13,12 @@ from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.testing.deliveries import DeliveryRecorder
 
-#: What lies between a sender and a receiver at most, one way.
+#: The buffer size in each direction.
 BUFFER_BYTES = 64 * 1024
 
 
 class Pipe:
-    """One direction of a connection. What is sent is there at once."""
+    """One direction of a connection, without latency."""
 
     def __init__(self) -> None:
         self._data = bytearray()
@@ -32,7 +29,7 @@ class Pipe:
         self.broken = False
 
     def send_now(self, data: bytes) -> int:
-        """As much as there is room for; how much that was."""
+        """Buffer as much of `data` as fits, and return the number of bytes accepted."""
         if self.ended or self.broken:
             return 0
         taken = data[: BUFFER_BYTES - len(self._data)]
@@ -48,12 +45,12 @@ class Pipe:
                 raise trio.ClosedResourceError
             if self.broken:
                 raise trio.BrokenResourceError
-            room = BUFFER_BYTES - len(self._data)
-            if not room:
+            free = BUFFER_BYTES - len(self._data)
+            if not free:
                 await self._changed.wait()
                 continue
-            self._data += rest[:room]
-            rest = rest[room:]
+            self._data += rest[:free]
+            rest = rest[free:]
             self.notify()
 
     async def receive_some(self, max_bytes: int | None) -> bytes:
@@ -87,7 +84,7 @@ class MemoryStream(Stream):
     def __init__(self, incoming: Pipe, outgoing: Pipe) -> None:
         self._incoming = incoming
         self._outgoing = outgoing
-        #: Is told what is sent, before anybody has it.
+        #: A hook that sees sent bytes before the peer does.
         self.overheard: Callable[[bytes], None] | None = None
 
     def send_now(self, data: bytes) -> int:
@@ -118,14 +115,14 @@ class MemoryStream(Stream):
 
 
 def stream_pair() -> tuple[MemoryStream, MemoryStream]:
-    """The two ends of a connection."""
+    """Create the two ends of a connection."""
     there, back = Pipe(), Pipe()
     return MemoryStream(back, there), MemoryStream(there, back)
 
 
 @final
 class MemoryListener(trio.abc.Listener[Stream]):
-    """Where a node waits for clients."""
+    """An in-memory listening socket."""
 
     def __init__(self) -> None:
         self.queue, self._arrivals = trio.open_memory_channel[Stream](64)
@@ -143,11 +140,11 @@ class MemoryListener(trio.abc.Listener[Stream]):
 
 @final
 class MemoryNetwork:
-    """One address, where at most one node listens."""
+    """An in-memory network with a single address and at most one listener."""
 
     def __init__(self) -> None:
-        #: Makes the witness of a connection, if there is to be one.
-        self.make_witness: Callable[[], DeliveryRecorder] | None = None
+        #: If set, creates a delivery recorder for each new connection.
+        self.make_recorder: Callable[[], DeliveryRecorder] | None = None
         self._listener: MemoryListener | None = None
 
     async def listen(self, host: str, port: int) -> Listeners:
@@ -157,32 +154,32 @@ class MemoryNetwork:
         return [self._listener]
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        """There is nobody to dial: raises ConnectionRefusedError."""
+        """Raise ConnectionRefusedError, because this network has no other hosts."""
         await trio.lowlevel.checkpoint()
         raise ConnectionRefusedError(f"there is no host {host}:{port}")
 
     async def connect(self) -> MemoryStream:
-        """Raises ConnectionRefusedError when nobody listens."""
+        """Connect to the node. Raises ConnectionRefusedError if it is not listening."""
         if self._listener is None:
-            raise ConnectionRefusedError("nobody listens")
+            raise ConnectionRefusedError("the node is not listening")
         ours, theirs = stream_pair()
-        if self.make_witness is not None:
-            witness = self.make_witness()
-            ours.overheard, theirs.overheard = witness.client_sent, witness.node_sent
+        if self.make_recorder is not None:
+            recorder = self.make_recorder()
+            ours.overheard, theirs.overheard = recorder.client_sent, recorder.node_sent
         try:
             await self._listener.queue.send(theirs)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            raise ConnectionRefusedError("nobody listens any more") from None
+            raise ConnectionRefusedError("the node has stopped listening") from None
         return ours
 
     async def dial(self, _host: str, _port: int) -> anyio.abc.ByteStream:
-        """As `connect`, in the form of the client library's stream factory."""
+        """Connect to the node, as a stream factory for the client library."""
         return AnyioStream(await self.connect())
 
 
 @final
 class AnyioStream(anyio.abc.ByteStream):
-    """A MemoryStream as the client library sees streams."""
+    """Adapts a MemoryStream to the anyio interface that the client library uses."""
 
     def __init__(self, stream: MemoryStream) -> None:
         self._stream = stream

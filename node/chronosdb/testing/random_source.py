@@ -1,4 +1,4 @@
-"""The seeded chance of a test's world: the one file here that may name `random`."""
+"""The seeded random source for tests; the only module here that may import `random`."""
 
 from __future__ import annotations
 

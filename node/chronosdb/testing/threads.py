@@ -1,4 +1,4 @@
-"""Worker threads that are none: blocking work runs on the event loop, in an order that repeats."""
+"""Simulated worker threads: blocking work runs on the event loop, in a reproducible order."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ Ts = TypeVarTuple("Ts")
 
 @final
 class InlineThreads(Threads):
-    """Runs "threads" on the event loop; they take virtual time if a test says so.
+    """Runs thread work on the event loop, optionally with virtual delays.
 
-    As with real ones, cancelling who waits does not stop the work. The end of the machine does.
+    As with real threads, cancelling the caller does not stop the work. Only `kill` does.
     """
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class InlineThreads(Threads):
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:
-        """While open, calls of functions of this name begin, and do nothing."""
+        """Block calls to functions named `name` until the context exits."""
         self._held[name] = released = trio.Event()
         try:
             yield
@@ -55,7 +55,7 @@ class InlineThreads(Threads):
             released.set()
 
     def kill(self) -> None:
-        """What has not happened yet never will."""
+        """Allow unfinished calls to be cancelled, as if the process had died."""
         for scope in self._running:
             scope.shield = False
 

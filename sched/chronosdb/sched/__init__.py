@@ -1,7 +1,7 @@
-"""Scheduling state, pure: the timing wheel, pending sets, what a group may be sent now, and recurrence.
+"""Pure scheduling state: the timing wheel, pending sets, delivery queues and recurrence rules.
 
-Nothing here reads a clock, a socket or a random number; they are arguments. Nothing here knows
-what an event is: a timer has a key, a delivery a position, a member a number.
+This package does no I/O: times and random numbers are arguments. It has no notion of an event.
+Timers, deliveries and group members are identified by integers.
 """
 
 from chronosdb.sched.assign import assign

@@ -1,4 +1,4 @@
-"""Which member of an ordered group reads which partition: even, and moved as little as possible."""
+"""Balanced, sticky assignment of partitions to the members of an ordered group."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ if TYPE_CHECKING:
 def assign(
     partitions: Sequence[int], members: Sequence[str], current: Mapping[int, str]
 ) -> dict[int, str]:
-    """Give every partition a member.
+    """Assign every partition to a member.
 
-    The members' shares differ by at most one, as few partitions as possible leave the member
-    that `current` names, and equal arguments (in any order) give equal results.
+    Shares differ by at most one, as few partitions as possible move, and the result does not depend
+    on the order of the inputs.
 
     Args:
-        partitions: what to hand out, without repetition.
-        members: who is there, without repetition; with none, nothing is assigned.
-        current: the assignment so far; partitions and members that are gone are ignored.
+        partitions: distinct partition numbers.
+        members: distinct member names. If there are none, the result is empty.
+        current: the previous assignment. Unknown partitions and members are ignored.
     """
     assert len(set(partitions)) == len(partitions)
     assert len(set(members)) == len(members)
@@ -35,12 +35,12 @@ def assign(
     for member, share in _shares(kept, len(partitions)):
         assigned.update(zip(kept[member][:share], repeat(member), strict=False))
         vacancies += [member] * (share - len(kept[member]))
-    homeless = [partition for partition in sorted(partitions) if partition not in assigned]
-    return assigned | dict(zip(homeless, vacancies, strict=True))
+    unassigned = [partition for partition in sorted(partitions) if partition not in assigned]
+    return assigned | dict(zip(unassigned, vacancies, strict=True))
 
 
 def _shares(kept: Mapping[str, Sequence[int]], partitions: int) -> list[tuple[str, int]]:
-    """How many partitions each member gets: one more for those that hold most already."""
+    """Return each member's partition count. The remainder goes to those that already hold most."""
     least, one_more = divmod(partitions, len(kept))
     by_holding = sorted(kept, key=lambda member: (-len(kept[member]), member))
     return [(member, least + (rank < one_more)) for rank, member in enumerate(by_holding)]

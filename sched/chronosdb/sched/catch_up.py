@@ -1,4 +1,4 @@
-"""Which occurrences are still wanted when some were missed, because nobody was there at their time."""
+"""Catch-up policies: which missed occurrences of a schedule are still published."""
 
 from __future__ import annotations
 
@@ -7,19 +7,18 @@ from typing import Final, Literal, NamedTuple
 
 from chronosdb.sched.recurrence import Recurrence
 
-#: "all": each of them, however old. "latest": of those that are past only the newest. "none": none.
-#: A number: those not older than so many milliseconds.
+#: Publish "all" missed occurrences, only the "latest", "none", or those up to this many ms old.
 CatchUp = Literal["all", "latest", "none"] | int
 
-#: An occurrence is on time until so long after it: whoever makes events of them is not infinitely fast.
+#: An occurrence that is at most this late does not count as missed.
 GRACE_MS: Final = 1_000
 
-#: The newest occurrence is looked for in halves down to so long a time, which is gone through.
-_STRETCH_MS: Final = 60_000
+#: The binary search for the latest occurrence becomes a linear scan below this span.
+_SCAN_MS: Final = 60_000
 
 
 class Wanted(NamedTuple):
-    """Occurrences to make events of, in order, and the first that is not among them, if there is one."""
+    """The occurrences to publish, in order, and the next occurrence after them, if any."""
 
     occurrences: list[int]
     following: int | None
@@ -28,9 +27,9 @@ class Wanted(NamedTuple):
 def wanted(
     rule: Recurrence, catch_up: CatchUp, *, done_ms: int, now_ms: int, until_ms: int, limit: int
 ) -> Wanted:
-    """The next occurrences, at most `limit`: later than `done_ms`, up to `until_ms`.
+    """Return up to `limit` occurrences in (`done_ms`, `until_ms`].
 
-    What is behind `now_ms` was missed, and is in it as far as `catch_up` says so.
+    Occurrences before `now_ms` were missed, and are included according to `catch_up`.
     """
     assert now_ms <= until_ms, (now_ms, until_ms)
     found: list[int] = []
@@ -42,10 +41,10 @@ def wanted(
 
 
 def latest(rule: Recurrence, after_ms: int, now_ms: int) -> int | None:
-    """The newest occurrence in (`after_ms`, `now_ms`], None if there is none."""
-    # Invariant: there is none in (`none_after_ms`, `now_ms`]. A rule may have all of a year on one day.
+    """Return the latest occurrence in (`after_ms`, `now_ms`], or None."""
+    # Invariant: (`none_after_ms`, `now_ms`] has no occurrence. Bisect, because rules can be uneven.
     none_after_ms = now_ms
-    while none_after_ms - after_ms > _STRETCH_MS:
+    while none_after_ms - after_ms > _SCAN_MS:
         middle_ms = (after_ms + none_after_ms) // 2
         first = next(rule.after(middle_ms), None)
         if first is None or first > now_ms:

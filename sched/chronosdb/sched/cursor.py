@@ -1,8 +1,8 @@
 """A group's progress in a partition: a low mark, plus the settled runs above it.
 
-Bytes, version 1: the byte 1, then varints (LEB128): `low`, and for each run above it in order
-the unsettled positions before it (since `low` or the last run) and the settled ones in it; both
-are at least 1, so a cursor has exactly one encoding. Settled {0..9, 12, 13} is 01 0a 02 02.
+Encoding, version 1: the byte 1, then LEB128 varints: `low`, and for each run the length of the gap
+before it and its own length. Both are at least 1, so the encoding is unique. For example, settled
+positions {0..9, 12, 13} encode as 01 0a 02 02.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ POSITION_MAX: Final = varint.VALUE_MAX
 
 
 class Cursor:
-    """Which positions of a partition are settled."""
+    """The set of positions that a group has settled in a partition."""
 
     __slots__ = ("_above", "_low")
 
@@ -45,14 +45,14 @@ class Cursor:
         return f"Cursor(low={self._low}, above={list(self._above)})"
 
     def copy(self) -> Cursor:
-        """Another cursor at the same place."""
-        twin = Cursor(self._low)
-        twin._above = self._above.copy()
-        return twin
+        """Return an independent copy."""
+        other = Cursor(self._low)
+        other._above = self._above.copy()
+        return other
 
     @property
     def low(self) -> int:
-        """Everything below is settled; this position is not."""
+        """The lowest unsettled position."""
         return self._low
 
     def above(self) -> RunSet:
@@ -72,32 +72,28 @@ class Cursor:
         return settled
 
     def is_settled(self, position: int) -> bool:
-        """Whether `position` needs no more deliveries."""
+        """Tell whether `position` needs no more deliveries."""
         return position < self._low or position in self._above
 
     def unsettled(self, start: int, stop: int) -> list[Run]:
-        """The runs of `[start, stop)` that are not settled."""
+        """Return the unsettled runs within `[start, stop)`."""
         return self._above.gaps(max(start, self._low), stop)
 
     def lag(self, end: int) -> int:
-        """How many positions below `end` are not settled."""
+        """Count the unsettled positions below `end`."""
         highest = self._above.last()
         if highest is None or highest[1] <= end:
             return max(0, end - self._low - len(self._above))
         return count(self.unsettled(self._low, end))
 
     def to_bytes(self) -> bytes:
-        """The cursor in the format of this module's docstring."""
+        """Encode the cursor in the format given in the module docstring."""
         numbers = np.diff(self._above.edges(), prepend=(0, self._low)).tolist()
         return bytes([VERSION]) + varint.encode(numbers)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Cursor:
-        """The cursor that `to_bytes` encoded.
-
-        Raises:
-            CorruptStateError: these are not the bytes of a cursor of this version.
-        """
+        """Decode a cursor. Raises CorruptStateError for invalid bytes or another version."""
         if data[:1] != bytes([VERSION]):
             raise CorruptStateError(f"not a cursor of version {VERSION}: it begins {data[:4]!r}")
         numbers = list(varint.decode(data[1:]))

@@ -1,14 +1,14 @@
-"""What this part raises when data from outside is wrong; a misused call fails an assert instead."""
+"""Errors for invalid external data. Programming errors fail an assertion instead."""
 
 from __future__ import annotations
 
 
 class SchedError(ValueError):
-    """Root of this part's errors."""
+    """The base class of all `chronosdb.sched` errors."""
 
 
 class PolicyError(SchedError):
-    """A retry policy's settings contradict each other or leave their limits."""
+    """A retry policy's settings are out of range or contradict each other."""
 
 
 class CorruptStateError(SchedError):
@@ -16,4 +16,4 @@ class CorruptStateError(SchedError):
 
 
 class RecurrenceError(SchedError):
-    """Not a cron expression, time zone or other rule of recurrence; the message says what is wrong."""
+    """A recurrence rule has an invalid cron expression, time zone or other setting."""

@@ -1,6 +1,6 @@
-"""What one group may be sent from one partition now: the decision, without any of the doing.
+"""The delivery state machine of one consumer group in one partition.
 
-A position that was ever delivered is in exactly one place until it is settled:
+Each position is in exactly one state:
 
     fresh --take--> leased --ack--> acked --commit--> settled
                     |    ^            ^      (and back, by untake, if it was not sent after all)
@@ -10,10 +10,9 @@ A position that was ever delivered is in exactly one place until it is settled:
                     parked -----------+   after the last attempt: being dead-lettered,
                                           then committed like an ack
 
-Acked is not settled: the caller first makes the ack durable, then says `commit`. Attempts of a
-position are 1, 2, 3 … in the order of its deliveries, up to ATTEMPTS_MAX. What is not durable
-(leases, and retries the caller did not save) is forgotten by a restart, after which those
-positions count as fresh: delivered at least once, in position order.
+The caller makes an ack durable, then calls `commit` to settle it. A position's attempts are
+numbered from 1 up to ATTEMPTS_MAX. A restart loses leases and unsaved retries; their positions
+become fresh and are delivered again, in position order.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """Deliver the positions of `[start, stop)` as their attempt number `attempt`."""
+    """Permission to deliver positions `[start, stop)` with the given attempt number."""
 
     start: int
     stop: int
@@ -46,7 +45,7 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Attempt number `attempt` of `position` failed; None for `retry`: dead-letter it."""
+    """A failed delivery attempt. If `retry` is None, the event must be dead-lettered."""
 
     position: int
     attempt: int
@@ -54,10 +53,10 @@ class Failure:
 
 
 class GroupQueue:
-    """The deliveries of one partition to one group.
+    """The deliveries of one partition to one consumer group.
 
-    Positions are ints from 0, members are the caller's numbers; `end` is always the end of the
-    partition's committed deliveries, at and above which nothing is handed out.
+    Positions count from 0, and members are integers chosen by the caller. In every method, `end` is
+    the partition's committed end position: only lower positions are leased.
     """
 
     __slots__ = (
@@ -75,16 +74,16 @@ class GroupQueue:
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
     ) -> None:
-        """Start, or resume after a restart, from what was durable; `cursor` is owned from now on."""
+        """Start from a group's durable state. The queue takes ownership of `cursor`."""
         #: May be replaced at any time; leases and retries that exist keep their times.
         self.policy = policy
-        #: Who may ask for more time; None: everybody. May be replaced at any time.
+        #: The members that can extend leases; None means all. May be replaced at any time.
         self.present: Collection[int] | None = None
         self._cursor = cursor
-        # Invariant: no position at or above was delivered, but for `_ahead`.
+        # Invariant: no position at or above this was delivered, except those in `_ahead`.
         self._fresh = cursor.low
-        # Invariant: positions at or above `_fresh` that are not fresh: settled, acked, or
-        # delivered before a restart. Below it, nothing.
+        # Invariant: exactly the positions at or above `_fresh` that are settled, acked, or were
+        # delivered before a restart.
         self._ahead = cursor.above()
         # Invariant: positions in `_acked`, `_parked`, `_leases` and `_retries` are unsettled and
         # disjoint, and together with the settled ones are all below `_fresh` and all of `_ahead`.
@@ -103,40 +102,40 @@ class GroupQueue:
 
     @property
     def cursor(self) -> Cursor:
-        """What is settled; read it only."""
+        """The settled positions. Callers must not modify the cursor."""
         return self._cursor
 
     @property
     def retries(self) -> Mapping[int, Retry]:
-        """What waits for another attempt, by position: save it to keep attempts over a restart."""
+        """The scheduled retries by position. Save them to keep attempt counts across restarts."""
         return self._retries.view()
 
     @property
     def leased(self) -> int:
-        """How many positions are in flight, whoever holds them."""
+        """The number of positions leased to any member."""
         return len(self._leases)
 
     @property
     def retrying(self) -> int:
-        """How many positions wait for another attempt."""
+        """The number of positions waiting for a retry."""
         return len(self._retries)
 
     @property
     def dead_letters(self) -> int:
-        """How many positions wait to be dead-lettered."""
+        """The number of positions waiting to be dead-lettered."""
         return len(self._parked)
 
     @property
     def is_full(self) -> bool:
-        """Whether first deliveries are paused by `max_waiting`. Retries continue, and make room."""
+        """Whether first deliveries are paused by `max_waiting`. Retries continue."""
         return len(self._retries) + len(self._parked) >= self.policy.max_waiting
 
     def parked(self) -> list[Run]:
-        """The positions to be dead-lettered that are not settled yet."""
+        """Return the runs of positions waiting to be dead-lettered."""
         return list(self._parked)
 
     def is_parked(self, position: int) -> bool:
-        """Whether it is to be dead-lettered, and not settled yet."""
+        """Tell whether `position` is waiting to be dead-lettered."""
         return position in self._parked
 
     def take(self, member: int, limit: int, end: int, now_ms: int) -> list[Grant]:
@@ -158,9 +157,9 @@ class GroupQueue:
         return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
 
     def untake(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
-        """Undo the last `take`, which returned `grants`, but for its first `sent` positions.
+        """Undo the last `take`, which returned `grants`, except for its first `sent` positions.
 
-        The others were not delivered: they come next, as the same attempts.
+        The unsent positions are leased next, with the same attempt numbers.
         """
         unsent = sum(grant.stop - grant.start for grant in grants) - sent
         for grant in reversed(grants):
@@ -172,26 +171,23 @@ class GroupQueue:
                     retry = Retry(lease.attempt, now_ms, lease.failures)
                     self._retries.put(first, retry, stop - first)
             elif start < grant.stop:
-                if grant.stop < self._fresh:  # What lies before the next run was not fresh.
+                if grant.stop < self._fresh:  # The gap up to the next run was not fresh.
                     self._ahead.add(grant.stop, self._fresh)
                 self._fresh = start
 
     def ack(self, start: int, stop: int, end: int = 0) -> list[Run]:
-        """Note that `[start, stop)` is done with, whoever says so, on whichever attempt.
+        """Mark `[start, stop)` as acked, regardless of member and attempt.
 
-        Args:
-            start: the first position.
-            stop: the position behind the last.
-            end: if given, acks of positions below it count even if this queue has not handed
-                them out: for members that were sent them before a restart.
+        Positions below `end` are accepted even if this queue never leased them, because they may
+        have been delivered before a restart.
 
         Returns:
-            The runs that this made acked: the caller makes them durable, then calls `commit`.
-            Positions never delivered, acked before or settled are left out.
+            The newly acked runs, without undelivered, acked or settled positions. The caller makes
+                them durable, then calls `commit`.
         """
         ended = self._leases.settle(start, stop)
         if len(ended) == 1 and ended[0][:2] == (start, stop):
-            # All of it was in flight under one lease, so it was nowhere else: the usual case.
+            # Fast path: one lease covered the whole range, so no other state needs updating.
             return self._acked.add(start, stop)
         acked: list[Run] = []
         for run in self._delivered(start, stop, end):
@@ -203,7 +199,7 @@ class GroupQueue:
         return acked
 
     def commit(self, start: int, stop: int) -> None:
-        """Settle `[start, stop)`: that it is done with is durable now."""
+        """Settle `[start, stop)` after its ack has become durable."""
         if self._acked.remove(start, stop) != [(start, stop)]:
             self._forget(start, stop)
             self._reserve(start, stop)
@@ -220,16 +216,9 @@ class GroupQueue:
         unit: float,
         delay_ms: int | None = None,
     ) -> list[Failure]:
-        """End this member's attempt on `[start, stop)` as failed.
+        """Fail the positions in `[start, stop)` that `member` still holds on `attempt`.
 
-        Args:
-            start: the first position.
-            stop: the position behind the last.
-            member: who failed; positions it no longer holds on `attempt` are left out.
-            attempt: the attempt that failed.
-            now_ms: the time.
-            unit: the caller's random number in [0, 1), for jitter.
-            delay_ms: how long to wait before the next attempt, instead of the policy's backoff.
+        `unit` is a random number in [0, 1) for jitter. `delay_ms` overrides the policy's backoff.
         """
         assert delay_ms is None or delay_ms >= 0
         return [
@@ -239,9 +228,9 @@ class GroupQueue:
         ]
 
     def expire(self, now_ms: int, unit: float) -> list[Failure]:
-        """Fail every delivery whose lease ran out, as `fail` does, in position order.
+        """Fail every delivery whose lease has expired, in position order.
 
-        Who is not `present` could not keep it, though nothing had failed: that is as if it had left.
+        A member that is not `present` could not extend its leases, so they are released instead.
         """
         failures: list[Failure] = []
         for piece in self._leases.expired(now_ms):
@@ -252,22 +241,21 @@ class GroupQueue:
         return failures
 
     def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
-        """The clock was set back by so much, to `now_ms`: nothing waits until it is there again.
+        """Shift deadlines after the clock stepped back by `by_ms`, to `now_ms`.
 
-        What waits no longer than its policy says stays as it is: it may be from before the clock was ahead.
-
-        Returns what had failed and is tried again at another time now, to be saved with that.
+        Deadlines within the policy's limits are kept, because they may predate the clock error.
+        Returns the rescheduled retries, for the caller to save.
         """
         self._leases.set_back(by_ms, now_ms + self.policy.ack_timeout_ms)
-        # After a step of years, a long delay set by the correct clock cannot be mistaken for it.
+        # After a step of years, long delays set by the correct clock can be told apart and kept.
         wait_ms = max(self.policy.backoff_max_ms, by_ms - DURATION_MAX_MS)
         return self._retries.set_back(by_ms, now_ms + wait_ms)
 
     def release(self, member: int, now_ms: int) -> list[Run]:
-        """Take back all that a member held that left; it is due again at once.
+        """End a departed member's leases, and make their positions due immediately.
 
-        The next delivery counts as another attempt, because the last one may have been seen; but
-        leaving is no failure: it brings no event nearer to its end.
+        The attempt number grows, because the member may have seen the delivery. This is not a
+        failure, and does not count towards `max_attempts`.
         """
         released = self._leases.release(member)
         for piece in released:
@@ -275,30 +263,30 @@ class GroupQueue:
         return [(start, stop) for start, stop, _ in released]
 
     def extend(self, start: int, stop: int, member: int, attempt: int, deadline_ms: int) -> int:
-        """Give a member more time, as `LeaseTable.extend` does; 0 means that the lease is lost."""
+        """Extend a member's leases. Return the number of positions that it still holds."""
         return self._leases.extend(start, stop, member, attempt, deadline_ms)
 
     def in_flight(self, member: int) -> int:
-        """How many positions `member` holds."""
+        """Count the positions leased to `member`."""
         return self._leases.in_flight(member)
 
     def next_event_ms(self) -> int | None:
-        """When something will change by itself: a lease runs out or a retry falls due.
+        """Return when the next lease expires or the next retry becomes due.
 
-        Retries that `take` or `has_work` has already seen due are work, no longer an event, so
-        that a caller whose members have no credit is not woken for them over and over.
+        Retries that `take` or `has_work` already found due are excluded, so that a caller whose
+        members have no credit is not woken repeatedly.
         """
         times = (self._leases.next_deadline_ms(), self._retries.next_due_ms())
         return min((time_ms for time_ms in times if time_ms is not None), default=None)
 
     def has_work(self, end: int, now_ms: int) -> bool:
-        """Whether `take` would hand out anything."""
+        """Tell whether `take` would lease any position."""
         if self._retries.has_due(end, now_ms):
             return True
         return self._ahead.next_gap(self._fresh, end) is not None and not self.is_full
 
     def lag(self, end: int) -> int:
-        """How many positions below `end` are not settled."""
+        """Count the unsettled positions below `end`."""
         return self._cursor.lag(end)
 
     def _take_fresh(self, limit: int, end: int) -> list[Run]:
@@ -312,7 +300,7 @@ class GroupQueue:
         return taken
 
     def _delivered(self, start: int, stop: int, end: int) -> list[Run]:
-        """The runs of `[start, stop)` of which an ack counts."""
+        """Return the runs of `[start, stop)` that may have been delivered, and so can be acked."""
         known = max(self._fresh, end)
         if stop <= known:
             return [(start, stop)]
@@ -320,7 +308,7 @@ class GroupQueue:
         return [(start, known), *runs] if start < known else runs
 
     def _forget(self, start: int, stop: int) -> None:
-        """Drop what was planned for `[start, stop)`: it needs no more deliveries."""
+        """Drop the leases, retries and dead letters within `[start, stop)`."""
         self._leases.settle(start, stop)
         if self._retries:
             self._retries.drop(start, stop)
@@ -328,12 +316,12 @@ class GroupQueue:
             self._parked.remove(start, stop)
 
     def _reserve(self, start: int, stop: int) -> None:
-        """See to it that nothing of `[start, stop)` is taken as fresh."""
+        """Exclude `[start, stop)` from first deliveries."""
         if stop > self._fresh:
             self._ahead.add(max(start, self._fresh), stop)
 
     def _take_back(self, piece: Piece, now_ms: int) -> None:
-        """Let a run that nobody holds any more be tried again at once."""
+        """Queue a released run for immediate redelivery, without counting a failure."""
         start, stop, lease = piece
         retry = Retry(_next(lease.attempt), now_ms, lease.failures)
         self._retries.put(start, retry, stop - start)
@@ -341,7 +329,7 @@ class GroupQueue:
     def _failed(
         self, piece: Piece, now_ms: int, unit: float, delay_ms: int | None = None
     ) -> list[Failure]:
-        """What becomes of a run that nobody holds any more."""
+        """Schedule a retry for a failed run, or park it if its attempts are exhausted."""
         start, stop, lease = piece
         failures = _next(lease.failures)
         if self.policy.exhausted(failures):
@@ -355,12 +343,12 @@ class GroupQueue:
 
 
 def _next(number: int) -> int:
-    """What follows on the number of an attempt, or of failures."""
+    """Increment an attempt or failure count, saturating at ATTEMPTS_MAX."""
     return min(number + 1, ATTEMPTS_MAX)
 
 
 def _coalesced(leases: Iterable[tuple[int, Lease]]) -> list[Piece]:
-    """Leases on single positions, in their order, as runs of equal ones."""
+    """Merge consecutive positions with equal leases into runs."""
     pieces: list[Piece] = []
     for position, lease in leases:
         if pieces and pieces[-1][1:] == (position, lease):

@@ -1,4 +1,4 @@
-"""A set that knows its smallest item and forgets cheaply."""
+"""A min-heap of distinct items with cheap removal."""
 
 from __future__ import annotations
 
@@ -9,43 +9,42 @@ T = TypeVar("T", int, tuple[int, int])
 
 
 class LazyHeap(Generic[T]):
-    """A heap with deletion by neglect.
+    """A min-heap with lazy deletion.
 
-    `discard` only forgets the item; it leaves the heap when it surfaces, or when the forgotten
-    outnumber the others, so that work is O(log n) amortised and memory stays proportional to
-    what is held.
+    A discarded item leaves the heap when it reaches the top, or when discarded items outnumber live
+    ones. Operations are O(log n) amortised, and memory is proportional to the live items.
     """
 
     __slots__ = ("_heap", "_held")
 
     def __init__(self) -> None:
         self._held: set[T] = set()
-        # Invariant: a heap that has every item held, perhaps twice, and some that are not.
+        # Invariant: contains every live item, possibly twice, and may contain discarded ones.
         self._heap: list[T] = []
 
     def __len__(self) -> int:
         return len(self._held)
 
     def add(self, item: T) -> None:
-        """Hold `item`; nothing happens if it is held already."""
+        """Add `item` unless it is present."""
         if item not in self._held:
             self._held.add(item)
             heapq.heappush(self._heap, item)
 
     def discard(self, item: T) -> None:
-        """Forget `item`; nothing happens if it is not held."""
+        """Remove `item` if it is present."""
         self._held.discard(item)
         if len(self._heap) > 2 * len(self._held) + 64:
             self._heap = sorted(self._held)
 
     def min(self) -> T | None:
-        """The smallest item held."""
+        """Return the smallest item, or None if the heap is empty."""
         while self._heap and self._heap[0] not in self._held:
             heapq.heappop(self._heap)
         return self._heap[0] if self._heap else None
 
     def pop(self) -> T:
-        """Take out the smallest of the items held, of which there must be one."""
+        """Remove and return the smallest item. The heap must not be empty."""
         item = self.min()
         assert item is not None
         heapq.heappop(self._heap)

@@ -1,9 +1,8 @@
-"""Deliveries in flight: who holds which positions, on which attempt, until when.
+"""Delivery leases: the member, attempt and deadline of each position in flight.
 
-A lease covers a run of positions, so a batch of 500 is one entry until its events part ways.
-Deadlines are found without looking at every lease: each distinct deadline remembers the runs it
-was ever given to and how many positions still have it. Settling a position only lowers that
-count; the runs are looked at once, when the deadline passes.
+A lease covers a run of positions, so a batch is one entry until it is partly settled. Each distinct
+deadline records its runs and how many of their positions are still leased. Settling only lowers
+that count; the runs are examined once, when the deadline passes.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ class _Deadline:
     def __init__(self) -> None:
         # Invariant: how many positions are leased until this deadline; at 0 it is dropped.
         self.positions = 0
-        # Invariant: covers all of those, and maybe others.
+        # Invariant: covers all those positions, and possibly others.
         self.runs: list[Run] = []
 
 
@@ -60,11 +59,11 @@ class LeaseTable:
         self._earliest: LazyHeap[int] = LazyHeap()
 
     def __len__(self) -> int:
-        """How many positions are leased."""
+        """Count the leased positions."""
         return sum(self._in_flight.values())
 
     def grant(self, start: int, stop: int, lease: Lease) -> None:
-        """Lease `[start, stop)`, of which nothing may be leased now."""
+        """Lease `[start, stop)`, which must not overlap an existing lease."""
         self._leases.put(start, stop, lease)
         self._in_flight[lease.member] = self.in_flight(lease.member) + stop - start
         deadline = self._deadlines.get(lease.deadline_ms)
@@ -75,21 +74,21 @@ class LeaseTable:
         deadline.runs.append((start, stop))
 
     def settle(self, start: int, stop: int) -> list[Piece]:
-        """End every lease within `[start, stop)`, whoever holds it; return what ended."""
+        """End and return all leases within `[start, stop)`, of any member."""
         ended = self._leases.cut(start, stop)
         for piece in ended:
             self._uncount(*piece)
         return ended
 
     def reclaim(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
-        """End the leases within `[start, stop)` that are of this member and attempt."""
+        """End and return the leases within `[start, stop)` that match `member` and `attempt`."""
         held = self._held(start, stop, member, attempt)
         for piece in held:
             self._end(piece)
         return held
 
     def release(self, member: int) -> list[Piece]:
-        """End every lease of a member that left; looks at all leases."""
+        """End and return all leases of a member. Scans the whole table."""
         if not self.in_flight(member):
             return []
         ended = [piece for piece in self._leases if piece[2].member == member]
@@ -110,7 +109,7 @@ class LeaseTable:
         return sorted(ended, key=itemgetter(0))
 
     def extend(self, start: int, stop: int, member: int, attempt: int, deadline_ms: int) -> int:
-        """Give this member's attempt until `deadline_ms`, if that is later than what it has.
+        """Extend a member's leases on `attempt` to `deadline_ms`, never shortening one.
 
         Returns:
             How many positions within `[start, stop)` the member still holds on that attempt;
@@ -125,22 +124,22 @@ class LeaseTable:
         return sum(piece[1] - piece[0] for piece in held)
 
     def set_back(self, by_ms: int, latest_ms: int) -> None:
-        """Let every lease that ends after `latest_ms` end so much earlier."""
+        """Move every deadline after `latest_ms` earlier by `by_ms`."""
         for piece in [piece for piece in self._leases if piece[2].deadline_ms > latest_ms]:
             lease = piece[2]
             earlier = replace(lease, deadline_ms=lease.deadline_ms - by_ms)
             self.grant(*self._end(piece), earlier)
 
     def holder(self, position: int) -> Lease | None:
-        """The lease on `position`."""
+        """Return the lease on `position`, if any."""
         return self._leases.get(position)
 
     def next_deadline_ms(self) -> int | None:
-        """The earliest deadline of all leases."""
+        """Return the earliest lease deadline, if any."""
         return self._earliest.min()
 
     def in_flight(self, member: int) -> int:
-        """How many positions `member` holds."""
+        """Count the positions leased to `member`."""
         return self._in_flight.get(member, 0)
 
     def _held(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:

@@ -1,12 +1,12 @@
-"""One ring of 256 slots of a timing wheel.
+"""One level of a timing wheel: a ring of 256 slots.
 
-A slot is a *tail*, a `bytearray` of packed timers in the order in which they came, and, once
-that outgrew `tail_max`, a finer ring into which it was emptied. So inserting is an append,
-emptying is done for thousands of timers at a time, and a slot of millions is handed on as the
-ring it already is: no step in a timer's life has to touch more than `tail_max` others.
+A slot has a *tail*: a `bytearray` of packed timers in insertion order. A tail that outgrows
+`tail_max` is flushed into a finer ring nested in the slot. Insertion is thus an append, and a slot
+of millions of timers cascades by promoting its ring, so no step moves more than about `tail_max`
+timers.
 
-A timer is two native int64, `due_ms` then `key`: 16 bytes, and no Python object of its own.
-Only slots that hold something exist, so an idle wheel costs next to nothing.
+A timer is two native int64, `due_ms` and `key`: 16 bytes and no Python object. Only occupied slots
+are allocated, so an idle wheel takes almost no memory.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Packed: TypeAlias = bytes | bytearray | memoryview
 
 
 def unpacked(timers: Packed) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Due times and keys, as views of the packed timers."""
+    """Return the due times and keys of packed timers, without copying."""
     due_ms, keys = np.frombuffer(timers, dtype=np.int64).reshape(-1, 2).T
     return due_ms, keys
 
@@ -60,9 +60,9 @@ class Level:
         return tails + sum(map(len, self._rings.values()))
 
     def place(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
-        """Put timers into the slots that their due times name: one sort, one append per slot."""
+        """Distribute timers to slots by due time, with one sort and one append per slot."""
         slot = ((due_ms >> self.shift) % SLOTS).astype(np.uint8)
-        order = np.argsort(slot, kind="stable")  # by radix, for integers as short as these
+        order = np.argsort(slot, kind="stable")  # a radix sort for 8-bit integers
         slot = slot[order]
         timers = np.stack((due_ms[order], keys[order]), axis=1).data.cast("B")
         ends = np.flatnonzero(slot[1:] != slot[:-1]) + 1
@@ -70,7 +70,7 @@ class Level:
             self.append(int(slot[start]), timers[start * TIMER_BYTES : stop * TIMER_BYTES])
 
     def append(self, slot: int, timers: Packed) -> None:
-        """Add packed timers, all of which belong into `slot`."""
+        """Append packed timers, which must all belong to `slot`."""
         assert 0 <= slot < SLOTS
         tail = self._tails.get(slot)
         if tail is None:
@@ -82,20 +82,20 @@ class Level:
             self._empty_tail(slot)
 
     def first(self) -> int | None:
-        """The lowest occupied slot."""
+        """Return the lowest occupied slot, if any."""
         lowest_bit = self._occupied & -self._occupied
         return lowest_bit.bit_length() - 1 if lowest_bit else None
 
     def pop(self, slot: int) -> tuple[bytearray, Level | None]:
-        """Take a slot out: its tail, and its ring if it has one."""
+        """Remove a slot, and return its tail and its nested ring, if any."""
         self._occupied &= ~(1 << slot)
         return self._tails.pop(slot, bytearray()), self._rings.pop(slot, None)
 
     def count_into(self, counts: list[int], edges_ms: Sequence[int], start_ms: int) -> None:
-        """Add to `counts[i]` the timers due before `edges_ms[i]` and not before the edge below it.
+        """Add the number of timers due in [edges_ms[i - 1], edges_ms[i]) to each `counts[i]`.
 
-        The last count is of those beyond all edges. Slot 0 of this ring begins at `start_ms`. Only
-        slots with an edge inside are looked into, so the cost is that of slots, not of timers.
+        The first and last counts are open-ended. Slot 0 of this ring begins at `start_ms`. Only
+        slots that contain an edge have their timers examined.
         """
         for slot in self._tails.keys() | self._rings.keys():
             first_ms = start_ms + (slot << self.shift)
@@ -137,9 +137,10 @@ class Level:
         return count
 
     def due_at(self, rank: int, start_ms: int) -> int:
-        """When the timer of this rank is due; those in a tail beside a ring are passed over.
+        """Return the approximate due time of the timer at index `rank` in time order.
 
-        Slot 0 of this ring begins at `start_ms`, and it holds more than `rank` timers.
+        The tail of a slot that has a nested ring is not examined. Slot 0 of this ring begins at
+        `start_ms`, and the ring must hold more than `rank` timers.
         """
         for slot in sorted(self._tails.keys() | self._rings.keys()):
             tail, ring = self._tails.get(slot, b""), self._rings.get(slot)
@@ -153,10 +154,10 @@ class Level:
                 return int(np.partition(unpacked(tail)[0], rank)[rank])
             else:
                 return first_ms
-        raise AssertionError("it holds no more timers than that")
+        raise AssertionError("rank exceeds the number of timers in the ring")
 
     def drop_from(self, due_ms: int, start_ms: int) -> int:
-        """Forget the timers due at `due_ms` or later; returns how many they were.
+        """Remove the timers due at `due_ms` or later, and return their number.
 
         Slot 0 of this ring begins at `start_ms`.
         """
@@ -181,7 +182,7 @@ class Level:
 
     @property
     def nbytes(self) -> int:
-        """Memory held by timers, spare room for growth included."""
+        """The memory used by timers, including spare buffer capacity."""
         tails = sum(tail.__sizeof__() for tail in self._tails.values())
         return tails + sum(ring.nbytes for ring in self._rings.values())
 

@@ -1,8 +1,7 @@
-"""From local times to instants, through the hours that a clock change skips or repeats.
+"""Converting local times to instants across daylight saving changes.
 
-A local time names one instant, except twice a year: in the *gap*, when clocks go forward, it names
-none; in the *fold*, when they go back, it names two. What then happens is a policy. Instants are
-integer milliseconds since the epoch; offsets are what a zone adds to UTC.
+A local time in the *gap*, when clocks go forward, has no instant. One in the *fold*, when they go
+back, has two. A policy resolves each case. Instants are integer milliseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -14,8 +13,7 @@ from itertools import groupby
 from typing import Final, Literal
 from zoneinfo import ZoneInfo
 
-#: "skip": a time in the gap does not happen. "shift": it happens later by the length of the gap, so
-#: that half past two becomes half past three.
+#: "skip" drops a time in the gap. "shift" delays it by the gap's length: 02:30 becomes 03:30.
 Gap = Literal["skip", "shift"]
 #: Which of its two instants a time in the fold means.
 Fold = Literal["first", "last", "both"]
@@ -28,15 +26,15 @@ _DAY: Final = dt.timedelta(days=1)
 def instants(
     local_times: Iterable[dt.datetime], zone: ZoneInfo, gap: Gap, fold: Fold
 ) -> Iterator[int]:
-    """The instants of ascending local times: ascending, each once."""
+    """Convert ascending local times to ascending, distinct instants."""
     return (instant for instant, _ in groupby(_ordered(local_times, zone, gap, fold)))
 
 
 def earliest_local(instant_ms: int, zone: ZoneInfo) -> dt.datetime:
-    """No local time before this one names an instant after `instant_ms`, under any policy.
+    """Return a lower bound on the local times that map to instants after `instant_ms`.
 
-    Of two offsets within a day the smaller one counts: no clock change is longer than a day, and no
-    two are within one.
+    This uses the smallest UTC offset within a day. It assumes that no clock change exceeds a day,
+    and that no two changes fall within one day.
     """
     utc = _EPOCH + dt.timedelta(seconds=instant_ms // 1000)
     return utc + min(_offset(utc + days * _DAY, zone) for days in (-1, 0, 1))
@@ -61,9 +59,7 @@ def _ordered(
 def _chosen(before: int, after: int, gap: Gap, fold: Fold) -> tuple[int, ...]:
     if before == after:
         return (before,)
-    if (
-        before > after
-    ):  # the gap: by the old offset it lies behind the change, by the new one before
+    if before > after:  # in the gap
         return (before,) if gap == "shift" else ()
     return {"first": (before,), "last": (after,), "both": (before, after)}[fold]
 

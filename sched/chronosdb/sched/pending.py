@@ -1,8 +1,7 @@
-"""Which offsets are stored and neither fired nor cancelled; the only import of pyroaring.
+"""A compressed set of event offsets. This is the only module that uses pyroaring.
 
-Bytes, version 1: the byte 1, the CRC-32 (zlib's) of what follows as u32 little endian, then a
-roaring bitmap in its portable 64-bit format. The checksum is there because the bitmap's decoder
-is C code that is best not shown damaged bytes.
+Encoding, version 1: the byte 1, zlib's CRC-32 of the bitmap as little-endian u32, then the roaring
+bitmap in its portable 64-bit format. The checksum protects the C decoder from corrupt input.
 """
 
 from __future__ import annotations
@@ -24,15 +23,15 @@ VERSION: Final = 1
 OFFSET_MAX: Final = (1 << 63) - 1
 
 _HEADER: Final = struct.Struct("<BI")
-# What a container of the bitmap costs beside its contents: its header and its place in the tree.
+# Overhead per bitmap container: its header and tree node.
 _CONTAINER_BYTES: Final = 64
-# So few offsets are put in or taken out one by one. To do it with two bitmaps goes through all of the
-# larger one: after some billion events, of which one in 65,536 is pending, milliseconds for each that fires.
+# Up to this many offsets are added or removed one by one. A bitmap operation traverses the whole
+# set, which takes milliseconds when it is spread sparsely over billions of offsets.
 _FEW: Final = 64
 
 
 class PendingSet:
-    """A compressed set of offsets, changed and asked by the batch."""
+    """A compressed set of offsets with batch operations."""
 
     __slots__ = ("_bitmap",)
 
@@ -47,7 +46,7 @@ class PendingSet:
 
     @property
     def nbytes(self) -> int:
-        """Memory held by the bitmap, about, in bytes."""
+        """The approximate memory used by the bitmap."""
         sizes = self._bitmap.get_statistics()
         contents = (
             sizes["n_bytes_array_containers"]
@@ -57,7 +56,7 @@ class PendingSet:
         return contents + _CONTAINER_BYTES * sizes["n_containers"]
 
     def min(self) -> int | None:
-        """The lowest offset pending."""
+        """Return the lowest offset."""
         return int(self._bitmap.min()) if self._bitmap else None
 
     def copy(self) -> PendingSet:
@@ -75,12 +74,12 @@ class PendingSet:
         return int(self._bitmap.rank(offset - 1)) if offset else 0
 
     def add_range(self, start: int, stop: int) -> None:
-        """Add `[start, stop)`: a batch as it was published."""
+        """Add the offsets in `[start, stop)`."""
         assert 0 <= start <= stop <= OFFSET_MAX
         self._bitmap.add_range(start, stop)
 
     def add_many(self, offsets: NDArray[np.int64]) -> None:
-        """Add offsets, some of which may be there."""
+        """Add offsets, ignoring those already present."""
         if len(offsets) <= _FEW:
             for offset in _unsigned(offsets):
                 self._bitmap.add(offset)
@@ -88,7 +87,7 @@ class PendingSet:
             self._bitmap |= _bitmap_of(offsets)
 
     def discard_many(self, offsets: NDArray[np.int64]) -> None:
-        """Take out offsets, some of which may not be there."""
+        """Remove offsets, ignoring those not present."""
         if len(offsets) <= _FEW:
             for offset in _unsigned(offsets):
                 self._bitmap.discard(offset)
@@ -96,15 +95,15 @@ class PendingSet:
             self._bitmap -= _bitmap_of(offsets)
 
     def discard_all(self, others: PendingSet) -> None:
-        """Take out all that another set has."""
+        """Remove all offsets that are in `others`."""
         self._bitmap -= others._bitmap
 
     def keep_all(self, others: PendingSet) -> None:
-        """Leave only what another set has, too."""
+        """Keep only the offsets that are also in `others`."""
         self._bitmap &= others._bitmap
 
     def filter(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_] | None:
-        """Which of `offsets` are pending, as a mask; None if all are, which is the usual case."""
+        """Return a mask of the `offsets` that are in the set, or None if all of them are."""
         asked = _bitmap_of(offsets)
         found = self._bitmap & asked
         if len(found) == len(asked):
@@ -112,7 +111,7 @@ class PendingSet:
         return np.isin(offsets, _offsets_of(found))
 
     def between(self, start: int, stop: int) -> PendingSet:
-        """A copy of the part of the set in `[start, stop)`."""
+        """Return a new set with the offsets in `[start, stop)`."""
         assert 0 <= start <= stop <= OFFSET_MAX
         part = PendingSet()
         part._bitmap.add_range(start, stop)
@@ -120,24 +119,20 @@ class PendingSet:
         return part
 
     def to_bytes(self) -> bytes:
-        """The set in the format of this module's docstring."""
+        """Encode the set in the format given in the module docstring."""
         self._bitmap.run_optimize()
         body: bytes = self._bitmap.serialize()
         return _HEADER.pack(VERSION, zlib.crc32(body)) + body
 
     @classmethod
     def from_bytes(cls, data: bytes) -> PendingSet:
-        """The set that `to_bytes` encoded.
-
-        Raises:
-            CorruptStateError: these are not the bytes of a pending set of this version.
-        """
+        """Decode a set. Raises CorruptStateError for invalid bytes or another version."""
         if len(data) <= _HEADER.size or data[0] != VERSION:
             raise CorruptStateError(f"not a pending set of version {VERSION}: {data[:8]!r}")
         _, checksum = _HEADER.unpack_from(data)
         body = data[_HEADER.size :]
         if zlib.crc32(body) != checksum:
-            raise CorruptStateError("a stored pending set is damaged: its checksum differs")
+            raise CorruptStateError("a stored pending set is corrupt: its checksum does not match")
         pending = cls()
         try:
             pending._bitmap = BitMap64.deserialize(body)
@@ -154,7 +149,7 @@ def _bitmap_of(offsets: NDArray[np.int64]) -> BitMap64:
 
 
 def _unsigned(offsets: NDArray[np.int64]) -> list[int]:
-    """As the library wants them: see `_bitmap_of`."""
+    """Reinterpret offsets as the unsigned integers that pyroaring expects."""
     assert offsets.dtype == np.int64
     unsigned: list[int] = offsets.view(np.uint64).tolist()
     return unsigned

@@ -1,9 +1,8 @@
-"""Timers whose time has come, waiting to be taken in `(due_ms, key)` order.
+"""The queue of due timers, in `(due_ms, key)` order.
 
-They are kept as a few sorted runs of geometrically falling size (a run is merged into its
-neighbour once it is at least half as long), each with a cursor. So a million timers of one
-millisecond are sorted once however small the bites in which they are taken, and latecomers cost
-O(log n) amortised, not a new sort of everything.
+Timers are kept in a few sorted runs of geometrically decreasing size: a run is merged into its
+predecessor once it is at least half as long. A million simultaneous timers are thus sorted once,
+even if taken in small batches, and later additions cost O(log n) amortised.
 """
 
 from __future__ import annotations
@@ -19,10 +18,7 @@ EMPTY: Final = np.empty(0, dtype=np.int64)
 
 
 def in_order(due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> Timers:
-    """The same timers sorted by `(due_ms, key)`; linear in time if they are nearly sorted.
-
-    Those of one millisecond come as they were published, most often: then they stay where they are.
-    """
+    """Sort timers by `(due_ms, key)`. Input that is already sorted by both is not copied."""
     if (due_ms[1:] >= due_ms[:-1]).all() and (keys[1:] >= keys[:-1]).all():
         return due_ms, keys
     order = np.lexsort((keys, due_ms))
@@ -30,7 +26,7 @@ def in_order(due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> Timers:
 
 
 class _SortedRun:
-    """Timers in order, of which the first `taken` are gone."""
+    """Sorted timers, of which the first `taken` have been consumed."""
 
     __slots__ = ("due_ms", "keys", "taken")
 
@@ -45,7 +41,7 @@ class _SortedRun:
     def count_due(self, now_ms: int) -> int:
         if self.due_ms[-1] <= now_ms:
             return len(self)
-        # Only among those left: after a clock stepped back, even some of the taken are not due.
+        # Search only the remaining timers: after the clock stepped back, taken ones may not be due.
         return int(np.searchsorted(self.due_ms[self.taken :], now_ms, side="right"))
 
     def head(self, count: int) -> Timers:
@@ -73,7 +69,7 @@ class ReadyQueue:
 
     @property
     def nbytes(self) -> int:
-        """Memory held, timers already taken from a run included."""
+        """The memory in use, including the consumed parts of runs."""
         return sum(run.due_ms.nbytes + run.keys.nbytes for run in self._runs)
 
     def push(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
@@ -86,7 +82,7 @@ class ReadyQueue:
         self._runs.append(run)
 
     def next_due_ms(self) -> int | None:
-        """The earliest due time held."""
+        """Return the earliest due time, if any."""
         return min((int(run.due_ms[run.taken]) for run in self._runs), default=None)
 
     def pop(self, now_ms: int, limit: int) -> Timers:
@@ -95,7 +91,7 @@ class ReadyQueue:
         if not any(counts):
             return EMPTY, EMPTY
         if len(counts) == 1:
-            # A copy, or the caller's handful would keep the whole run in memory.
+            # Copy, because a view would keep the whole run in memory.
             due_ms, keys = (column.copy() for column in self._runs[0].head(counts[0]))
         else:
             due_ms, keys, counts = self._first_of_all(counts, limit)
@@ -105,7 +101,7 @@ class ReadyQueue:
     def _first_of_all(
         self, counts: list[int], limit: int
     ) -> tuple[NDArray[np.int64], NDArray[np.int64], list[int]]:
-        """The first `limit` timers of the runs' heads together, and how many each run gives."""
+        """Merge the first `limit` timers of all runs, and count how many came from each run."""
         heads = [run.head(count) for run, count in zip(self._runs, counts, strict=True)]
         due_ms = np.concatenate([head[0] for head in heads])
         keys = np.concatenate([head[1] for head in heads])

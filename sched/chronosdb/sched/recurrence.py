@@ -1,7 +1,7 @@
-"""When something happens again and again: by a cron expression in a time zone, or at an interval.
+"""Recurrence rules: a cron expression in a time zone, or a fixed interval.
 
-An *occurrence* is a moment of the rule, in integer milliseconds since the epoch. The same rule gives
-the same occurrences wherever and whenever it is asked, as long as the time zone data are the same.
+An *occurrence* is an instant that matches the rule, in milliseconds since the epoch. Occurrences
+depend only on the rule and the time zone data.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from chronosdb.sched.errors import RecurrenceError
 from chronosdb.sched.local_time import Fold, Gap, earliest_local, instants
 from chronosdb.sched.zones import zone
 
-#: Nothing recurs more often than this.
 EVERY_MIN_MS: Final = 1_000
 EVERY_MAX_MS: Final = 100 * 366 * 86_400_000
 JITTER_MAX_MS: Final = 3_600_000
@@ -27,13 +26,13 @@ TIME_MAX_MS: Final = 253_370_764_800_000
 
 @dataclass(frozen=True, slots=True)
 class Recurrence:
-    """A rule: exactly one of `cron` and `every_ms`, from `start_ms` on and before `end_ms`.
+    """A rule with exactly one of `cron` and `every_ms`, active in [`start_ms`, `end_ms`).
 
-    An interval's occurrences are `start_ms`, `start_ms + every_ms`, …: elapsed time, which no clock
-    change touches. Zone, gap and fold are for cron.
+    An interval occurs at `start_ms`, `start_ms + every_ms`, …, regardless of daylight saving. `tz`,
+    `gap` and `fold` apply only to cron expressions.
 
     Raises:
-        RecurrenceError: what is given makes no rule; the message says why.
+        RecurrenceError: an argument is invalid.
     """
 
     start_ms: int
@@ -59,7 +58,7 @@ class Recurrence:
         _check_number("jitter", self.jitter_ms, 0, JITTER_MAX_MS)
 
     def after(self, after_ms: int) -> Iterator[int]:
-        """The occurrences later than `after_ms`, in order, each once; possibly without end."""
+        """Iterate over the distinct occurrences after `after_ms`, in order; possibly forever."""
         end_ms = TIME_MAX_MS if self.end_ms is None else self.end_ms
         from_ms = max(after_ms, self.start_ms - 1)
         if from_ms >= end_ms:
@@ -68,7 +67,7 @@ class Recurrence:
         return takewhile(lambda occurrence: occurrence < end_ms, found)
 
     def due_ms(self, name: str, occurrence: int) -> int:
-        """When `occurrence` of the schedule `name` is due: later by its jitter, which never changes."""
+        """Return the due time of a schedule's occurrence, delayed by its deterministic jitter."""
         if not self.jitter_ms:
             return occurrence
         seed = hashlib.blake2b(f"{name}/{occurrence}".encode(), digest_size=8).digest()

@@ -1,4 +1,4 @@
-"""When a failed delivery is tried again, and when it no longer is."""
+"""The retry policy for failed deliveries: backoff and the limit on attempts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from chronosdb.sched.errors import PolicyError
 
-#: Attempts and failures are counted up to this; all further deliveries have this number.
+#: Attempt and failure counts saturate at this value.
 ATTEMPTS_MAX: Final = 2**16 - 1
 DURATION_MAX_MS: Final = 366 * 24 * 3_600_000
 MULTIPLIER_MAX: Final = 100.0
@@ -16,18 +16,18 @@ MULTIPLIER_MAX: Final = 100.0
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """How a group treats deliveries that fail: exponential backoff with jitter.
+    """A group's policy for failed deliveries: exponential backoff with jitter.
 
-    After failure n it waits `backoff_ms * multiplier ** (n - 1)`, at most `backoff_max_ms`, less a
-    random part of up to `jitter`: jitter only shortens, so that it also spreads those at the maximum.
+    The delay after failure n is `backoff_ms * multiplier ** (n - 1)`, capped at `backoff_max_ms`.
+    Jitter only shortens the delay, so that retries at the cap are spread out too.
 
     Raises:
-        PolicyError: a setting is out of bounds; the message names it.
+        PolicyError: a setting is out of range.
     """
 
-    #: Failures after which an event is given up and goes to the dead-letter topic.
+    #: Failures after which an event goes to the dead-letter topic.
     max_attempts: int = 5
-    #: Whether any ever is; else it is tried until somebody can handle it.
+    #: If False, events are retried forever.
     gives_up: bool = True
     #: How long a member may hold an event without acking or extending.
     ack_timeout_ms: int = 30_000
@@ -37,7 +37,7 @@ class RetryPolicy:
     backoff_max_ms: int = 60_000
     #: How much longer each wait is than the one before.
     multiplier: float = 2.0
-    #: The largest fraction by which chance shortens a wait, 0 to 1.
+    #: The largest fraction by which a wait is randomly shortened, 0 to 1.
     jitter: float = 0.2
     #: First deliveries pause while this many failed ones wait to be retried or dead-lettered.
     max_waiting: int = 2_000_000
@@ -52,15 +52,13 @@ class RetryPolicy:
         _check("max_waiting", self.max_waiting, 1, math.inf)
 
     def exhausted(self, failures: int) -> bool:
-        """Whether no attempt follows after so many that failed."""
+        """Tell whether an event must be dead-lettered after this number of failures."""
         return self.gives_up and failures >= self.max_attempts
 
     def delay_ms(self, failures: int, unit: float) -> int:
-        """How long to wait after the last of so many failures.
+        """Return the retry delay after failure number `failures`, counted from 1.
 
-        Args:
-            failures: how many attempts have failed, at least 1.
-            unit: the caller's random number, in [0, 1).
+        `unit` is a random number in [0, 1) for jitter.
         """
         assert failures >= 1
         assert 0 <= unit < 1

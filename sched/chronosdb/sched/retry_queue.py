@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 
 class RetryQueue:
-    """Retries by due time until they are due, by position from then on.
+    """Retries, ordered by due time while they wait and by position once they are due.
 
-    A retry once seen due stays due, also if the clock steps back.
+    A retry that became due stays due, even if the clock steps back.
     """
 
     __slots__ = ("_due", "_waiting")
@@ -43,7 +43,7 @@ class RetryQueue:
         self._waiting.put(position, position + count, retry)
 
     def drop(self, start: int, stop: int) -> None:
-        """Forget the retries within `[start, stop)`."""
+        """Remove the retries within `[start, stop)`."""
         self._waiting.drop(start, stop)
         self._due.drop(start, stop)
 
@@ -63,12 +63,12 @@ class RetryQueue:
         return self._due.pop_first(limit, end) if limit and self.has_due(end, now_ms) else []
 
     def has_due(self, end: int, now_ms: int) -> bool:
-        """Whether a position below `end` may be tried again."""
+        """Tell whether a retry of a position below `end` is due."""
         due_ms = self._waiting.earliest_ms()
         if due_ms is not None and due_ms <= now_ms:
             self._due.update(self._waiting.pop_due(now_ms))
         return self._due.has_below(end)
 
     def next_due_ms(self) -> int | None:
-        """When the next one falls due, of those that nobody has seen due yet."""
+        """Return the earliest due time among the retries that are still waiting."""
         return self._waiting.earliest_ms()

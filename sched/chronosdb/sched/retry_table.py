@@ -28,7 +28,7 @@ _PAGE_ROWS: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """The number of the next attempt, and the time before which it is not made."""
+    """The number and the earliest time of a delivery's next attempt."""
 
     attempt: int
     due_ms: int
@@ -123,9 +123,8 @@ class RetryTable(Mapping[int, Retry]):
         """Remove and return the rows that are due at `now_ms`."""
         due = []
         # Last page first: replacing a page renumbers only those after it.
-        for index in np.flatnonzero(np.frombuffer(self._earliest, np.int64) <= now_ms)[
-            ::-1
-        ].tolist():
+        indices = np.flatnonzero(np.frombuffer(self._earliest, np.int64) <= now_ms)
+        for index in reversed(indices.tolist()):
             rows = _rows(self._pages[index])
             is_due = rows["due_ms"] <= now_ms
             due.append(rows.compress(is_due).tobytes())
@@ -150,7 +149,7 @@ class RetryTable(Mapping[int, Retry]):
         return index, row * _ROW.size
 
     def _insert_in_page(self, position: int, attempt: int, due_ms: int, failures: int) -> bool:
-        """Add a new position without rescanning its page; return False if it takes more than that."""
+        """Insert a new position in place. Return False if the page would have to be rebuilt."""
         if not self.has_below(position):
             return False
         index, at = self._locate(position)

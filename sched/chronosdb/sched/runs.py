@@ -1,7 +1,7 @@
-"""Integers as runs: half-open `(start, stop)` pairs, sorted and disjoint, found by bisection.
+"""Sets and maps of integers, stored as runs: sorted, disjoint, half-open `(start, stop)` pairs.
 
-Positions are handed out and settled in long contiguous stretches, so a set of millions of them
-is usually a handful of runs, and an operation costs the runs it touches, not the integers.
+Positions are leased and settled in long contiguous ranges, so millions of them usually form a few
+runs. The cost of an operation depends on the runs it touches.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Run: TypeAlias = tuple[int, int]
 
 
 def count(runs: Iterable[Run]) -> int:
-    """How many integers the runs hold."""
+    """Count the integers in `runs`."""
     total = 0
     for start, stop in runs:
         total += stop - start
@@ -31,7 +31,7 @@ def count(runs: Iterable[Run]) -> int:
 
 
 class _Runs:
-    """Runs in ascending order; what the set and the map have in common."""
+    """The sorted runs underlying `RunSet` and `RunMap`."""
 
     __slots__ = ("_starts", "_stops")
 
@@ -41,28 +41,27 @@ class _Runs:
         self._stops = array("q")
 
     def _index(self, item: int) -> int | None:
-        """Which run holds `item`."""
+        """Return the index of the run that holds `item`, if any."""
         i = bisect_right(self._starts, item) - 1
         return i if i >= 0 and item < self._stops[i] else None
 
     def _overlapping(self, start: int, stop: int) -> tuple[int, int]:
-        """The runs that share integers with `[start, stop)` are first..last - 1."""
+        """Return the half-open index range of the runs that overlap `[start, stop)`."""
         first = bisect_right(self._stops, start)
         last = bisect_left(self._starts, stop, first) if start < stop else first
         return first, last
 
     def _clipped(self, first: int, last: int, start: int, stop: int) -> list[Run]:
-        """What the runs first..last - 1, which overlap `[start, stop)`, have of it."""
-        if last - first == 1:  # The case of single acks: without copies of the lists.
+        """Return runs `first` … `last` - 1, clipped to `[start, stop)`."""
+        if last - first == 1:  # Fast path for single acks: no array copies.
             return [(max(start, self._starts[first]), min(stop, self._stops[first]))]
         runs = zip(self._starts[first:last], self._stops[first:last], strict=True)
         return [(max(left, start), min(right, stop)) for left, right in runs]
 
     def _excise(self, first: int, last: int, start: int, stop: int) -> tuple[bool, bool]:
-        """Take `[start, stop)` out of the runs first..last - 1, which overlap it.
+        """Remove `[start, stop)` from the overlapping runs `first` … `last` - 1.
 
-        Returns:
-            Whether something is left of the first run before `start`, of the last after `stop`.
+        Return whether a remainder is left before `start`, and whether one is left after `stop`.
         """
         left, right = self._starts[first], self._stops[last - 1]
         starts, stops = array("q"), array("q")
@@ -90,7 +89,7 @@ class RunSet(_Runs):
             self.add(start, stop)
 
     def __len__(self) -> int:
-        """How many integers, not how many runs."""
+        """Count the integers in the set, not its runs."""
         return self._len
 
     def __iter__(self) -> Iterator[Run]:
@@ -103,10 +102,10 @@ class RunSet(_Runs):
         return f"RunSet({list(self)})"
 
     def copy(self) -> RunSet:
-        """Another set of the same integers, made without looking at them."""
-        twin = RunSet()
-        twin._starts, twin._stops, twin._len = self._starts[:], self._stops[:], self._len
-        return twin
+        """Return an independent copy."""
+        other = RunSet()
+        other._starts, other._stops, other._len = self._starts[:], self._stops[:], self._len
+        return other
 
     def edges(self) -> NDArray[np.int64]:
         """Return the start and the stop of every run, in one ascending column."""
@@ -128,15 +127,15 @@ class RunSet(_Runs):
         self._len += len(items)
 
     def first(self) -> Run | None:
-        """The lowest run."""
+        """Return the lowest run, if any."""
         return (self._starts[0], self._stops[0]) if self._starts else None
 
     def last(self) -> Run | None:
-        """The highest run."""
+        """Return the highest run, if any."""
         return (self._starts[-1], self._stops[-1]) if self._starts else None
 
     def add(self, start: int, stop: int) -> list[Run]:
-        """Include `[start, stop)`; return the runs of it that were not there before."""
+        """Add `[start, stop)`, and return the runs that are new."""
         assert start < stop
         # The runs that overlap or touch it are first..last - 1.
         first = bisect_left(self._stops, start)
@@ -154,7 +153,7 @@ class RunSet(_Runs):
         return added
 
     def remove(self, start: int, stop: int) -> list[Run]:
-        """Exclude `[start, stop)`; return the runs of it that were there."""
+        """Remove `[start, stop)`, and return the runs that were present."""
         first, last = self._overlapping(start, stop)
         removed = self._clipped(first, last, start, stop)
         if removed:
@@ -163,15 +162,15 @@ class RunSet(_Runs):
         return removed
 
     def overlaps(self, start: int, stop: int) -> list[Run]:
-        """The runs of the set within `[start, stop)`."""
+        """Return the runs of the set within `[start, stop)`."""
         return self._clipped(*self._overlapping(start, stop), start, stop)
 
     def gaps(self, start: int, stop: int) -> list[Run]:
-        """The runs of `[start, stop)` that are not in the set."""
+        """Return the runs of `[start, stop)` that are not in the set."""
         return self._gaps(*self._overlapping(start, stop), start, stop)
 
     def next_gap(self, start: int, stop: int) -> Run | None:
-        """The first of `gaps(start, stop)`, without looking for the others."""
+        """Return the first run of `[start, stop)` that is not in the set, if any."""
         i = bisect_right(self._starts, start)
         if i and self._stops[i - 1] > start:
             start = self._stops[i - 1]
@@ -201,19 +200,19 @@ class RunMap(_Runs, Generic[V]):
         self._values: list[V] = []
 
     def __len__(self) -> int:
-        """How many runs."""
+        """Count the runs."""
         return len(self._starts)
 
     def __iter__(self) -> Iterator[tuple[int, int, V]]:
         return zip(self._starts, self._stops, self._values, strict=True)
 
     def get(self, item: int) -> V | None:
-        """The value of the run that holds `item`."""
+        """Return the value of the run that holds `item`, if any."""
         i = self._index(item)
         return None if i is None else self._values[i]
 
     def put(self, start: int, stop: int, value: V) -> None:
-        """Map `[start, stop)`, of which nothing may be mapped yet."""
+        """Map `[start, stop)` to `value`. The range must not overlap an existing run."""
         assert start < stop
         i = bisect_left(self._starts, start)
         assert i == 0 or self._stops[i - 1] <= start, "overlaps the run before"
@@ -223,12 +222,12 @@ class RunMap(_Runs, Generic[V]):
         self._values.insert(i, value)
 
     def overlaps(self, start: int, stop: int) -> list[tuple[int, int, V]]:
-        """What `[start, stop)` is mapped to, run by run."""
+        """Return the runs and values within `[start, stop)`."""
         first, last = self._overlapping(start, stop)
         return self._valued(first, last, start, stop)
 
     def cut(self, start: int, stop: int) -> list[tuple[int, int, V]]:
-        """Unmap `[start, stop)`, splitting runs that reach out of it; return what it held."""
+        """Remove and return the runs within `[start, stop)`, splitting those at its edges."""
         first, last = self._overlapping(start, stop)
         removed = self._valued(first, last, start, stop)
         if removed:

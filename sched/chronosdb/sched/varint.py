@@ -14,7 +14,7 @@ _SHIFT_MAX: Final = 56
 
 
 def encode(values: Iterable[int]) -> bytes:
-    """The values one behind the other, 1 to 9 bytes each."""
+    """Encode integers as consecutive varints of 1 to 9 bytes each."""
     out = bytearray()
     for value in values:
         assert 0 <= value <= VALUE_MAX
@@ -27,10 +27,10 @@ def encode(values: Iterable[int]) -> bytes:
 
 
 def decode(data: bytes) -> Iterator[int]:
-    """Every value of `data`, to its last byte.
+    """Yield every varint in `data`.
 
     Raises:
-        CorruptStateError: a value is cut short, does not fit, or is longer than it need be.
+        CorruptStateError: a value is truncated, too large, or not minimally encoded.
     """
     value = shift = 0
     for byte in data:

@@ -9,17 +9,19 @@ differs from the wheel's time, in the slot named by that byte of its due time:
       2      65 s          4.7 h            6    8,900 years    2.3 M years
       3      4.7 h         50 days          7    2.3 M years    all of int64
 
-Three facts follow, and everything here rests on them. Everything at a level is due before
-everything at the levels above it, and slots of a level are in time order: the next timer is in
-the first occupied slot of the lowest occupied level. Moving the wheel's time up to just before
-that slot moves no timer. And on reaching a slot it is either wholly in the past, and is taken
-as it is, or is *opened*: its timers go down to levels below, at most seven times in a timer's life.
-So a jump over years costs what is due and what is occupied, never the ticks between. How a slot
-of millions is opened without a pause is told in `level.py`.
+Three properties follow:
 
-Clock rules: the wheel's time never goes back, and runs behind `now_ms` only while a `limit`
-leaves due timers inside. Timers at or before it wait in the ready queue, from which they come
-out when the *given* `now_ms` reaches them: after a clock steps back, nothing is early.
+- Timers at one level are due before all timers at higher levels, and slots are in time order. The
+  next timer is therefore in the first occupied slot of the lowest occupied level.
+- Advancing the wheel to just before that slot moves no timer.
+- A slot that is entirely in the past is taken whole. Otherwise it is *opened*: its timers cascade
+  to lower levels, at most seven times each. `level.py` explains how large slots cascade cheaply.
+
+The cost of advancing thus depends on the due timers and occupied slots, not on the elapsed time.
+
+The wheel's time never goes back, and lags `now_ms` only while a `limit` leaves due timers inside.
+Timers at or before it wait in the ready queue until the caller's `now_ms` reaches them, so no timer
+fires early after the clock steps back.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ if TYPE_CHECKING:
 
 LEVELS: Final = 8
 TIME_MAX_MS: Final = (1 << 63) - 1
-#: About a millisecond's work: no wait for timers to be moved is longer than a few of these.
+#: Timers moved in one step: about a millisecond of work.
 TAIL_MAX: Final = 1 << 14
 
 _TIMER: Final = struct.Struct("=qq")
@@ -51,9 +53,9 @@ _FEW: Final = 8
 
 
 class Wheel:
-    """Timers `(due_ms, key)`; the same pair may be held more than once and comes out as often.
+    """A multiset of `(due_ms, key)` timers.
 
-    There is no way to remove one: the caller drops what comes out and is no longer pending.
+    Single timers cannot be removed: the caller ignores expired timers that are no longer pending.
     """
 
     __slots__ = ("_held", "_levels", "_ready", "_time_ms")
@@ -73,7 +75,7 @@ class Wheel:
 
     @property
     def time_ms(self) -> int:
-        """The latest time that it was asked for; what is due by then cannot be `cut`."""
+        """The time that the wheel has advanced to. `cut` never removes timers due by then."""
         return self._time_ms
 
     @property
@@ -82,7 +84,7 @@ class Wheel:
         return self._ready.nbytes + sum(level.nbytes for level in self._levels)
 
     def insert(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
-        """Add timers in any order; those of the past come out at the next `expire`."""
+        """Add timers in any order. Overdue ones are returned by the next `expire`."""
         assert due_ms.dtype == keys.dtype == np.int64
         assert due_ms.shape == keys.shape == (len(due_ms),)
         if len(due_ms) > _FEW:
@@ -99,15 +101,15 @@ class Wheel:
         """
         assert 0 <= now_ms <= TIME_MAX_MS
         assert limit > 0
-        # Ready ones are due by the wheel's time: if not by now_ms, nothing in the wheel is either.
+        # Ready timers precede all others: if they are not due at `now_ms`, no timer is.
         self._turn(now_ms, limit - len(self._ready))
         return self._ready.pop(now_ms, limit)
 
     def next_wakeup_ms(self) -> int | None:
-        """When to call `expire` next: never later than the next due time, None if empty.
+        """Return when to call `expire` next, or None if the wheel is empty.
 
-        It may be earlier, when the wheel has a slot to open; that happens at most seven times
-        between two due times.
+        The result is never after the next due time. It is earlier when a slot must be opened, at
+        most seven times between two due times.
         """
         slot = self._first_slot()
         ready_ms = self._ready.next_due_ms()
@@ -116,12 +118,12 @@ class Wheel:
         return slot[2] if ready_ms is None else min(slot[2], ready_ms)
 
     def cut(self, keep: int) -> int:
-        """Forget the timers that are due last, until about `keep` are held; there must be more.
+        """Evict the latest timers until about `keep` remain. The wheel must hold more than `keep`.
 
-        Those whose time has come stay, and those of the next millisecond that has any.
+        Timers that are already due stay, and so do those of the next occupied millisecond.
 
         Returns:
-            What is held now is due before this time, and all that was is held still.
+            The cutoff time: exactly the timers due before it remain.
         """
         rank = max(0, keep - len(self._ready))
         first_ms = self._due_at(0)
@@ -134,10 +136,7 @@ class Wheel:
         return edge_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
-        """How many timers are due from each edge to before the next; one count fewer than edges.
-
-        Those that the wheel's time has passed, and that wait to be taken, are not among them.
-        """
+        """Count the timers between each pair of consecutive edges, excluding those already due."""
         assert list(edges_ms) == sorted(edges_ms)
         counts = [0] * (len(edges_ms) + 1)
         for level in self._levels:
@@ -190,7 +189,7 @@ class Wheel:
     def _turn(self, now_ms: int, wanted: int) -> None:
         """Turn the wheel until `wanted` timers are ready or its time is at least `now_ms`.
 
-        Slots are taken in time order, so what becomes ready comes before all that stays.
+        Slots are taken in time order, so the ready timers precede all remaining ones.
         """
         taken: list[bytearray] = []
         while wanted > 0:
@@ -213,14 +212,14 @@ class Wheel:
             self._ready.push(*unpacked(taken[0] if len(taken) == 1 else b"".join(taken)))
 
     def _open(self, tail: bytearray, ring: Level | None, start_ms: int) -> None:
-        """Go to the start of a slot that was popped, and put what it held into lower levels."""
+        """Advance to the start of a popped slot, and cascade its timers to lower levels."""
         self._time_ms = start_ms
         tails = [tail]
         while ring is not None:
             number = ring.shift // SLOT_BITS
             assert not self._levels[number], "the slot was not the first in time"
             self._levels[number] = ring
-            # Its slot 0 begins now as well, so what is in there belongs further down.
+            # The ring's slot 0 also begins now, so it cascades further.
             tail, ring = ring.pop(0)
             self._held -= len(tail) // TIMER_BYTES
             tails.append(tail)
@@ -228,7 +227,7 @@ class Wheel:
             self._insert_many(*unpacked(timers))
 
     def _due_at(self, rank: int) -> int | None:
-        """When the timer of this rank is due, about; None: so many are not in the levels."""
+        """Return the approximate due time at index `rank`, or None if there are too few timers."""
         for level in self._levels:
             if rank < len(level):
                 return level.due_at(rank, self._ring_start_ms(level))
@@ -236,7 +235,7 @@ class Wheel:
         return None
 
     def _first_slot(self) -> tuple[Level, int, int] | None:
-        """The occupied slot that is first in time: its level, number and first millisecond."""
+        """Return the level, number and start time of the earliest occupied slot."""
         for level in self._levels:
             slot = level.first()
             if slot is not None:
@@ -244,6 +243,6 @@ class Wheel:
         return None
 
     def _ring_start_ms(self, level: Level) -> int:
-        """When slot 0 of a level begins."""
+        """Return the time at which slot 0 of a level begins."""
         ring_bits = level.shift + SLOT_BITS
         return self._time_ms >> ring_bits << ring_bits

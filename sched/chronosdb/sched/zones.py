@@ -1,7 +1,8 @@
-"""Time zones, from the `tzdata` package and from nowhere else.
+"""Time zones, loaded only from the `tzdata` package.
 
-The host's own files would be found first by `zoneinfo`; they differ from host to host and change under
-a running system. Nodes agree on local times if they have the same release; cluster status compares them.
+By default `zoneinfo` prefers the host's files, which differ between hosts and can change at run
+time. Nodes with the same tzdata release agree on local times; cluster status compares their
+releases.
 """
 
 from __future__ import annotations
@@ -15,28 +16,24 @@ import tzdata
 
 from chronosdb.sched.errors import RecurrenceError
 
-#: Which release of the IANA database this is, such as "2026a".
+#: The release of the IANA database, such as "2026a".
 RELEASE: Final[str] = tzdata.IANA_VERSION
 _SHOWN_CHARS: Final = 64
 
 
 @cache
 def zone_names() -> frozenset[str]:
-    """Every name that `zone` knows."""
+    """Return all known IANA time zone names."""
     return frozenset(files(tzdata).joinpath("zones").read_text("ascii").split())
 
 
 def zone(name: str) -> ZoneInfo:
-    """The zone of that IANA name, such as "Europe/Paris".
-
-    Raises:
-        RecurrenceError: there is none.
-    """
-    # Looked up before anything is read: a name never becomes a path by itself.
+    """Load a time zone by IANA name, such as "Europe/Paris". Raises RecurrenceError if unknown."""
+    # Validate first, so that user input never becomes an arbitrary path.
     if name not in zone_names():
         raise RecurrenceError(
-            f"there is no time zone {name[:_SHOWN_CHARS]!r}; IANA names such as 'Europe/Paris' or"
-            f" 'UTC' are known (tzdata {RELEASE})"
+            f"there is no time zone {name[:_SHOWN_CHARS]!r}; use an IANA name such as 'Europe/Paris' or"
+            f" 'UTC' (tzdata {RELEASE})"
         )
     return _load(name)
 

@@ -1,4 +1,4 @@
-"""How long operations report their progress."""
+"""The progress reporting interface of backup and restore."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scrub's state that survives a restart. Losing its file only makes the scrub begin again."""
+"""The scrub's persistent progress. If its file is lost, the scrub starts over."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class Cursor(msgspec.Struct):
-    """The place of a recurring pass over all partitions."""
+    """The position of a recurring scrub pass over all partitions."""
 
     #: Topic id and number of the next partition; None between two passes.
     partition: tuple[int, int] | None = None
@@ -38,7 +38,7 @@ class CorruptRange(msgspec.Struct, frozen=True, order=True):
 
 
 class Progress(msgspec.Struct):
-    """The content of the file."""
+    """The content of the scrub's progress file."""
 
     logs: Cursor = msgspec.field(default_factory=Cursor)
     timers: Cursor = msgspec.field(default_factory=Cursor)
@@ -75,7 +75,7 @@ _decode: Final = msgspec.json.Decoder(Progress).decode
 
 
 def load_progress(disk: Disk, path: str) -> Progress:
-    """Read the file; begin afresh if it is missing or unusable."""
+    """Read the progress file, or start over if it is missing or invalid."""
     try:
         if disk.exists(path):
             return _decode(disk.read_file(path))
