@@ -1,4 +1,4 @@
-"""Which missed occurrences are still wanted."""
+"""Catch-up policies for missed occurrences."""
 
 from __future__ import annotations
 
@@ -33,10 +33,9 @@ rules = st.sampled_from(
     limit=st.integers(1, 500),
 )
 @settings(max_examples=200, deadline=None)
-def test_what_is_wanted_is_what_the_policy_says(
+def test_selected_occurrences_match_the_policy(
     rule: Recurrence, catch_up: CatchUp, done_ms: int, now_ms: int, limit: int
 ) -> None:
-    """Against the policies in their own words."""
     until_ms = now_ms + LEAD_MS
     after = list(takewhile(lambda o: o <= until_ms, rule.after(done_ms)))
     past = [o for o in after if o <= now_ms]
@@ -66,16 +65,14 @@ def test_what_is_wanted_is_what_the_policy_says(
     ],
 )
 def test_the_newest_is_found_at_any_distance(expression: str, now: int, newest: int) -> None:
-    """Without stepping through the ten years before."""
     rule = Recurrence(start_ms=0, cron=expression)
     assert latest(rule, 0, now) == newest
     assert latest(rule, newest, now) is None
 
 
-def test_the_newest_is_found_without_going_through_a_day_of_seconds(
+def test_finding_the_newest_occurrence_does_not_scan_a_dense_rule(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever looks for it is an event loop: all of 1 January would take it seconds."""
     looked = [0]
     after = Recurrence.after
 

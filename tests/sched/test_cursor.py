@@ -1,4 +1,4 @@
-"""The cursor against a set of settled positions, and its bytes against every kind of damage."""
+"""Cursor against a set model, and the decoding of corrupt cursors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ run = bounds.map(sorted).map(tuple).filter(lambda r: r[0] < r[1])
 
 
 class CursorAgainstSet(RuleBasedStateMachine):
-    """A cursor knows what is settled, and its low mark only rises."""
+    """A cursor tracks the settled positions, and its low mark never decreases."""
 
     @initialize(low=st.integers(0, 5))
     def start(self, low: int) -> None:
@@ -65,7 +65,7 @@ def test_the_worked_example_of_the_format() -> None:
 
 @given(st.binary(max_size=20) | st.binary(max_size=20).map(lambda tail: b"\x01" + tail))
 @settings(max_examples=300)
-def test_any_bytes_are_a_cursor_that_encodes_to_them_or_an_error(data: bytes) -> None:
+def test_arbitrary_bytes_round_trip_or_are_rejected(data: bytes) -> None:
     try:
         cursor = Cursor.from_bytes(data)
     except CorruptStateError:
@@ -88,7 +88,7 @@ def test_any_bytes_are_a_cursor_that_encodes_to_them_or_an_error(data: bytes) ->
         "01 ff ff ff ff ff ff ff ff 7f 01 01",  # a run above the last position
     ],
 )
-def test_each_way_to_be_wrong_is_refused(data: str) -> None:
+def test_invalid_encodings_are_rejected(data: str) -> None:
     with pytest.raises(CorruptStateError):
         Cursor.from_bytes(bytes.fromhex(data))
 
@@ -105,6 +105,6 @@ def test_settling_the_past_again_changes_nothing() -> None:
     assert cursor == Cursor(10)
 
 
-def test_a_cursor_is_no_dictionary_key() -> None:
+def test_a_cursor_is_unhashable() -> None:
     with pytest.raises(TypeError):
         hash(Cursor())

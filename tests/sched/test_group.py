@@ -1,4 +1,4 @@
-"""The group queue against a dict from position to state, and its rules one by one."""
+"""GroupQueue against a model of each position's state, and its individual rules."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def queue(policy: RetryPolicy = POLICY, low: int = 0) -> GroupQueue:
 
 
 class GroupQueueAgainstDict(RuleBasedStateMachine):
-    """Each position is in one state; the queue moves it as the life-cycle says and no other way."""
+    """The queue makes exactly the documented state transitions."""
 
     @initialize(low=st.integers(0, 3))
     def start(self, low: int) -> None:
@@ -83,13 +83,13 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
         self.model |= dict.fromkeys(acked, ("acked",))
 
     @rule()
-    def commit_what_is_acked(self) -> None:
+    def commit_acked(self) -> None:
         for position in self.of("acked"):
             self.queue.commit(position, position + 1)
             self.model[position] = ("settled",)
 
     @rule()
-    def dead_letter_what_is_parked(self) -> None:
+    def dead_letter_parked(self) -> None:
         parked = [p for piece in self.queue.parked() for p in range(*piece)]
         assert parked == self.of("parked")
         for start, stop in self.queue.parked():
@@ -143,7 +143,7 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
 
     @rule(keep_retries=st.booleans())
     def restart(self, keep_retries: bool) -> None:
-        """What was in flight is fresh again; what was acked but not committed as well."""
+        """Restart the queue: leased positions and uncommitted acks become fresh."""
         cursor = Cursor.from_bytes(self.queue.cursor.to_bytes())
         retries = dict(self.queue.retries) if keep_retries else {}
         self.queue = GroupQueue(POLICY, cursor, retries)
@@ -175,7 +175,7 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
         assert self.queue.next_event_ms() == min(times, default=None)
 
     def teardown(self) -> None:
-        """In the end, time and acks settle everything that was fired: nothing is stuck."""
+        """Check that every fired position can eventually be settled."""
         if not hasattr(self, "queue"):
             return
         for _ in range(2 * POLICY.max_attempts):
@@ -232,21 +232,21 @@ def test_an_ack_in_pieces_covers_leases_retries_and_settled_positions() -> None:
     assert dict(group.retries) == {}
 
 
-def test_nobody_can_ack_what_was_never_delivered() -> None:
+def test_an_ack_of_undelivered_positions_is_ignored() -> None:
     group = queue()
     group.take(1, 5, 10, 0)
     assert group.ack(3, 10) == [(3, 5)]
     assert group.take(1, 5, 10, 0) == [Grant(5, 10, 1)]
 
 
-def test_after_a_restart_an_ack_of_an_earlier_delivery_counts_if_the_caller_says_so() -> None:
+def test_an_ack_below_end_counts_for_deliveries_from_before_a_restart() -> None:
     group = queue()
     assert group.ack(3, 5) == []
     assert group.ack(3, 99, end=5) == [(3, 5)]
     assert group.take(1, 9, 7, 0) == [Grant(0, 3, 1), Grant(5, 7, 1)]
 
 
-def test_after_a_restart_what_is_settled_above_the_low_mark_is_skipped() -> None:
+def test_settled_runs_above_the_low_mark_are_skipped_after_a_restart() -> None:
     cursor = Cursor()
     cursor.settle(2, 4)
     cursor.settle(5, 6)
@@ -266,7 +266,7 @@ def test_a_commit_without_an_ack_ends_leases_retries_and_parking() -> None:
     assert group.cursor.low == 9
 
 
-def test_a_commit_of_what_was_not_handed_out_is_not_handed_out_after_it() -> None:
+def test_a_position_committed_before_delivery_is_never_leased() -> None:
     group = queue()
     group.commit(2, 4)
     assert group.take(1, 9, 6, 0) == [Grant(0, 2, 1), Grant(4, 6, 1)]
@@ -314,7 +314,7 @@ def test_a_disconnect_counts_as_a_delivery_but_not_as_a_failure() -> None:
     assert group.fail(0, 1, 1, 6, now_ms=0, unit=0.0) == [Failure(0, 6, None)]
 
 
-def test_what_was_not_sent_after_all_has_failed_as_often_as_before() -> None:
+def test_untake_preserves_the_failure_count() -> None:
     group = queue()
     group.take(1, 2, 2, 0)
     group.fail(0, 2, 1, 1, now_ms=0, unit=0.0, delay_ms=0)
@@ -323,7 +323,7 @@ def test_what_was_not_sent_after_all_has_failed_as_often_as_before() -> None:
     assert group.fail(0, 2, 1, 2, now_ms=0, unit=0.0) == [Failure(0, 2, None), Failure(1, 2, None)]
 
 
-def test_attempts_are_counted_as_far_as_a_column_can_say() -> None:
+def test_attempt_numbers_saturate() -> None:
     group = GroupQueue(POLICY, Cursor(), {0: Retry(ATTEMPTS_MAX - 1, 0)})
     for attempt in (ATTEMPTS_MAX - 1, ATTEMPTS_MAX, ATTEMPTS_MAX):
         assert group.take(1, 1, 1, 0) == [Grant(0, 1, attempt)]

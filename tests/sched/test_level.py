@@ -24,7 +24,7 @@ def test_first_is_the_lowest_occupied_slot_until_it_is_popped() -> None:
     assert not level
 
 
-def test_a_slot_gives_back_its_timers_in_the_order_in_which_they_came() -> None:
+def test_a_slot_returns_timers_in_insertion_order() -> None:
     level = Level(8, tail_max=9)
     level.append(3, packed((0x301, 1)))
     level.append(3, packed((0x300, 2), (0x3FF, 3)))
@@ -48,7 +48,7 @@ def test_a_tail_that_outgrows_its_limit_is_emptied_into_a_finer_ring() -> None:
     assert not ring
 
 
-def test_one_millisecond_holds_any_number() -> None:
+def test_a_millisecond_slot_has_no_size_limit() -> None:
     level = Level(0, tail_max=2)
     level.place(np.full(100, 7), np.arange(100))
     tail, ring = level.pop(7)

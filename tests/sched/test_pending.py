@@ -1,4 +1,4 @@
-"""The pending set against a set, and its bytes against damage."""
+"""PendingSet against a set model, and the decoding of corrupt sets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chronosdb.sched import CorruptStateError, PendingSet
 
 offset = st.integers(0, 300) | st.sampled_from([(1 << 32) - 1, 1 << 32, (1 << 63) - 1])
 offsets = st.lists(offset, max_size=40)
-# Few offsets go another way than many.
+# Small and large batches take different code paths.
 times = st.sampled_from([1, 10])
 
 
@@ -24,7 +24,7 @@ def array_of(items: list[int]) -> NDArray[np.int64]:
 
 
 class PendingSetAgainstSet(RuleBasedStateMachine):
-    """Every answer of a pending set is that of a set of integers."""
+    """A PendingSet behaves like a set of integers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,7 +79,7 @@ TestPendingSet.settings = settings(max_examples=50, stateful_step_count=25, dead
 
 @given(st.data())
 @settings(max_examples=100)
-def test_a_changed_byte_or_a_cut_is_an_error(data: st.DataObject) -> None:
+def test_a_changed_byte_or_truncation_is_an_error(data: st.DataObject) -> None:
     pending = PendingSet()
     pending.add_many(array_of(data.draw(offsets)))
     whole = pending.to_bytes()
@@ -91,7 +91,7 @@ def test_a_changed_byte_or_a_cut_is_an_error(data: st.DataObject) -> None:
             PendingSet.from_bytes(damaged)
 
 
-def test_sound_bytes_that_are_no_bitmap_are_an_error() -> None:
+def test_an_invalid_bitmap_with_a_valid_checksum_is_an_error() -> None:
     body = b"not a bitmap at all"
     with pytest.raises(CorruptStateError, match="not a bitmap"):
         PendingSet.from_bytes(b"\x01" + zlib.crc32(body).to_bytes(4, "little") + body)
@@ -105,7 +105,7 @@ def test_asking_for_a_negative_offset_finds_nothing() -> None:
     assert mask.tolist() == [False, True]
 
 
-def test_a_batch_that_repeats_itself_is_all_pending_if_each_of_it_is() -> None:
+def test_filter_accepts_repeated_offsets() -> None:
     pending = PendingSet()
     pending.add_range(0, 10)
     assert pending.filter(array_of([5, 5, 3])) is None
@@ -124,7 +124,7 @@ def test_only_int64_is_accepted() -> None:
 
 
 class OneByOne:
-    """A bitmap that cannot be put together with another: that goes through all that it has."""
+    """A fake bitmap without bulk operations, whose cost grows with the size of the set."""
 
     def __init__(self) -> None:
         self._offsets = set[int]()
@@ -138,8 +138,7 @@ class OneByOne:
         return len(self._offsets)
 
 
-def test_an_event_costs_the_same_after_billions_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of which some are pending for years, or were cancelled."""
+def test_small_updates_avoid_bulk_bitmap_operations(monkeypatch: pytest.MonkeyPatch) -> None:
     pending = PendingSet()
     monkeypatch.setattr(pending, "_bitmap", OneByOne())
     pending.add_many(array_of([3, 1 << 40]))

@@ -1,4 +1,4 @@
-"""Recurrence against a wall clock that is looked at every minute, through every kind of clock change."""
+"""Recurrence against a minute-by-minute wall-clock model, across daylight saving changes."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ CHANGES = [
     ("Europe/Paris", "2030-10-27"),  # back
     ("America/New_York", "2030-03-10"),
     ("America/New_York", "2030-11-03"),
-    ("Australia/Lord_Howe", "2030-10-05"),  # by half an hour, and on the other side of the year
+    ("Australia/Lord_Howe", "2030-10-05"),  # by half an hour, in the southern hemisphere
     ("Australia/Lord_Howe", "2030-04-06"),
     ("America/Sao_Paulo", "2018-11-04"),  # at midnight: a day without its first hour
     ("Africa/Casablanca", "2025-02-23"),  # back for a month, not for a winter
-    ("Pacific/Apia", "2011-12-30"),  # a whole day that never was
+    ("Pacific/Apia", "2011-12-30"),  # a whole day was skipped
     ("Antarctica/Troll", "2030-03-31"),  # by two hours
     ("Asia/Pyongyang", "2015-08-14"),  # the offset itself changed
     ("UTC", "2030-03-31"),
@@ -37,13 +37,12 @@ CHANGES = [
 
 
 def ms(text: str) -> int:
-    """An ISO time, in UTC unless it says otherwise."""
+    """Parse an ISO time, in UTC by default, to epoch ms."""
     time = dt.datetime.fromisoformat(text)
     return round((time if time.tzinfo else time.replace(tzinfo=dt.UTC)).timestamp() * 1000)
 
 
 def iso(instant: int, name: str = "UTC") -> str:
-    """What a clock in that zone shows."""
     return dt.datetime.fromtimestamp(instant / 1000, zone(name)).isoformat(timespec="minutes")
 
 
@@ -51,8 +50,8 @@ def between(rule: Recurrence, after_ms: int, until_ms: int) -> list[int]:
     return list(takewhile(lambda o: o <= until_ms, rule.after(after_ms)))
 
 
-def cron(expression: str, *, start_ms: int = 0, **facts: Any) -> Recurrence:
-    return Recurrence(start_ms=start_ms, cron=expression, **facts)
+def cron(expression: str, *, start_ms: int = 0, **options: Any) -> Recurrence:
+    return Recurrence(start_ms=start_ms, cron=expression, **options)
 
 
 def subsets(low: int, high: int) -> st.SearchStrategy[frozenset[int]]:
@@ -70,7 +69,7 @@ times = st.builds(
 
 @pytest.fixture(scope="module")
 def clocks() -> dict[tuple[str, str], WallClock]:
-    """Each change, from three days before to three days after."""
+    """Build a model clock for the three days before and after each change."""
     return {(name, day): _around(name, day) for name, day in CHANGES}
 
 
@@ -89,7 +88,7 @@ def _around(name: str, day: str) -> WallClock:
     after_minutes=st.integers(-30 * 60, 30 * 60),
 )
 @settings(max_examples=300, deadline=None)
-def test_occurrences_are_those_that_a_wall_clock_shows(  # noqa: PLR0917 - drawn by name
+def test_occurrences_match_the_wall_clock_model(  # noqa: PLR0917 - drawn by name
     clocks: dict[tuple[str, str], WallClock],
     change: tuple[str, str],
     when: Times,
@@ -97,7 +96,6 @@ def test_occurrences_are_those_that_a_wall_clock_shows(  # noqa: PLR0917 - drawn
     fold: Fold,
     after_minutes: int,
 ) -> None:
-    """From any moment around any change, under any policy: the same instants, in order, each once."""
     name, day = change
     after_ms = ms(day) + after_minutes * 60_000
     until_ms = ms(day) + int(1.5 * DAY_MS)
@@ -116,10 +114,8 @@ def test_occurrences_are_those_that_a_wall_clock_shows(  # noqa: PLR0917 - drawn
         ),
     ],
 )
-def test_half_past_two_on_the_day_that_has_none(
-    policy: dict[str, Any], expected: list[str]
-) -> None:
-    """Clocks in Paris go from 02:00 to 03:00: skipped, or an hour later by the clock."""
+def test_half_past_two_in_a_dst_gap(policy: dict[str, Any], expected: list[str]) -> None:
+    """Clocks in Paris jump from 02:00 to 03:00."""
     rule = cron("30 2 * * *", tz="Europe/Paris", **policy)
     found = between(rule, ms("2030-03-30"), ms("2030-04-01T12:00"))
     assert [iso(o, "Europe/Paris") for o in found] == expected
@@ -133,22 +129,20 @@ def test_half_past_two_on_the_day_that_has_none(
         ("both", ["2030-10-27T02:30+02:00", "2030-10-27T02:30+01:00"]),
     ],
 )
-def test_half_past_two_on_the_day_that_has_two(fold: Fold, expected: list[str]) -> None:
-    """Clocks in Paris go from 03:00 to 02:00: the first, the second, or both."""
+def test_half_past_two_in_a_dst_fold(fold: Fold, expected: list[str]) -> None:
+    """Clocks in Paris go back from 03:00 to 02:00."""
     rule = cron("30 2 * * *", tz="Europe/Paris", fold=fold)
     found = between(rule, ms("2030-10-27"), ms("2030-10-27T12:00"))
     assert [iso(o, "Europe/Paris") for o in found] == expected
 
 
 def test_a_shifted_time_that_meets_another_is_one_occurrence() -> None:
-    """Every quarter of an hour stays every quarter of an hour when the clocks go forward."""
     rule = cron("*/15 * * * *", tz="Europe/Paris", gap="shift")
     found = between(rule, ms("2030-03-31T00:00"), ms("2030-03-31T04:00"))
     assert {later - earlier for earlier, later in pairwise(found)} == {15 * 60_000}
 
 
 def test_six_fields_begin_with_seconds() -> None:
-    """`*/20` in front: three times a minute."""
     first, *others = islice(cron("*/20 1 8 * * *").after(ms("2030-01-01")), 4)
     assert iso(first) == "2030-01-01T08:01+00:00"
     assert [o - first for o in others] == [20_000, 40_000, DAY_MS]
@@ -166,8 +160,7 @@ def test_six_fields_begin_with_seconds() -> None:
         ("0 0 13 * FRI", "2030-01-04T00:00+00:00"),
     ],
 )
-def test_what_an_expression_may_hold(expression: str, first: str) -> None:
-    """Names, ranges, steps, last days; day of month or weekday when both are given."""
+def test_cron_syntax(expression: str, first: str) -> None:
     assert iso(next(cron(expression).after(ms("2030-01-01")))) == first
 
 
@@ -178,7 +171,6 @@ def test_what_an_expression_may_hold(expression: str, first: str) -> None:
 )
 @settings(max_examples=100, deadline=None)
 def test_an_interval_counts_from_its_start(every: int, start: int, after: int) -> None:
-    """The next occurrence is the least start + n * every behind `after`, n from 0."""
     first, second = islice(Recurrence(start_ms=start, every_ms=every).after(after), 2)
     assert first > after
     assert first >= start
@@ -187,8 +179,7 @@ def test_an_interval_counts_from_its_start(every: int, start: int, after: int) -
     assert second == first + every
 
 
-def test_start_is_an_occurrence_and_end_is_none() -> None:
-    """[start, end), for intervals and for cron."""
+def test_start_is_inclusive_and_end_is_exclusive() -> None:
     minute: dict[str, Any] = {"start_ms": 60_000, "end_ms": 240_000}
     for rule in (Recurrence(every_ms=60_000, **minute), cron("* * * * *", **minute)):
         assert list(rule.after(-1)) == [60_000, 120_000, 180_000]
@@ -196,35 +187,30 @@ def test_start_is_an_occurrence_and_end_is_none() -> None:
         assert list(rule.after(10**17)) == []
 
 
-def test_the_calendar_ends() -> None:
-    """Nothing occurs in the last year that a calendar has, and nothing breaks there."""
+def test_occurrences_end_before_the_year_9999() -> None:
     for rule in (cron("0 0 31 12 *"), Recurrence(start_ms=0, every_ms=DAY_MS)):
         last = list(rule.after(TIME_MAX_MS - 2 * 366 * DAY_MS))[-1]
         assert iso(last).startswith("9998-12-31")
 
 
 def test_an_expression_that_never_matches_ends() -> None:
-    """The 30th of February in a rule that allows it to be asked."""
     assert list(cron("0 0 */20 * 1L").after(0)) == []
 
 
 @given(st.text(alphabet="0123456789*/,-#LW MONFRI?", max_size=40) | st.text(max_size=300))
 @settings(max_examples=300, deadline=None)
 def test_any_text_is_an_expression_or_refused(text: str) -> None:
-    """With one error and no other; what is accepted can be stepped."""
     with suppress(RecurrenceError):
         list(islice(cron(text).after(0), 2))
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "../UTC", "/etc/localtime", "Mars", "UTC\0"])
 def test_only_names_of_the_database_are_zones(name: str) -> None:
-    """A name never becomes a path."""
     with pytest.raises(RecurrenceError, match="no time zone"):
         zone(name)
 
 
-def test_jitter_spreads_and_stays() -> None:
-    """Within its bound, not the same for each schedule, and always the same for one."""
+def test_jitter_is_bounded_spread_and_deterministic() -> None:
     rule = Recurrence(start_ms=0, every_ms=60_000, jitter_ms=10_000)
     occurrences = list(islice(rule.after(0), 500))
     delays = [rule.due_ms("a", o) - o for o in occurrences]
@@ -235,8 +221,8 @@ def test_jitter_spreads_and_stays() -> None:
     assert Recurrence(start_ms=0, every_ms=60_000).due_ms("a", 7) == 7
 
 
-def test_jitter_is_what_it_was_in_earlier_versions() -> None:
-    """Golden: another value would move events that are already promised."""
+def test_jitter_is_stable_across_versions() -> None:
+    """Different values would move the occurrences of existing schedules."""
     rule = Recurrence(start_ms=0, every_ms=60_000, jitter_ms=10_000)
     delays = [rule.due_ms("backup", n * 60_000) - n * 60_000 for n in range(4)]
     assert delays == [1_262, 2_715, 8_831, 1_445]

@@ -1,4 +1,4 @@
-"""Backoff: bounds, growth, and settings that make no sense."""
+"""Backoff bounds and growth, and validation of retry policies."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_jitter_takes_its_fraction_off_also_at_the_maximum() -> None:
     assert RetryPolicy(jitter=0.5).delay_ms(100, 0.5) == 45_000
 
 
-def test_the_last_attempt_is_the_maximum_th() -> None:
+def test_attempts_are_exhausted_at_max_attempts() -> None:
     policy = RetryPolicy(max_attempts=3)
     assert [policy.exhausted(attempt) for attempt in (1, 2, 3, 4)] == [False, False, True, True]
 
@@ -65,6 +65,6 @@ def test_the_last_attempt_is_the_maximum_th() -> None:
         ("jitter", 1.5),
     ],
 )
-def test_a_senseless_setting_is_named_in_the_error(setting: str, value: float) -> None:
+def test_an_invalid_setting_is_named_in_the_error(setting: str, value: float) -> None:
     with pytest.raises(PolicyError, match=f"^{setting} is {value}: it must be from "):
         RetryPolicy(**{setting: value})  # type: ignore[arg-type]

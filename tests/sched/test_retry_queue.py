@@ -18,17 +18,16 @@ def queue_of(**due_ms: int) -> RetryQueue:
 
 
 def taken(queue: RetryQueue, limit: int, end: int, now_ms: int) -> list[tuple[int, int]]:
-    """Positions and attempts."""
     return [(position, retry.attempt) for position, retry in queue.take(limit, end, now_ms)]
 
 
-def test_due_ones_come_in_position_order_whatever_their_times() -> None:
+def test_due_retries_come_in_position_order() -> None:
     queue = queue_of(p7=10, p3=20, p5=30, p1=99)
     assert taken(queue, 9, END, 30) == [(3, 2), (5, 2), (7, 2)]
     assert queue.next_due_ms() == 99
 
 
-def test_none_is_early() -> None:
+def test_no_retry_is_early() -> None:
     queue = queue_of(p7=10)
     assert not queue.has_due(END, 9)
     assert queue.take(9, END, 9) == []
@@ -36,14 +35,14 @@ def test_none_is_early() -> None:
     assert len(queue) == 0
 
 
-def test_those_at_or_above_the_end_wait_for_it() -> None:
+def test_retries_at_or_above_the_end_are_not_taken() -> None:
     queue = queue_of(p7=10, p8=10)
     assert taken(queue, 9, 8, 10) == [(7, 2)]
     assert not queue.has_due(8, 10)
     assert taken(queue, 9, 9, 10) == [(8, 2)]
 
 
-def test_one_seen_due_stays_due_when_the_clock_steps_back() -> None:
+def test_a_due_retry_stays_due_when_the_clock_steps_back() -> None:
     queue = queue_of(p7=10, p8=10)
     assert taken(queue, 1, END, 10) == [(7, 2)]
     assert taken(queue, 1, END, 0) == [(8, 2)]
@@ -51,7 +50,7 @@ def test_one_seen_due_stays_due_when_the_clock_steps_back() -> None:
 
 @pytest.mark.parametrize("seen_due", [False, True])
 @pytest.mark.parametrize("stop", [9, 1_000_000])
-def test_dropped_ones_never_come_out(stop: int, seen_due: bool) -> None:
+def test_dropped_retries_are_never_taken(stop: int, seen_due: bool) -> None:
     queue = queue_of(p7=10, p8=10, p9=10, p6=20)
     assert queue.has_due(END, 10 if seen_due else 9) == seen_due
     queue.drop(7, stop)
@@ -74,7 +73,7 @@ def test_a_position_is_queued_once() -> None:
         queue.put(7, Retry(3, 50))
 
 
-def test_the_view_shows_all_and_changes_nothing() -> None:
+def test_the_view_is_complete_and_read_only() -> None:
     queue = queue_of(p7=10, p8=90)
     queue.has_due(END, 10)
     assert dict(queue.view()) == {7: Retry(2, 10), 8: Retry(2, 90)}

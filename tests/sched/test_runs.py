@@ -21,7 +21,7 @@ def items(runs: list[Run]) -> list[int]:
 
 
 class RunSetAgainstSet(RuleBasedStateMachine):
-    """Every answer of a RunSet is that of a set of integers, as maximal runs."""
+    """A RunSet behaves like a set of integers, stored as maximal runs."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ class RunSetAgainstSet(RuleBasedStateMachine):
 
 
 class RunMapAgainstDict(RuleBasedStateMachine):
-    """Every answer of a RunMap is that of a dict, and no piece is ever lost or doubled."""
+    """A RunMap behaves like a dict, and never loses or duplicates an item."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -116,7 +116,7 @@ def test_an_empty_run_can_not_be_added() -> None:
         RunSet().add(3, 3)
 
 
-def test_a_run_map_keeps_neighbours_apart() -> None:
+def test_a_run_map_does_not_merge_adjacent_runs() -> None:
     runs: RunMap[str] = RunMap()
     runs.put(5, 9, "x")
     runs.put(0, 5, "x")

@@ -40,7 +40,7 @@ def expire(wheel: Wheel, now_ms: int, limit: int = 1_000_000) -> list[tuple[int,
 
 
 class WheelAgainstSortedList(RuleBasedStateMachine):
-    """Any mix of inserts, steps, jumps and steps back gives what a sorted list gives."""
+    """The wheel matches a sorted list under any mix of inserts and clock changes."""
 
     @initialize(now_ms=starts, tail_max=st.sampled_from([1, 3, 1_000]))
     def start(self, now_ms: int, tail_max: int) -> None:
@@ -73,8 +73,8 @@ class WheelAgainstSortedList(RuleBasedStateMachine):
         keep = int(len(self.model) * share)
         edge_ms = self.wheel.cut(keep)
         kept = [timer for timer in self.model if timer[0] < edge_ms]
-        assert len(self.wheel) == len(kept), "neither more nor less than what is due before"
-        assert kept, "never all"
+        assert len(self.wheel) == len(kept), "exactly the timers before the cutoff must remain"
+        assert kept, "a cut must not empty the wheel"
         self.model = kept
 
     @rule(distance=distances, limit=st.integers(1, 50))
@@ -83,7 +83,7 @@ class WheelAgainstSortedList(RuleBasedStateMachine):
         self.check_expire(limit)
 
     @rule(distances=st.lists(distances, min_size=1, max_size=6))
-    def count_what_is_ahead(self, distances: list[int]) -> None:
+    def count_future_timers(self, distances: list[int]) -> None:
         begin_ms = self.wheel._time_ms + 1
         edges = sorted(min(begin_ms + distance, LAST_MS) for distance in distances)
         spans = pairwise(edges)
@@ -177,7 +177,7 @@ def test_after_a_step_back_a_timer_waits_for_the_clock_to_reach_it_again() -> No
     assert expire(wheel, 4_000) == [(4_000, 2)]
 
 
-def test_what_a_limit_left_waits_when_the_clock_steps_back() -> None:
+def test_timers_left_by_a_limit_wait_when_the_clock_steps_back() -> None:
     wheel = Wheel(0)
     insert(wheel, [(100, 1), (100, 2), (200, 3)])
     assert expire(wheel, 300, limit=1) == [(100, 1)]
@@ -199,7 +199,7 @@ def test_latecomers_are_merged_into_a_leftover_burst_in_order() -> None:
 
 
 @pytest.mark.parametrize("now_ms", [1 << 17, 1 << 25, 1 << 45])
-def test_a_slot_of_many_more_than_a_tail_comes_out_in_order(now_ms: int) -> None:
+def test_a_slot_far_above_tail_max_expires_in_order(now_ms: int) -> None:
     wheel = Wheel(0, tail_max=10)
     due_ms = np.random.default_rng(2).integers(1 << 24, 1 << 25, 5_000)
     keys = np.arange(5_000, dtype=np.int64)
@@ -212,7 +212,7 @@ def test_a_slot_of_many_more_than_a_tail_comes_out_in_order(now_ms: int) -> None
     assert fired == np.lexsort((keys, due_ms)).tolist()
 
 
-def test_the_first_millisecond_of_a_slot_precedes_what_came_to_its_tail_later() -> None:
+def test_timers_in_a_nested_ring_and_its_tail_expire_in_order() -> None:
     wheel = Wheel(0, tail_max=1)
     start_ms = 1 << 16
     for key, offset_ms in enumerate([1, 1, 300, 3]):
@@ -241,8 +241,7 @@ def test_no_slot_is_ever_opened_with_more_than_a_tail_of_timers(
     assert max(moved) <= 120
 
 
-def test_a_wheel_is_cut_to_as_many_as_are_wanted() -> None:
-    """Half of a million timers go, the later half; those of one millisecond stay together."""
+def test_a_cut_keeps_about_the_requested_number_of_earliest_timers() -> None:
     wheel = Wheel(1_700_000_000_000)
     keys = np.arange(1_000_000, dtype=np.int64)
     wheel.insert(wheel._time_ms + 1 + keys * 7, keys)
@@ -253,7 +252,6 @@ def test_a_wheel_is_cut_to_as_many_as_are_wanted() -> None:
 
 
 def test_a_cut_does_not_divide_a_millisecond() -> None:
-    """Of what is due at one instant, all stay."""
     wheel = Wheel(1_700_000_000_000)
     insert(wheel, [(1_700_000_001_000 + i // 10, i) for i in range(100)])
     assert wheel.cut(3) == 1_700_000_001_001
@@ -268,7 +266,7 @@ def test_an_inserted_batch_is_copied() -> None:
     assert [key for _, key in expire(wheel, 0)] == list(range(20))
 
 
-def test_other_than_int64_columns_of_equal_length_are_refused() -> None:
+def test_columns_must_be_int64_and_of_equal_length() -> None:
     wheel = Wheel(0)
     with pytest.raises(AssertionError):
         wheel.insert(np.array([1, 2]), np.array([1]))

@@ -1,4 +1,4 @@
-"""`chronosdb.testing.Broker`, used as its users do."""
+"""`chronosdb.testing.Broker`, tested through its public API."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ START_MS = epoch_ms(START)
 
 
 async def take_all(db: Client, broker: Broker, taken: list[tuple[str, int, int]]) -> None:
-    """Notes id, attempt and time of what is consumed, and acks it."""
+    """Consume and ack events, recording each one's id, attempt and arrival time."""
     async with db.consume("t", group="g") as events:
         async for event in events:
             taken.append((event.message_id, event.attempt, broker.now_ms))
@@ -29,7 +29,6 @@ async def take_all(db: Client, broker: Broker, taken: list[tuple[str, int, int]]
 async def test_events_fire_on_their_own_millisecond_while_a_year_passes(
     chronos_broker: Broker, nursery: trio.Nursery
 ) -> None:
-    """One leap over a year stops at each event; a consumer has each without lateness."""
     broker = chronos_broker
     due_ms = [START_MS + n for n in (1, 9_001, DAY_MS, 100 * DAY_MS + 7, 365 * DAY_MS)]
     async with broker.connect() as db:
@@ -48,7 +47,6 @@ async def test_events_fire_on_their_own_millisecond_while_a_year_passes(
 async def test_nothing_is_sent_a_millisecond_before_its_time(
     chronos_broker: Broker, nursery: trio.Nursery
 ) -> None:
-    """Time stands still between leaps, wherever they end."""
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", after=3600)
@@ -60,8 +58,7 @@ async def test_nothing_is_sent_a_millisecond_before_its_time(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_test_may_also_just_wait(chronos_broker: Broker) -> None:
-    """Whoever waits for an event has it at once, and the time has come."""
+async def test_waiting_for_an_event_advances_time_automatically(chronos_broker: Broker) -> None:
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", after=3600)
@@ -72,10 +69,9 @@ async def test_a_test_may_also_just_wait(chronos_broker: Broker) -> None:
         assert chronos_broker.now_ms == START_MS + 3_600_000
 
 
-async def test_a_crash_loses_nothing_that_was_acked_and_time_goes_on_without_the_node(
+async def test_events_that_come_due_after_a_crash_are_delivered_after_the_restart(
     chronos_broker: Broker, nursery: trio.Nursery
 ) -> None:
-    """What fell due meanwhile is delivered, late, after the restart; the client comes back."""
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", message_id="a", after=60)
@@ -89,8 +85,7 @@ async def test_a_crash_loses_nothing_that_was_acked_and_time_goes_on_without_the
         nursery.cancel_scope.cancel()
 
 
-async def test_a_restart_stops_the_node_in_order(chronos_broker: Broker) -> None:
-    """A running node comes back with all it had."""
+async def test_restarting_a_running_node_keeps_its_events(chronos_broker: Broker) -> None:
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", message_id="a", after=60)
@@ -99,7 +94,7 @@ async def test_a_restart_stops_the_node_in_order(chronos_broker: Broker) -> None
 
 
 async def test_the_wall_clock_can_be_set(chronos_broker: Broker, nursery: trio.Nursery) -> None:
-    """Forward: what it passes fires at once. Back: what has fired is no early delivery."""
+    """An event fired by a step forward does not count as early after a step back."""
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", after=3600)
@@ -115,7 +110,6 @@ async def test_the_wall_clock_can_be_set(chronos_broker: Broker, nursery: trio.N
 
 
 async def test_retries_come_at_their_time(autojump_clock: MockClock) -> None:
-    """Leaps stop at the end of a lease too; settings are the node's."""
     assert autojump_clock.autojump_threshold == 0
     async with Broker(START_MS, ack_timeout_ms=5_000, backoff_ms=0) as broker:
         async with broker.connect() as db:
@@ -130,8 +124,7 @@ async def test_retries_come_at_their_time(autojump_clock: MockClock) -> None:
         ]
 
 
-async def test_an_early_delivery_would_be_found(chronos_broker: Broker) -> None:
-    """The assertion looks at the times, and says which event and by how much."""
+async def test_assert_never_early_reports_an_early_delivery(chronos_broker: Broker) -> None:
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", message_id="a")
@@ -143,10 +136,9 @@ async def test_an_early_delivery_would_be_found(chronos_broker: Broker) -> None:
         chronos_broker.assert_never_early()
 
 
-async def test_a_clock_that_the_test_brings_is_the_clock(
+async def test_the_broker_uses_a_clock_supplied_by_the_test(
     chronos_broker: Broker, mock_clock: MockClock
 ) -> None:
-    """Time that leaps for nobody but `advance` will do."""
     assert trio.lowlevel.current_clock() is mock_clock
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
@@ -157,7 +149,6 @@ async def test_a_clock_that_the_test_brings_is_the_clock(
 
 
 async def test_a_second_broker_begins_at_its_own_time(autojump_clock: MockClock) -> None:
-    """Though time has passed on the clock of the test."""
     assert autojump_clock.autojump_threshold == 0
     for _ in range(2):
         async with Broker() as broker:
@@ -166,13 +157,11 @@ async def test_a_second_broker_begins_at_its_own_time(autojump_clock: MockClock)
 
 
 async def test_time_does_not_go_back(chronos_broker: Broker) -> None:
-    """The error says what sets the clock."""
     with pytest.raises(ValueError, match=r"1000 ms in the past.*step_clock"):
         await chronos_broker.advance_to(START - dt.timedelta(seconds=1))
 
 
-async def test_errors_leave_the_broker_as_they_are(autojump_clock: MockClock) -> None:
-    """What a test raises is not wrapped in a group, nor are settings that cannot work."""
+async def test_errors_are_not_wrapped_in_exception_groups(autojump_clock: MockClock) -> None:
     assert autojump_clock.autojump_threshold == 0
     with pytest.raises(KeyError):
         async with Broker():
@@ -182,7 +171,6 @@ async def test_errors_leave_the_broker_as_they_are(autojump_clock: MockClock) ->
 
 
 def test_real_time_is_refused() -> None:
-    """The error says how a program gets a virtual clock."""
 
     async def test() -> None:
         async with Broker():

@@ -1,4 +1,4 @@
-"""The examples of docs/testing.md, run as a user would: in a directory of their own, by plain pytest."""
+"""The examples of docs/testing.md pass under plain pytest in an empty directory."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ BLOCKS = re.findall(
 
 @pytest.mark.slow
 def test_the_examples_pass(tmp_path: Path) -> None:
-    """Each block is a test file; the fixture comes with the installed package, nothing is configured."""
     for number, block in enumerate(BLOCKS):
         (tmp_path / f"test_example_{number}.py").write_text(block)
     scripts = Path(sys.executable).parent
@@ -44,8 +43,7 @@ def test_the_examples_pass(tmp_path: Path) -> None:
     assert f"{len(BLOCKS)} passed" in done.stdout
 
 
-def test_the_plug_in_costs_nothing_until_it_is_used() -> None:
-    """Pytest loads it in every run: it must not load the node."""
+def test_loading_the_plugin_does_not_import_the_node() -> None:
     program = (
         "import sys, chronosdb.testing.pytest_plugin;"
         "print([n for n in sys.modules if n.startswith('chronosdb.') and 'testing' not in n])"

@@ -1,4 +1,4 @@
-"""Carried events: as they are packed, as they are found again."""
+"""Packing events into CARRY records, and finding them again."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ LOG_ID = bytes(16)
 
 
 def log_of(*drafts: Draft, **options: int) -> Log:
-    """A log of these records."""
     disk = MemoryDisk()
     disk.mkdir("/log")
     log = Log.open(disk, "/log", LogOptions(**options), log_id=LOG_ID)
@@ -34,7 +33,7 @@ def log_of(*drafts: Draft, **options: int) -> Log:
 
 
 def batch(start: int, sizes: list[int]) -> Draft:
-    """Events with payloads of these sizes, due at 1000 + their offset."""
+    """Build a PUBLISH record with these payload sizes; events are due at 1000 + offset."""
     rows = [
         Row(b"id %d" % (start + i), 1000 + start + i, b"", b"", b"%d" % (i % 10) * size)
         for i, size in enumerate(sizes)
@@ -43,7 +42,6 @@ def batch(start: int, sizes: list[int]) -> Draft:
 
 
 def offsets(*numbers: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
-    """As a column."""
     return np.array(numbers, np.int64)
 
 
@@ -54,16 +52,15 @@ def offsets(*numbers: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
     st.sets(st.integers(0, 239)),
     st.integers(50, 3000),
 )
-def test_what_is_neither_fired_nor_cancelled_is_carried_whole(
+def test_each_live_event_is_carried_once_in_records_of_bounded_size(
     batches: list[list[int]], fired: set[int], cancelled: set[int], load_bytes: int
 ) -> None:
-    """In records of about the wanted size, each event once, each found by its offset."""
     drafts, count = [], 0
     for sizes in batches:
         drafts.append(batch(count, sizes))
         count += len(sizes)
-    over = offsets(*sorted(fired))
-    drafts.append(records.fire(Due(over, over), count, 1))
+    ended = offsets(*sorted(fired))
+    drafts.append(records.fire(Due(ended, ended), count, 1))
     gone = PendingSet()
     gone.add_many(offsets(*cancelled))
     log = log_of(*drafts)
@@ -91,8 +88,7 @@ def test_what_is_neither_fired_nor_cancelled_is_carried_whole(
             assert (run.due_ms[i], len(run.batch.payload(i))) == (1000 + offset, sizes[offset])
 
 
-def test_a_move_is_carried_once_and_for_all() -> None:
-    """Also when the event is carried again, of the record that carried it."""
+def test_a_new_due_time_survives_being_carried_twice() -> None:
     moved = Due(offsets(7777), offsets(1))
     log = log_of(batch(0, [1, 1, 1]), records.move(moved, 5, 1))
     [first] = [load for load in Prefix(log, log.end_lsn, PendingSet()).loads() if load]
@@ -104,8 +100,8 @@ def test_a_move_is_carried_once_and_for_all() -> None:
     assert list(Carry(record).batch.due) == [1000, 1001, 1002]
 
 
-def test_what_was_over_when_it_was_carried_is_not_carried_again() -> None:
-    """Its FIRE may have been deleted since, so nothing else says so."""
+def test_an_event_carried_after_it_fired_is_not_carried_again() -> None:
+    """Its FIRE record may have been deleted, so only the CARRY record shows that it fired."""
     log = log_of(batch(0, [1, 1, 1]))
     [first] = [load for load in Prefix(log, log.end_lsn, PendingSet()).loads() if load]
     again = log_of(first.draft(first.due_ms, np.array([True, False, True]), 6, 1))
@@ -114,7 +110,7 @@ def test_what_was_over_when_it_was_carried_is_not_carried_again() -> None:
 
 
 def carry_all(log: Log, index: CarryIndex) -> int:
-    """What a pass over all of the log does; the lsn of its record."""
+    """Carry the live events of the whole log, and return the new record's LSN."""
     [load] = [one for one in Prefix(log, log.end_lsn, PendingSet()).loads() if one]
     mask = np.ones(len(load.offsets), np.bool_)
     [record] = log.append([load.draft(load.due_ms, mask, 20, 1)])
@@ -123,7 +119,6 @@ def carry_all(log: Log, index: CarryIndex) -> int:
 
 
 def test_a_record_is_found_before_and_after_a_checkpoint() -> None:
-    """And rows of older ones are removed without harming those of the newest."""
     log = log_of(batch(0, [1] * 10))
     index = CarryIndex(MemoryKV(), log)
     lsns = [carry_all(log, index) for _ in range(2)]
@@ -139,15 +134,14 @@ def test_a_record_is_found_before_and_after_a_checkpoint() -> None:
     assert (index.find(3), index.find(10)) == (lsns[1], None)
 
 
-def test_a_pass_that_was_given_up_hides_nothing() -> None:
-    """What it did not carry, because that had fired, is still found in the record of an earlier pass."""
+def test_an_abandoned_pass_does_not_hide_events_of_an_earlier_pass() -> None:
     log = log_of(batch(0, [1] * 8))
     index = CarryIndex(MemoryKV(), log)
     first = carry_all(log, index)
-    for over in ([1], [4, 7]):
+    for ended in ([1], [4, 7]):
         index._store.write(index.begin_checkpoint())
         index.end_checkpoint()
-        log.append([records.fire(Due(offsets(*over), offsets(*over)), 20, 1)])
+        log.append([records.fire(Due(offsets(*ended), offsets(*ended)), 20, 1)])
         carry_all(log, index)
     index._store.write(index.begin_checkpoint())
     index.end_checkpoint()
@@ -156,7 +150,6 @@ def test_a_pass_that_was_given_up_hides_nothing() -> None:
 
 
 def test_an_event_is_read_while_the_record_that_held_it_is_deleted() -> None:
-    """By another thread; the event was carried again before."""
 
     class Late(CarryIndex):
         def find(self, offset: int) -> int | None:
@@ -179,7 +172,6 @@ def test_an_event_is_read_while_the_record_that_held_it_is_deleted() -> None:
 
 
 def test_an_offset_that_was_not_carried_is_out_of_range() -> None:
-    """Though its neighbours were."""
     log = log_of(batch(0, [1] * 5))
     gone = PendingSet()
     gone.add_many(offsets(2))
@@ -190,8 +182,7 @@ def test_an_offset_that_was_not_carried_is_out_of_range() -> None:
             Carry(record).run_with(offset)
 
 
-def test_what_is_over_takes_no_memory_while_it_is_read() -> None:
-    """The log of a partition of timeouts is full of records that move or cancel one event each."""
+def test_many_move_and_cancel_records_take_bounded_memory() -> None:
     drafts = [batch(0, [0] * 4000)]
     for offset in range(4000):
         drafts.append(records.move(Due(offsets(9000), offsets(offset)), 0, 1))
@@ -210,11 +201,10 @@ def test_what_is_over_takes_no_memory_while_it_is_read() -> None:
     assert peak < 2_000_000
 
 
-def test_what_is_alive_keeps_nothing_else_in_memory() -> None:
-    """Of large batches a few events may be pending for long: they are gathered from very many."""
+def test_a_few_live_events_do_not_keep_their_batches_in_memory() -> None:
     drafts = [batch(20 * n, [1000] * 20) for n in range(150)]
-    over = np.array([offset for offset in range(3000) if offset % 20], np.int64)
-    log = log_of(*drafts, records.fire(Due(over, over), 0, 1))
+    ended = np.array([offset for offset in range(3000) if offset % 20], np.int64)
+    log = log_of(*drafts, records.fire(Due(ended, ended), 0, 1))
     tracemalloc.start()
     try:
         [load] = [load for load in Prefix(log, log.end_lsn, PendingSet()).loads() if load]

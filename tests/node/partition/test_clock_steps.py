@@ -1,4 +1,4 @@
-"""An operator, or NTP, sets the wall clock: nothing is early, nothing twice, nothing stuck (I3, I17)."""
+"""Wall-clock steps cause no early, repeated or stuck deliveries (I3, I17)."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ HOUR_MS = 3_600_000
 
 
 @pytest.mark.parametrize("step_ms", [900, HOUR_MS])
-async def test_a_step_forward_fires_what_it_passed_within_half_a_second(
+async def test_a_step_forward_fires_overdue_events_within_half_a_second(
     clock: MockClock, step_ms: int
 ) -> None:
-    """Waits are woken to look at the wall clock again, short ones too."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("a", START_MS + step_ms))
@@ -28,7 +27,6 @@ async def test_a_step_forward_fires_what_it_passed_within_half_a_second(
 
 
 async def test_a_step_back_fires_nothing_early(clock: MockClock) -> None:
-    """What was a second away is an hour and a second away now."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000))
         await client.subscribe()
@@ -38,7 +36,6 @@ async def test_a_step_back_fires_nothing_early(clock: MockClock) -> None:
 
 
 async def test_a_step_back_fires_nothing_twice(clock: MockClock) -> None:
-    """What has fired has fired; what it had settled stays settled; also over a crash."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000), event("b", START_MS + 2000))
         await client.subscribe()
@@ -55,7 +52,6 @@ async def test_a_step_back_fires_nothing_twice(clock: MockClock) -> None:
 
 
 async def test_a_delivery_after_a_step_back_does_not_look_early(clock: MockClock) -> None:
-    """It was fired at its time; `sent_ms` is not before that."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000))
         await node.advance(1000)
@@ -66,7 +62,6 @@ async def test_a_delivery_after_a_step_back_does_not_look_early(clock: MockClock
 
 
 async def test_nothing_looks_late_after_a_clock_was_ahead(clock: MockClock) -> None:
-    """A machine may begin with its clock hours ahead: log time stays there, lateness does not."""
     async with topic_broker(clock) as (node, client):
         node.step_clock(HOUR_MS)
         await client.publish(event("ahead"))
@@ -78,8 +73,7 @@ async def test_nothing_looks_late_after_a_clock_was_ahead(clock: MockClock) -> N
         assert got.sent_ms - got.schedule_ts <= 5
 
 
-async def test_publishing_goes_on_after_a_step_back(clock: MockClock) -> None:
-    """New events fire by the wall clock as it is now, in a log whose times never fall."""
+async def test_new_events_fire_by_the_wall_clock_after_a_step_back(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("before"))
@@ -91,8 +85,7 @@ async def test_publishing_goes_on_after_a_step_back(clock: MockClock) -> None:
         assert before.published_ms <= now.published_ms
 
 
-async def test_a_lease_outlives_no_step(clock: MockClock) -> None:
-    """An ack deadline that a step passed is over."""
+async def test_a_step_forward_expires_leases(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"backoff_ms": 0}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -105,10 +98,9 @@ async def test_a_lease_outlives_no_step(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_a_step_back_keeps_nobody_waiting_for_what_failed(
+async def test_a_step_back_does_not_delay_leases_or_retries(
     clock: MockClock, restarted: bool
 ) -> None:
-    """A machine may begin with its clock a month ahead: what was not acked by then comes again in time."""
     async with topic_broker(clock, topic={"ack_timeout_ms": 30_000}) as (node, client):
         node.step_clock(720 * HOUR_MS)
         await node.wait(1000)
@@ -130,10 +122,9 @@ async def test_a_step_back_keeps_nobody_waiting_for_what_failed(
         assert again.arrived_ms >= set_back_ms + 60_000
 
 
-async def test_a_clock_set_back_while_the_node_is_down_keeps_nobody_waiting(
+async def test_a_step_back_during_downtime_does_not_delay_retries(
     clock: MockClock,
 ) -> None:
-    """Who finds a clock a month ahead may stop the node first, and then set it."""
     async with topic_broker(clock) as (node, client):
         node.step_clock(720 * HOUR_MS)
         await node.wait(1000)
@@ -149,8 +140,9 @@ async def test_a_clock_set_back_while_the_node_is_down_keeps_nobody_waiting(
         assert (again.message_id, again.attempt) == ("a", 2)
 
 
-async def test_what_is_asked_for_right_after_a_step_back_holds(clock: MockClock) -> None:
-    """More time for one event, and another one back in an hour: nobody has noticed the step by then."""
+async def test_an_extension_or_nack_right_after_a_step_back_keeps_its_duration(
+    clock: MockClock,
+) -> None:
     async with topic_broker(clock, topic={"ack_timeout_ms": 30_000}) as (node, client):
         await client.publish(event("extended"), event("given back"))
         await client.subscribe()
@@ -161,8 +153,7 @@ async def test_what_is_asked_for_right_after_a_step_back_holds(clock: MockClock)
         assert await client.drain(HOUR_MS // 2 - 1000) == []
 
 
-async def test_a_clock_that_goes_to_and_fro_takes_nobodys_time(clock: MockClock) -> None:
-    """As where two programs set it, and do not agree: a lease is as long as it was said to be."""
+async def test_an_oscillating_clock_does_not_shorten_leases(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"ack_timeout_ms": 60_000}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -174,8 +165,7 @@ async def test_a_clock_that_goes_to_and_fro_takes_nobodys_time(clock: MockClock)
         assert await client.drain(30_000) == []
 
 
-async def test_drift_too_slow_to_notice_does_not_add_up(clock: MockClock) -> None:
-    """A wall clock that gains a millisecond every second for an hour still fires on time."""
+async def test_slow_drift_does_not_accumulate_into_lateness(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + HOUR_MS))
         await client.subscribe()

@@ -21,7 +21,7 @@ from tests.support.in_process import topic_broker
 from tests.support.partition_log import open_log
 from tests.support.raw_client import event
 
-#: A write group: how many events each publish has, and of what size; None: another record.
+#: A write group: (event count, payload size) per publish, or None for another kind of record.
 GROUPS = st.lists(
     st.none() | st.tuples(st.integers(1, 3), st.sampled_from([1, 100, COALESCED_BYTES // 2])),
     max_size=12,
@@ -30,7 +30,7 @@ SETTLED = Draft(kind=Kind.SETTLE, ts_ms=5, body=(b"x",), epoch=7)
 
 
 def written(group: Sequence[tuple[int, int] | None]) -> tuple[list[Draft], list[Published]]:
-    """A group as it is decided, with offsets from 100 on."""
+    """Build the drafts and batches of a write group, with offsets from 100."""
     drafts: list[Draft] = []
     published: list[Published] = []
     offset = 100
@@ -48,7 +48,6 @@ def written(group: Sequence[tuple[int, int] | None]) -> tuple[list[Draft], list[
 
 
 def events(published: Sequence[Published]) -> list[tuple[int, bytes, int, bytes]]:
-    """Every event: its offset, id, time and payload."""
     return [
         (stored.start + i, message_id, stored.batch.due[i], stored.batch.payload(i))
         for stored, _ in published
@@ -57,7 +56,7 @@ def events(published: Sequence[Published]) -> list[tuple[int, bytes, int, bytes]
 
 
 @given(GROUPS)
-def test_joining_changes_no_event_and_no_order(group: list[tuple[int, int] | None]) -> None:
+def test_coalescing_preserves_events_and_order(group: list[tuple[int, int] | None]) -> None:
     drafts, published = written(group)
     joined_drafts, joined = coalesce(drafts, published)
     assert events(joined) == events(published)
@@ -70,7 +69,7 @@ def test_joining_changes_no_event_and_no_order(group: list[tuple[int, int] | Non
 
 
 @given(GROUPS)
-def test_neighbours_stay_apart_only_where_they_are_too_large_together(
+def test_adjacent_publishes_stay_separate_only_if_too_large_together(
     group: list[tuple[int, int] | None],
 ) -> None:
     drafts, _ = coalesce(*written(group))
@@ -79,23 +78,22 @@ def test_neighbours_stay_apart_only_where_they_are_too_large_together(
             assert len(first.body[0]) + len(second.body[0]) > COALESCED_BYTES
 
 
-async def test_each_publish_of_a_joined_record_has_its_own_answer(clock: MockClock) -> None:
-    """One that is refused, and one that is a duplicate, among those that are stored."""
+async def test_each_publish_of_a_coalesced_record_gets_its_own_response(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         due_ms = node.now_ms + 9000
         await client.publish(event("taken", due_ms, b"before"))
         ids = ["first", "a", "taken", "b", "a", "c"]
         requests = [await client.publish_later(event(name, due_ms)) for name in ids]
-        answers: list[object] = []
+        responses: list[object] = []
         for request in requests:
             try:
-                answer = await client.reply(request)
+                response = await client.reply(request)
             except Conflict as error:
-                answers.append(type(error))
+                responses.append(type(error))
             else:
-                assert isinstance(answer, m.Published)
-                answers.append((answer.first_offset, answer.duplicates))
-        assert answers == [(1, b""), (2, b""), Conflict, (3, b""), (2, b"\x01"), (4, b"")]
+                assert isinstance(response, m.Published)
+                responses.append((response.first_offset, response.duplicates))
+        assert responses == [(1, b""), (2, b""), Conflict, (3, b""), (2, b"\x01"), (4, b"")]
         assert (await client.get("b")).offset == 3
         await node.stop()
         published = [r.offsets for r in open_log(node.disk).scan() if r.kind == Kind.PUBLISH]

@@ -1,4 +1,4 @@
-"""The power is cut at every single disk call of a busy scenario; each time nothing promised is broken."""
+"""The guarantees hold after a power cut or error at every disk call of a busy scenario."""
 
 from __future__ import annotations
 
@@ -16,39 +16,40 @@ from tests.support.in_process import START_MS, Broker, broker
 from tests.support.raw_client import event
 
 
-async def scenario(node: Broker, witness: CheckingClient) -> None:
-    """Publishes, fires, acks, nacks, checkpoints, stops and starts again: about 15 seconds."""
-    await witness.connect()
-    await witness.publish(*(event(f"a{i}", START_MS + 1000 * i, b"x" * 600) for i in range(4)))
-    got = await witness.receive(1500)
-    await witness.ack(got[:1])
+async def scenario(node: Broker, checker: CheckingClient) -> None:
+    """Publish, fire, ack, nack, checkpoint and restart, in about 15 virtual seconds."""
+    await checker.connect()
+    await checker.publish(*(event(f"a{i}", START_MS + 1000 * i, b"x" * 600) for i in range(4)))
+    got = await checker.receive(1500)
+    await checker.ack(got[:1])
     for delivery in got[1:]:
-        await witness.nack(delivery, 700)
-    await witness.publish(event("a0", START_MS, b"x" * 600), event("b", START_MS + 4000))
-    await witness.receive(500)
+        await checker.nack(delivery, 700)
+    await checker.publish(event("a0", START_MS, b"x" * 600), event("b", START_MS + 4000))
+    await checker.receive(500)
     if not node.died:
         await node.stop()
         await node.start()
-        await witness.connect()
-    await witness.publish(event("c"), event("d", START_MS + 9000))
-    got = await witness.receive(3000)
-    await witness.ack(got[::2])
-    await witness.receive(3000)
+        await checker.connect()
+    await checker.publish(event("c"), event("d", START_MS + 9000))
+    got = await checker.receive(3000)
+    await checker.ack(got[::2])
+    await checker.receive(3000)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("torn", [False, True], ids=["clean", "torn"])
-async def test_a_power_cut_at_any_disk_call_breaks_no_promise(clock: MockClock, torn: bool) -> None:
-    """With everything lost that was not synced, or any part of it kept."""
+async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(
+    clock: MockClock, torn: bool
+) -> None:
     for n in count(1):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:
-            witness = CheckingClient(node)
+            checker = CheckingClient(node)
             node.disk.cut_power_at(n)
-            reached = not await node.survives(scenario(node, witness))
+            reached = not await node.survives(scenario(node, checker))
             await node.crash(Random(n) if torn else None)
             await node.start()
-            await witness.connect()
-            await witness.finish(START_MS + 20_000)
+            await checker.connect()
+            await checker.finish(START_MS + 20_000)
         if not reached:
             break
     assert n > 40
@@ -56,22 +57,19 @@ async def test_a_power_cut_at_any_disk_call_breaks_no_promise(clock: MockClock, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-async def test_an_error_at_any_disk_call_breaks_no_promise(clock: MockClock, code: int) -> None:
-    """A call that fails once, on a machine that goes on: the node serves on, or ends and starts again.
-
-    A write that fails has written half.
-    """
+async def test_an_error_at_any_disk_call_breaks_no_guarantee(clock: MockClock, code: int) -> None:
+    """One call fails, and the node either continues or exits. A failed write writes half."""
     for n in count(1):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:
-            witness = CheckingClient(node)
+            checker = CheckingClient(node)
             node.disk.fail_at(n, code)
-            with suppress(Overloaded):  # "no space" may be said, and waited out
-                await node.survives(scenario(node, witness))
+            with suppress(Overloaded):  # the expected response to ENOSPC
+                await node.survives(scenario(node, checker))
             reached = not node.disk.armed
             await node.crash(Random(n))
             await node.start()
-            await witness.connect()
-            await witness.finish(START_MS + 20_000)
+            await checker.connect()
+            await checker.finish(START_MS + 20_000)
         if not reached:
             break
     assert n > 40

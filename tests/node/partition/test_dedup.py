@@ -1,4 +1,4 @@
-"""One id inside the window is one event (I5), whatever happened to the first attempt."""
+"""A message id is stored only once within the dedup window (I5)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ FAR_MS = START_MS + 3000 * DAY_MS
 
 
 def offsets(reply: m.Published, n: int) -> list[tuple[int, bool]]:
-    """Where each of `n` events is, and whether it was there before."""
+    """Return (offset, is duplicate) for each of `n` published events."""
     if not reply.offsets:
         return [(reply.first_offset + i, False) for i in range(n)]
     return list(zip(array("q", reply.offsets), map(bool, reply.duplicates), strict=True))
 
 
 async def test_a_repeated_publish_is_answered_with_the_original_offset(clock: MockClock) -> None:
-    """Old and new ids in one batch each get their own answer, in order."""
     async with topic_broker(clock) as (_, client):
         a, b, c = (event(name, FAR_MS) for name in "abc")
         assert offsets(await client.publish(a, b), 2) == [(0, False), (1, False)]
@@ -34,8 +33,7 @@ async def test_a_repeated_publish_is_answered_with_the_original_offset(clock: Mo
         assert offsets(await client.publish(c), 1) == [(2, True)]
 
 
-async def test_twins_in_one_batch_are_one_event(clock: MockClock) -> None:
-    """The second is a duplicate of the first."""
+async def test_duplicates_in_one_batch_are_one_event(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         a, b = event("a", FAR_MS), event("b", FAR_MS)
         reply = await client.publish(a, a, b, a)
@@ -43,10 +41,9 @@ async def test_twins_in_one_batch_are_one_event(clock: MockClock) -> None:
         assert offsets(await client.publish(event("c")), 1) == [(2, False)]
 
 
-async def test_twins_in_different_batches_of_one_write_group_are_one_event(
+async def test_duplicates_across_batches_of_one_write_group_are_one_event(
     clock: MockClock,
 ) -> None:
-    """Batches that wait for the same fsync see each other's ids."""
     async with topic_broker(clock) as (node, client):
         a, b = event("a", FAR_MS), event("b", FAR_MS)
         with node.threads.held("_write"):
@@ -59,7 +56,7 @@ async def test_twins_in_different_batches_of_one_write_group_are_one_event(
         assert offsets(replies[1], 2) == [(2, False), (1, True)]  # type: ignore[arg-type]
 
 
-async def test_now_is_relative_even_if_the_publisher_did_not_say_so(clock: MockClock) -> None:
+async def test_now_is_relative_without_the_relative_flag(clock: MockClock) -> None:
     """A client in another language may leave the flag out: its retry is still a duplicate."""
     async with topic_broker(clock) as (node, client):
         bare = event("a")._replace(flags=0)
@@ -68,10 +65,9 @@ async def test_now_is_relative_even_if_the_publisher_did_not_say_so(clock: MockC
         assert offsets(await client.publish(bare), 1) == [(0, True)]
 
 
-async def test_another_content_under_a_known_id_is_a_conflict_and_nothing_is_stored(
+async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_stored(
     clock: MockClock,
 ) -> None:
-    """Not even the new events of the same batch; and the id keeps its first content."""
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a", FAR_MS, b"one"))
         for other in (
@@ -89,8 +85,8 @@ async def test_another_content_under_a_known_id_is_a_conflict_and_nothing_is_sto
         assert offsets(await client.publish(event("b", FAR_MS)), 1) == [(1, False)]
 
 
-async def test_a_refusal_names_what_is_taken_as_far_as_its_frame_allows(clock: MockClock) -> None:
-    """Also ids that are no text, which are longer when written as such."""
+async def test_a_conflict_lists_a_bounded_number_of_ids(clock: MockClock) -> None:
+    """The ids are invalid UTF-8, which makes them longer as text."""
     async with topic_broker(clock) as (_, client):
         names = [b"\xff" * 124 + b"%04d" % n for n in range(4000)]
         await client.publish(*(event("x", FAR_MS)._replace(message_id=name) for name in names))
@@ -98,12 +94,11 @@ async def test_a_refusal_names_what_is_taken_as_far_as_its_frame_allows(clock: M
             rows = [event("x", FAR_MS, b"two")._replace(message_id=name) for name in names[:count]]
             with pytest.raises(Conflict) as refusal:
                 await client.publish(event("new", FAR_MS), *rows)
-            told = refusal.value.details["message_ids"]
-            assert told == [name.decode(errors="replace") for name in names[: min(count, 128)]]
+            listed = refusal.value.details["message_ids"]
+            assert listed == [name.decode(errors="replace") for name in names[: min(count, 128)]]
 
 
-async def test_a_conflict_does_not_harm_who_shares_its_write_group(clock: MockClock) -> None:
-    """One is refused, its neighbours are stored, with dense offsets."""
+async def test_a_conflict_does_not_affect_the_rest_of_its_write_group(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", FAR_MS, b"one"))
         with node.threads.held("_write"):
@@ -119,7 +114,6 @@ async def test_a_conflict_does_not_harm_who_shares_its_write_group(clock: MockCl
 
 @pytest.mark.parametrize("relative", [True, False])
 async def test_a_retry_of_a_relative_time_is_a_duplicate(clock: MockClock, relative: bool) -> None:
-    """A time counted from the moment of the call is not part of the event's identity."""
     async with topic_broker(clock) as (node, client):
         first = event("a", node.now_ms + 5000, relative=True) if relative else event("a")
         await client.publish(first)
@@ -129,7 +123,6 @@ async def test_a_retry_of_a_relative_time_is_a_duplicate(clock: MockClock, relat
 
 
 async def test_an_id_is_free_again_when_its_window_has_passed(clock: MockClock) -> None:
-    """The window runs from the time of publishing, on the log's clock."""
     async with topic_broker(clock, topic={"dedup_window_ms": 60_000}) as (node, client):
         await client.publish(event("a", START_MS))
         await node.advance(59_000)
@@ -142,7 +135,6 @@ async def test_an_id_is_free_again_when_its_window_has_passed(clock: MockClock) 
 async def test_an_id_that_was_used_again_dedups_after_its_first_use_is_collected(
     clock: MockClock,
 ) -> None:
-    """The checkpoint that forgets the old use must not forget the new one with it."""
     async with topic_broker(clock, topic={"dedup_window_ms": 60_000}) as (node, client):
         await client.publish(event("a", START_MS))
         await node.advance(31_000)  # a checkpoint: the first use is in the store
@@ -154,10 +146,9 @@ async def test_an_id_that_was_used_again_dedups_after_its_first_use_is_collected
 
 
 @pytest.mark.parametrize("views", ["kept", "deleted"])
-async def test_a_clock_that_jumped_and_was_set_right_neither_frees_nor_breaks_ids(
+async def test_dedup_follows_log_time_after_a_clock_jump_is_corrected(
     clock: MockClock, views: str
 ) -> None:
-    """Log time never goes back, so ids that have left the window stay out of it, and all goes on."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS))
         node.step_clock(10 * DAY_MS)
@@ -177,7 +168,7 @@ async def test_a_clock_that_jumped_and_was_set_right_neither_frees_nor_breaks_id
 
 
 async def test_a_clock_that_was_ahead_for_a_while_frees_no_id(clock: MockClock) -> None:
-    """Nothing was written at that time, so the log never had it: its next record is in the window."""
+    """No record was written while the clock was ahead, so log time did not advance."""
     async with topic_broker(clock, topic={"dedup_window_ms": 60_000}) as (node, client):
         await client.publish(event("a", START_MS))
         node.step_clock(90_000)
@@ -188,7 +179,6 @@ async def test_a_clock_that_was_ahead_for_a_while_frees_no_id(clock: MockClock) 
 
 
 async def test_a_window_can_be_made_longer(clock: MockClock) -> None:
-    """Ids that were forgotten stay forgotten; checkpoints go on."""
     async with topic_broker(clock, dedup_window_ms=60_000) as (node, client):
         await client.publish(event("a", START_MS))
         await node.advance(62_000)
@@ -208,7 +198,6 @@ async def test_a_window_can_be_made_longer(clock: MockClock) -> None:
 
 @pytest.mark.parametrize("how", ["restart", "views deleted", "crash", "crash twice"])
 async def test_ids_are_known_after_any_restart(clock: MockClock, how: str) -> None:
-    """Those in a checkpoint, and those after it."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("saved", FAR_MS))
         await node.advance(31_000)
@@ -230,7 +219,6 @@ async def test_ids_are_known_after_any_restart(clock: MockClock, how: str) -> No
 
 
 async def test_the_same_id_in_another_topic_is_another_event(clock: MockClock) -> None:
-    """Ids are per topic."""
     async with topic_broker(clock) as (_, client):
         await client.create_topic("u")
         await client.publish(event("a"))
@@ -238,7 +226,6 @@ async def test_the_same_id_in_another_topic_is_another_event(clock: MockClock) -
 
 
 async def test_a_batch_of_only_duplicates_writes_nothing(clock: MockClock) -> None:
-    """It is answered, and the log does not grow."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", FAR_MS))
         writes = node.disk.calls.count("pwrite")

@@ -1,4 +1,4 @@
-"""Ids leave the views some time after the dedup window, however many they are, and whatever the log has lost."""
+"""Ids are deleted from the views after the dedup window, in bounded batches."""
 
 from __future__ import annotations
 
@@ -32,35 +32,33 @@ class Life:
         self.begin(MemoryKV())
 
     def begin(self, store: MemoryKV) -> None:
-        """A node starts with these views."""
+        """Recover the state from the log and `store`."""
         self.store = store
         self.state = PartitionState(self.log, FIRST.log_id, store, self.now_ms)
         self.state.recover(save_every=1)
         self.state.slide_window(self.now_ms, WINDOW_MS)
 
     def publish(self, *sizes: int) -> None:
-        """Events far in the future, a second after the last."""
+        """Advance one second, and publish far-future events with these payload sizes."""
         self.now_ms += 1000
         first = self.log.next_offset
         rows = [event(f"e{first + i}", 1 << 40, b"x" * size) for i, size in enumerate(sizes)]
         self.write(records.publish(EventBatch(encode_batch(rows)), self.now_ms, 1))
 
     def write(self, draft: Draft) -> None:
-        """One record."""
         for record in self.log.append([draft]):
             self.state.apply(record)
         self.log.sync()
         self.state.timers.place()
 
     def save(self) -> None:
-        """A checkpoint."""
         checkpoint = self.state.begin_checkpoint()
         checkpoint.write()
         self.state.end_checkpoint(checkpoint)
 
 
-def test_views_from_before_the_log_lost_its_oldest_part_will_do() -> None:
-    """A power cut takes back the last checkpoints, but not what was deleted after them."""
+def test_a_checkpoint_from_before_segment_deletion_is_usable() -> None:
+    """A power cut can undo the last checkpoints without restoring deleted segments."""
     life = Life(segment_bytes=4096, max_record_bytes=2000)
     for _ in range(12):
         life.publish(800)
@@ -79,17 +77,18 @@ def test_views_from_before_the_log_lost_its_oldest_part_will_do() -> None:
 
 
 def ids(life: Life) -> list[bytes]:
-    """Those that the store has."""
     return [key.removeprefix(b"id:") for key, _ in life.store.scan(b"id:", b"id;")]
 
 
-def deletes_by_write(monkeypatch: pytest.MonkeyPatch, store: MemoryKV, power: int) -> list[int]:
-    """How many rows each write deletes from now on; there is power for so many writes."""
+def deletes_by_write(
+    monkeypatch: pytest.MonkeyPatch, store: MemoryKV, max_writes: int
+) -> list[int]:
+    """Record the deletions per store write, and fail after `max_writes` writes."""
     counts: list[int] = []
     write = store.write
 
     def counted(puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
-        if len(counts) == power:
+        if len(counts) == max_writes:
             raise InterruptedError
         gone = list(deletes)
         counts.append(len(gone))
@@ -99,11 +98,10 @@ def deletes_by_write(monkeypatch: pytest.MonkeyPatch, store: MemoryKV, power: in
     return counts
 
 
-@pytest.mark.parametrize("power", [1, 2, 4, 100])
-def test_any_number_of_ids_leaves_in_small_batches(
-    monkeypatch: pytest.MonkeyPatch, power: int
+@pytest.mark.parametrize("max_writes", [1, 2, 4, 100])
+def test_ids_are_deleted_in_small_batches_even_across_a_crash(
+    monkeypatch: pytest.MonkeyPatch, max_writes: int
 ) -> None:
-    """And none stays when the node dies between two of them."""
     life = Life()
     life.publish(*[0] * 25_000)
     life.write(records.cancel(np.arange(25_000), life.now_ms, 1))
@@ -111,7 +109,7 @@ def test_any_number_of_ids_leaves_in_small_batches(
     life.now_ms += 2 * WINDOW_MS
     life.publish(0)
     life.state.slide_window(life.now_ms, WINDOW_MS)
-    counts = deletes_by_write(monkeypatch, life.store, power)
+    counts = deletes_by_write(monkeypatch, life.store, max_writes)
     with suppress(InterruptedError):
         life.save()
     assert max(counts) <= 10_000
@@ -121,8 +119,9 @@ def test_any_number_of_ids_leaves_in_small_batches(
     assert ids(life) == [b"e25000"]
 
 
-def test_a_backlog_of_ids_is_forgotten_by_and_by(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A week after an import of millions, say: all that comes during a checkpoint is in memory until it ends."""
+def test_a_backlog_of_expired_ids_is_spread_over_checkpoints(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(dedup_expiry, "_BACKLOG", 1000, raising=False)
     life = Life()
     for _ in range(10):
@@ -140,10 +139,9 @@ def test_a_backlog_of_ids_is_forgotten_by_and_by(monkeypatch: pytest.MonkeyPatch
     assert max(before - after for before, after in pairwise(left)) <= 2000
 
 
-def test_ids_of_what_ended_late_are_looked_up_some_at_a_time(
+def test_ids_of_events_that_end_after_the_window_are_looked_up_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Millions that are due at one moment may all have been published before the window."""
     life = Life()
     life.publish(*[0] * 25_000)
     life.now_ms += 2 * WINDOW_MS

@@ -16,35 +16,33 @@ from tests.node.replication.cluster import publish_to_all, world
 
 
 class Replicas:
-    """They have everything as soon as they are told so."""
+    """Followers that catch up when the test says so."""
 
     def __init__(self) -> None:
-        self.level = trio.Event()
+        self.caught_up = trio.Event()
 
     async def fully_replicated(self, _lsn: int) -> None:
-        """Wait for that."""
-        await self.level.wait()
+        await self.caught_up.wait()
 
 
-async def test_taken_at_the_moment_they_could_be_answered() -> None:
-    """A leader that is deposed just when all replicas have an event answers it once, and lives on."""
+async def test_deposing_the_leader_as_replicas_catch_up_responds_only_once() -> None:
     replicas = Replicas()
-    late = DeferredResponses(cast("Replication", replicas))
+    deferred = DeferredResponses(cast("Replication", replicas))
     proposal = cast("Proposal", object())
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(late.run)
-        late.add(1, proposal)
+        nursery.start_soon(deferred.run)
+        deferred.add(1, proposal)
         await trio.testing.wait_all_tasks_blocked()
-        replicas.level.set()
-        assert late.take_all() == [proposal]
+        replicas.caught_up.set()
+        assert deferred.take_all() == [proposal]
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_that_stops_does_not_deny_what_is_committed(
+async def test_a_stopping_leader_reports_a_timeout_for_a_committed_publish(
     autojump_clock: MockClock,
 ) -> None:
-    """Overloaded would say that nothing was stored, and who published anew would have it twice."""
+    """Overloaded would claim that nothing was stored, and invite a second publish."""
     async with world(autojump_clock, "a", "b", "c") as w:
         _, outcomes = await publish_to_all(w)
         await w["a"].stop()

@@ -1,4 +1,4 @@
-"""Publish → on disk → due → fired → delivered → acked, on a node that nothing happens to."""
+"""The path from publish to ack on a healthy node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.raw_client import event
 async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(
     clock: MockClock,
 ) -> None:
-    """Every field arrives as it was sent (I2); an ack is the end of it (I8)."""
+    """Check guarantees I2 and I8."""
     async with topic_broker(clock) as (node, client):
         published_ms = node.now_ms
         due_ms = published_ms + 5000
@@ -38,7 +38,6 @@ async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(
 
 
 async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(clock: MockClock) -> None:
-    """NOW is stamped with the time it was stored; a past time stays what it is."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         stored_ms = node.now_ms
@@ -52,8 +51,8 @@ async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(clock: M
         assert {d.arrived_ms for d in got} == {stored_ms}
 
 
-async def test_events_fire_in_order_of_due_time_and_within_it_of_offset(clock: MockClock) -> None:
-    """Delivery order is (schedule_ts, offset), whatever the order of publishing (I6)."""
+async def test_events_fire_in_order_of_due_time_then_offset(clock: MockClock) -> None:
+    """Check guarantee I6."""
     async with topic_broker(clock) as (_, client):
         later, sooner = START_MS + 2000, START_MS + 1000
         await client.publish(event("c", later), event("a", sooner))
@@ -65,8 +64,7 @@ async def test_events_fire_in_order_of_due_time_and_within_it_of_offset(clock: M
         assert [d.arrived_ms for d in got] == [sooner, sooner, later, later]
 
 
-async def test_a_timer_of_each_millisecond_fires_on_it(clock: MockClock) -> None:
-    """None early, none late, over half a minute of due times at odd distances."""
+async def test_each_timer_fires_on_its_exact_millisecond(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         dues = [START_MS + 1 + i * 37 for i in range(700)]
         await client.publish(*(event(f"e{i}", due) for i, due in enumerate(dues)))
@@ -76,8 +74,8 @@ async def test_a_timer_of_each_millisecond_fires_on_it(clock: MockClock) -> None
         assert [d.arrived_ms for d in got] == dues
 
 
-async def test_what_came_due_with_nobody_subscribed_waits(clock: MockClock) -> None:
-    """A subscriber that comes an hour later gets it (I4)."""
+async def test_a_fired_event_waits_for_a_subscriber(clock: MockClock) -> None:
+    """Check guarantee I4."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000))
         await node.advance(3_600_000)
@@ -87,7 +85,6 @@ async def test_what_came_due_with_nobody_subscribed_waits(clock: MockClock) -> N
 
 
 async def test_each_group_gets_every_event(clock: MockClock) -> None:
-    """Acks of one group settle nothing for another."""
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         for group in ("g1", "g2"):
@@ -96,7 +93,6 @@ async def test_each_group_gets_every_event(clock: MockClock) -> None:
 
 
 async def test_credit_is_never_exceeded(clock: MockClock) -> None:
-    """With credit for n, n are sent; each further grant sends exactly that many."""
     async with topic_broker(clock) as (_, client):
         await client.publish(*(event(f"e{i}") for i in range(20)))
         subscription = await client.subscribe(credit=3)
@@ -110,7 +106,6 @@ async def test_credit_is_never_exceeded(clock: MockClock) -> None:
 
 
 async def test_no_credit_no_delivery(clock: MockClock) -> None:
-    """A member may join with no credit at all, and wait."""
     async with topic_broker(clock) as (_, client):
         subscription = await client.subscribe(credit=0)
         await client.publish(event("a"))
@@ -120,7 +115,6 @@ async def test_no_credit_no_delivery(clock: MockClock) -> None:
 
 
 async def test_large_and_many_events_arrive_whole(clock: MockClock) -> None:
-    """Payloads up to the cap come through frames of bounded size, in order."""
     async with topic_broker(clock) as (_, client):
         payloads = [bytes([i]) * (700_000 + i) for i in range(6)] + [b"x" * (4 << 20)]
         for i, payload in enumerate(payloads):
@@ -129,8 +123,7 @@ async def test_large_and_many_events_arrive_whole(clock: MockClock) -> None:
         assert [d.payload for d in await client.events(len(payloads))] == payloads
 
 
-async def test_get_follows_an_event_through_its_life(clock: MockClock) -> None:
-    """Unknown, pending, fired: with its offset, its time of publishing and its content."""
+async def test_get_reports_unknown_pending_and_fired_events(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         assert (await client.get("a")).state == ""
         published_ms = node.now_ms
@@ -144,8 +137,7 @@ async def test_get_follows_an_event_through_its_life(clock: MockClock) -> None:
         assert (await client.get("a")).state == "fired"
 
 
-async def test_partitions_fire_and_settle_apart(clock: MockClock) -> None:
-    """Offsets and positions are dense in each partition on its own."""
+async def test_each_partition_has_its_own_offsets_and_positions(clock: MockClock) -> None:
     async with topic_broker(clock, partitions=3) as (_, client):
         await client.subscribe()
         for partition in (2, 0, 2):
@@ -159,8 +151,7 @@ async def test_partitions_fire_and_settle_apart(clock: MockClock) -> None:
         ]
 
 
-async def test_names_that_do_not_exist_are_clear_errors(clock: MockClock) -> None:
-    """A topic, a partition, a subscription that is not there: NotFound, and it says what."""
+async def test_an_unknown_topic_partition_or_subscription_is_not_found(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         with pytest.raises(NotFound, match="no topic 'nope'"):
             await client.publish(event("a"), topic="nope")
@@ -172,8 +163,7 @@ async def test_names_that_do_not_exist_are_clear_errors(clock: MockClock) -> Non
             await client.call(m.Ack, 99, 0, memoryview(bytes(16)))
 
 
-async def test_a_topic_can_be_created_twice_but_not_changed(clock: MockClock) -> None:
-    """Creating is idempotent; unknown or impossible settings are refused by name."""
+async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         assert await client.create_topic("new", 2, max_attempts=3)
         assert not await client.create_topic("new", 2, max_attempts=3)
@@ -186,7 +176,6 @@ async def test_a_topic_can_be_created_twice_but_not_changed(clock: MockClock) ->
 async def test_a_long_backlog_is_sent_in_turns(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However much credit a member has: the node has other things to do in between."""
     sent: list[int] = []
     deliver = Dispatcher._deliver
 
@@ -211,7 +200,7 @@ async def test_expired_events_of_a_scattered_backlog_are_skipped(
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):
         for batch in range(3):
             rows = [event(f"{batch}-{i}", START_MS + 60_000 + i, payload) for i in range(200)]
-            # Nobody is sent every other one: those are read, too.
+            # Every second event expires, but must still be read.
             rows[::2] = [row._replace(expires_ms=START_MS + 60_500) for row in rows[::2]]
             await client.publish(*rows)
         await node.wait(61_000)
@@ -222,10 +211,7 @@ async def test_expired_events_of_a_scattered_backlog_are_skipped(
         assert (topic.delivered, topic.settled) == (300, 300)
 
 
-async def test_groups_with_a_backlog_have_their_turns_one_by_one(
-    clock: MockClock, monkeypatch
-) -> None:
-    """However many they are, as after a restart; none of them waits for the end of another."""
+async def test_groups_with_a_backlog_take_turns(clock: MockClock, monkeypatch) -> None:
     monkeypatch.setattr(dispatcher, "_TURN", 100)
     monkeypatch.setattr(dispatcher, "_SOLE_STEP", 100)
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):

@@ -1,4 +1,4 @@
-"""A disk that fails, and one that fills up: fail-stop for the one (I15), shedding for the other."""
+"""A failing disk stops the node (I15); a full disk sheds publishes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,9 @@ LOG = "/data/partitions/1-0/00000000000000000000.log"
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-async def test_the_first_failed_write_or_sync_is_the_end_of_the_node(
+async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(
     clock: MockClock, call: str
 ) -> None:
-    """With the reason; and what was waiting for it gets no answer, good or bad."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 60_000))
         node.disk.fail_at(["pwrite", "fdatasync"].index(call) + 1)
@@ -42,7 +41,7 @@ async def test_the_first_failed_write_or_sync_is_the_end_of_the_node(
 
 
 async def test_a_failed_sync_is_not_tried_again(clock: MockClock) -> None:
-    """A second one would succeed, and lie: after a power cut the bytes are not there."""
+    """A second fsync would succeed although the data is not on disk."""
     async with topic_broker(clock) as (node, client):
         node.disk.fail_at(2)
         await client.publish_later(event("a"))
@@ -51,7 +50,6 @@ async def test_a_failed_sync_is_not_tried_again(clock: MockClock) -> None:
 
 
 async def test_a_failed_metadata_write_ends_the_node_too(clock: MockClock) -> None:
-    """A topic that could not be recorded is not acked."""
     async with topic_broker(clock) as (node, client):
         node.disk.fail_at(1)
         with pytest.raises(trio.EndOfChannel):
@@ -60,10 +58,9 @@ async def test_a_failed_metadata_write_ends_the_node_too(clock: MockClock) -> No
         await node.crash()
 
 
-async def test_a_disk_that_fails_while_a_topic_is_made_and_opened_ends_the_node(
+async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recoverably(
     clock: MockClock,
 ) -> None:
-    """At whichever call; and the next start makes the topic whole, or knows nothing of it."""
     for n in count(1):
         async with topic_broker(clock) as (node, client):
             node.disk.calls.clear()
@@ -84,8 +81,10 @@ async def test_a_disk_that_fails_while_a_topic_is_made_and_opened_ends_the_node(
     assert n > 20
 
 
-async def test_damage_in_the_middle_stops_the_start_and_changes_nothing(clock: MockClock) -> None:
-    """Later records are not thrown away silently (I14)."""
+async def test_corruption_inside_the_log_prevents_startup_and_changes_nothing(
+    clock: MockClock,
+) -> None:
+    """Check guarantee I14."""
     async with topic_broker(clock) as (node, client):
         for i in range(10):
             await client.publish(event(f"e{i}", START_MS + 10**6, b"x" * 100))
@@ -105,22 +104,21 @@ async def test_damage_in_the_middle_stops_the_start_and_changes_nothing(clock: M
 
 
 async def fill_up(client: RawClient) -> None:
-    """Publishes events of a later hour until no more is taken."""
+    """Publish future events until the disk is full."""
     try:
         for i in range(1000):
             await client.publish(event(f"fill{i}", START_MS + 3_600_000, b"x" * 20 * KB))
     except Overloaded as error:
-        assert "no disk space" in str(error)  # noqa: PT017 - it is raised at a step nobody knows
+        assert "no disk space" in str(error)  # noqa: PT017 - any iteration may raise
         assert i
     else:
-        pytest.fail("the disk takes everything")
+        pytest.fail("the disk never filled up")
 
 
 SMALL: dict[str, Any] = {"segment_bytes": 1_000_000, "disk_reserve_bytes": 300 * KB}
 
 
-async def test_a_full_disk_refuses_events_and_serves_those_it_has(clock: MockClock) -> None:
-    """What is stored fires, is delivered and acked from the reserve; space lets publishing go on."""
+async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock: MockClock) -> None:
     async with topic_broker(clock, **SMALL) as (node, client):
         await client.publish(*(event(f"e{i}", START_MS + 1000 * i) for i in range(60)))
         await client.subscribe()
@@ -143,7 +141,7 @@ async def test_a_full_disk_refuses_events_and_serves_those_it_has(clock: MockClo
 async def test_topics_and_groups_are_refused_on_a_full_disk_and_can_be_made_later(
     clock: MockClock,
 ) -> None:
-    """A write of the metadata that failed would be the end of the node; it serves what it has."""
+    """They must be refused beforehand, because a failed metadata write stops the node."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe("known")
         node.disk.capacity = node.disk.used_bytes + 1000 * KB
@@ -158,8 +156,7 @@ async def test_topics_and_groups_are_refused_on_a_full_disk_and_can_be_made_late
         await client.subscribe("new")
 
 
-async def insist(client: RawClient) -> None:
-    """Publishes for ever, although every batch is refused."""
+async def publish_forever(client: RawClient) -> None:
     for i in count():
         requests = [
             await client.publish_later(event(f"pest{i}.{j}", payload=b"x" * 20 * KB))
@@ -170,10 +167,9 @@ async def insist(client: RawClient) -> None:
                 await client.reply(request)
 
 
-async def test_publishers_that_insist_do_not_starve_acks_and_timers_on_a_full_disk(
+async def test_refused_publishes_do_not_starve_acks_and_timers_on_a_full_disk(
     clock: MockClock,
 ) -> None:
-    """Each write group has a publish that finds no space; what shares it is written all the same."""
     async with topic_broker(clock, **SMALL) as (node, client), trio.open_nursery() as nursery:
         due_ms = START_MS + 5000
         await client.publish(event("timer", due_ms))
@@ -182,7 +178,7 @@ async def test_publishers_that_insist_do_not_starve_acks_and_timers_on_a_full_di
         await fill_up(client)
         node.threads.delay_s = lambda: 0.01
         for _ in range(3):
-            nursery.start_soon(insist, await node.connect())
+            nursery.start_soon(publish_forever, await node.connect())
             await node.wait(7)
         got = await client.next_event()
         assert got.arrived_ms - due_ms <= 200
@@ -192,18 +188,17 @@ async def test_publishers_that_insist_do_not_starve_acks_and_timers_on_a_full_di
 
 
 async def ack_until_stuck(client: RawClient, deliveries: list[Delivery]) -> int:
-    """Acks one after the other until there is no answer; how many acks there were, with that one."""
+    """Ack deliveries until one gets no response; return the number of acks sent."""
     for n, delivery in enumerate(deliveries, 1):
         request = await client.post_ack(delivery)
-        with trio.move_on_after(0.5) as patience:
+        with trio.move_on_after(0.5) as timeout:
             await client.reply(request)
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             return n
-    return pytest.fail("acks need no space")
+    return pytest.fail("the acks never ran out of disk space")
 
 
 async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock: MockClock) -> None:
-    """The node does not die of it; with space again they are done, and nothing was dropped."""
     async with topic_broker(clock, **SMALL) as (node, client):
         await client.publish(*(event(f"e{i}") for i in range(1000)))
         await client.publish(event("timer", START_MS + 5000))
@@ -225,7 +220,6 @@ async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock: Mock
 
 
 async def test_a_batch_too_large_for_the_segments_is_refused_not_fatal(clock: MockClock) -> None:
-    """With the setting that would allow it; smaller ones, and acks of any shape, go through."""
     async with topic_broker(clock, segment_bytes=1_000_000) as (_, client):
         with pytest.raises(InvalidArgument, match="segment_bytes"):
             await client.publish(event("big", payload=b"x" * 600_000))

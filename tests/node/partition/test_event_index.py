@@ -1,4 +1,4 @@
-"""Index files against the events that were logged: any order, any shape, any damage."""
+"""Index files return the logged events in any order, even when the files are corrupt."""
 
 from random import Random
 
@@ -58,91 +58,102 @@ class Indexed:
         return sorted(range(len(self.rows)), key=lambda offset: self.rows[offset].due_ms)
 
 
-def any_row(dice):
+def any_row(rng):
     return Row(
-        dice.randbytes(dice.choice((0, 7, 15, 127))) + b"\0",
-        dice.choice((-5, NOW_MS, 2000, dice.randrange(1 << 40))),
-        dice.randbytes(dice.choice((0, 0, 9))),
-        dice.randbytes(dice.choice((0, 0, 20))),
-        dice.randbytes(dice.choice((0, 0, 1, 100, 100, 100, 5000))),
-        flags=dice.randrange(2),
-        expires_ms=dice.choice((None, None, 1 << 50)),
+        rng.randbytes(rng.choice((0, 7, 15, 127))) + b"\0",
+        rng.choice((-5, NOW_MS, 2000, rng.randrange(1 << 40))),
+        rng.randbytes(rng.choice((0, 0, 9))),
+        rng.randbytes(rng.choice((0, 0, 20))),
+        rng.randbytes(rng.choice((0, 0, 1, 100, 100, 100, 5000))),
+        flags=rng.randrange(2),
+        expires_ms=rng.choice((None, None, 1 << 50)),
     )
 
 
 def plain_rows(count, nbytes=100, seed=1):
-    dice = Random(seed)
+    rng = Random(seed)
     return [
-        Row(b"%d" % i, 2000 + dice.randrange(1000), b"", b"", dice.randbytes(nbytes))
+        Row(b"%d" % i, 2000 + rng.randrange(1000), b"", b"", rng.randbytes(nbytes))
         for i in range(count)
     ]
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_any_events_are_read_in_any_order(seed):
-    dice, it = Random(seed), Indexed(segment_bytes=256 * 1024)
+    rng, indexed_log = Random(seed), Indexed(segment_bytes=256 * 1024)
     for _ in range(40):
-        it.publish([any_row(dice) for _ in range(dice.choice((1, 3, 40)))])
-        if dice.random() < 0.3:
-            it.build(may_copy=dice.random() < 0.8)
-    by_due = it.by_due()
-    for offsets in (by_due, by_due[::3], by_due[::40], sorted(by_due), dice.choices(by_due, k=99)):
-        it.check(offsets)
-    assert it.index.usable() == list(it.index.files) != []
+        indexed_log.publish([any_row(rng) for _ in range(rng.choice((1, 3, 40)))])
+        if rng.random() < 0.3:
+            indexed_log.build(may_copy=rng.random() < 0.8)
+    by_due = indexed_log.by_due()
+    for offsets in (by_due, by_due[::3], by_due[::40], sorted(by_due), rng.choices(by_due, k=99)):
+        indexed_log.check(offsets)
+    assert indexed_log.index.usable() == list(indexed_log.index.files) != []
 
 
 def test_no_flipped_bit_in_a_file_changes_an_event():
-    """I14."""
-    it = Indexed()
-    it.index.file_bytes = 1024
-    it.publish(plain_rows(5, nbytes=10))
-    it.build()
-    path = it.index.files[0].path
-    sound = it.disk.read_file(path)
-    for position in range(len(sound)):
-        it.disk.write_file_atomic(path, sound)
-        it.disk.flip_bit(path, position)
-        it.index.load(it.log.end_lsn)
-        it.check([3])
-        it.check(it.by_due())
+    """Check guarantee I14."""
+    indexed_log = Indexed()
+    indexed_log.index.file_bytes = 1024
+    indexed_log.publish(plain_rows(5, nbytes=10))
+    indexed_log.build()
+    path = indexed_log.index.files[0].path
+    intact = indexed_log.disk.read_file(path)
+    for position in range(len(intact)):
+        indexed_log.disk.write_file_atomic(path, intact)
+        indexed_log.disk.flip_bit(path, position)
+        indexed_log.index.load(indexed_log.log.end_lsn)
+        indexed_log.check([3])
+        indexed_log.check(indexed_log.by_due())
 
 
 def test_a_corrupt_body_in_the_log_is_an_error():
-    """I14."""
-    it = Indexed()
-    it.publish(plain_rows(50))
-    it.build(may_copy=False)
-    [path] = [path for path in it.disk.files() if path.endswith(".log")]
-    it.disk.flip_bit(path, it.disk.read_file(path).index(it.rows[7].payload))
+    """Check guarantee I14."""
+    indexed_log = Indexed()
+    indexed_log.publish(plain_rows(50))
+    indexed_log.build(may_copy=False)
+    [path] = [path for path in indexed_log.disk.files() if path.endswith(".log")]
+    indexed_log.disk.flip_bit(
+        path, indexed_log.disk.read_file(path).index(indexed_log.rows[7].payload)
+    )
     with pytest.raises(CorruptRecord):
-        it.pages([7])
+        indexed_log.pages([7])
 
 
 def test_a_file_of_records_that_were_replaced_is_not_used():
-    it = Indexed()
-    it.publish(plain_rows(50))
-    it.build()
-    it.log.truncate(0)
-    it.rows.clear()
-    it.publish(plain_rows(50, seed=2))
-    it.index.load(it.log.end_lsn)
-    it.check(it.by_due())
+    indexed_log = Indexed()
+    indexed_log.publish(plain_rows(50))
+    indexed_log.build()
+    indexed_log.log.truncate(0)
+    indexed_log.rows.clear()
+    indexed_log.publish(plain_rows(50, seed=2))
+    indexed_log.index.load(indexed_log.log.end_lsn)
+    indexed_log.check(indexed_log.by_due())
 
 
 def test_small_files_are_merged():
-    it = Indexed()
+    indexed_log = Indexed()
     for seed in range(60):
-        it.publish(plain_rows(40, seed=seed))
-        it.build()
-    assert len(it.index.files) <= 2 * it.log.end_lsn / it.index.file_bytes + 3
-    assert sum(path.endswith(".events") for path in it.disk.files()) == len(it.index.files)
+        indexed_log.publish(plain_rows(40, seed=seed))
+        indexed_log.build()
+    assert (
+        len(indexed_log.index.files)
+        <= 2 * indexed_log.log.end_lsn / indexed_log.index.file_bytes + 3
+    )
+    assert sum(path.endswith(".events") for path in indexed_log.disk.files()) == len(
+        indexed_log.index.files
+    )
 
 
 @pytest.mark.parametrize("indexed", [True, False])
 def test_a_read_of_unexpectedly_large_events_stays_within_its_budget(indexed):
-    it = Indexed()
+    indexed_log = Indexed()
     for seed in range(10):
-        it.publish(plain_rows(10, nbytes=10_000, seed=seed))
+        indexed_log.publish(plain_rows(10, nbytes=10_000, seed=seed))
     if indexed:
-        it.build()
-    assert 10_000 < sum(len(page.batch.blob) for page in it.pages(it.by_due(), 50_000)) <= 100_000
+        indexed_log.build()
+    assert (
+        10_000
+        < sum(len(page.batch.blob) for page in indexed_log.pages(indexed_log.by_due(), 50_000))
+        <= 100_000
+    )

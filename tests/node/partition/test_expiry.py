@@ -1,4 +1,4 @@
-"""Events that expire: from then on nobody is sent them, and each group is done with them."""
+"""Expired events are settled for each group instead of being delivered."""
 
 from __future__ import annotations
 
@@ -16,12 +16,10 @@ HOUR_MS = 3_600_000
 
 
 def expiring(message_id: str, expires_ms: int, at: int | None = None, payload: bytes = b"") -> Row:
-    """An event with an expiry."""
     return event(message_id, at, payload)._replace(expires_ms=expires_ms)
 
 
-async def facts(client: RawClient, group: str = "g") -> m.GroupPartition:
-    """What the node says of a group in the only partition."""
+async def progress(client: RawClient, group: str = "g") -> m.GroupPartition:
     reply = await client.call(m.DescribeGroup, "t", group)
     [partition] = reply.group.partitions
     assert isinstance(partition, m.GroupPartition)
@@ -29,7 +27,7 @@ async def facts(client: RawClient, group: str = "g") -> m.GroupPartition:
 
 
 async def counted(client: RawClient) -> tuple[int, int]:
-    """How many events were delivered, every attempt, and how many of the deliveries are over."""
+    """Return the topic's counts of delivery attempts and settled deliveries."""
     [topic] = (await client.call(m.Stats)).node.topics
     return topic.delivered, topic.settled
 
@@ -41,7 +39,6 @@ def names(deliveries: list[Delivery]) -> list[str]:
 async def test_an_event_is_delivered_before_it_expires_and_not_from_then_on(
     clock: MockClock,
 ) -> None:
-    """To the millisecond, and for each group by itself: one came in time, the other did not."""
     async with topic_broker(clock) as (node, client):
         await client.publish(expiring("a", START_MS + 1000), event("b"))
         await node.wait(999)
@@ -52,8 +49,7 @@ async def test_an_event_is_delivered_before_it_expires_and_not_from_then_on(
         assert names(await late.drain(1)) == ["b"]
 
 
-async def test_what_expired_is_settled_and_costs_no_credit(clock: MockClock) -> None:
-    """The cursor passes over it, on disk: after a restart nothing is left to do."""
+async def test_expired_events_are_settled_durably_and_cost_no_credit(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         rows = [expiring(f"e{n}", START_MS + 5) if n % 3 else event(f"e{n}") for n in range(1000)]
         await client.publish(*rows)
@@ -62,19 +58,18 @@ async def test_what_expired_is_settled_and_costs_no_credit(clock: MockClock) -> 
         got = await client.drain(1)
         assert names(got) == [f"e{n}" for n in range(0, 1000, 3)]
         assert [d.position for d in got] == list(range(0, 1000, 3))
-        assert (await facts(client)).lag == 334
+        assert (await progress(client)).lag == 334
         await client.ack(*got)
-        assert (await facts(client)).lag == 0
+        assert (await progress(client)).lag == 0
         await node.crash()
         await node.start()
         await client.reconnect()
-        assert (await facts(client)).position == 1000
+        assert (await progress(client)).position == 1000
         await client.subscribe()
         assert await client.drain(HOUR_MS) == []
 
 
-async def test_a_great_many_that_expired_do_not_keep_what_did_not(clock: MockClock) -> None:
-    """With a single credit, too; they are settled by the thousand."""
+async def test_many_expired_events_do_not_block_a_live_one(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         for start in range(0, 9000, 3000):
             rows = (expiring(f"e{n}", START_MS + 5) for n in range(start, start + 3000))
@@ -87,7 +82,6 @@ async def test_a_great_many_that_expired_do_not_keep_what_did_not(clock: MockClo
 
 
 async def test_there_is_no_further_attempt_after_the_expiry(clock: MockClock) -> None:
-    """Whether it failed by nack, by timeout, or with its member; and it is no dead letter."""
     async with topic_broker(clock, max_attempts=3, ack_timeout_ms=30_000) as (node, client):
         expires_ms = START_MS + 20_000
         await client.publish(*(expiring(i, expires_ms) for i in ("nacked", "in time", "kept")))
@@ -100,13 +94,12 @@ async def test_there_is_no_further_attempt_after_the_expiry(clock: MockClock) ->
         await node.wait(12_000)
         assert (kept.message_id, node.now_ms > expires_ms) == ("kept", True)
         assert await client.drain(HOUR_MS) == []
-        assert (await facts(client)).lag == 0
-        # Four attempts, three events: of one topic, because no dead letter made another.
+        assert (await progress(client)).lag == 0
+        # Four attempts, three events, and no dead-letter topic.
         assert await counted(client) == (4, 3)
 
 
-async def test_an_attempt_that_is_under_way_may_end_well_after_the_expiry(clock: MockClock) -> None:
-    """An ack counts; only sending it again would be wrong."""
+async def test_an_ack_after_the_expiry_counts(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(expiring("a", START_MS + 1000))
         await client.subscribe()
@@ -116,8 +109,7 @@ async def test_an_attempt_that_is_under_way_may_end_well_after_the_expiry(clock:
         assert await counted(client) == (1, 1)
 
 
-async def test_a_clock_set_back_brings_nothing_back(clock: MockClock) -> None:
-    """What had expired by the time of the log stays expired."""
+async def test_a_clock_step_back_does_not_revive_an_expired_event(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(expiring("a", START_MS + 5000))
         await node.wait(6000)
@@ -127,8 +119,7 @@ async def test_a_clock_set_back_brings_nothing_back(clock: MockClock) -> None:
         assert names(await client.drain(100)) == ["b"]
 
 
-async def test_an_expired_event_is_history(clock: MockClock) -> None:
-    """`get`, pending rows and replay show it with its expiry; it fired like any other."""
+async def test_an_expired_event_is_visible_to_get_and_replay(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         expires_ms = START_MS + 2000
         await client.publish(expiring("a", expires_ms, START_MS + 1000, b"payload"))
@@ -146,7 +137,6 @@ async def test_an_expired_event_is_history(clock: MockClock) -> None:
 
 
 async def test_a_moved_event_keeps_its_expiry(clock: MockClock) -> None:
-    """It may be due until then; from then on it would never be delivered, which is refused."""
     async with topic_broker(clock) as (_, client):
         expires_ms = START_MS + 2 * HOUR_MS
         await client.publish(expiring("a", expires_ms, START_MS + HOUR_MS))
@@ -161,7 +151,6 @@ async def test_a_moved_event_keeps_its_expiry(clock: MockClock) -> None:
 
 
 async def test_an_event_that_would_never_be_delivered_is_refused(clock: MockClock) -> None:
-    """Due at its expiry or after it, also when it is due now; nothing of the batch is stored."""
     async with topic_broker(clock) as (node, client):
         for at in (START_MS + 10, START_MS + 11):
             with pytest.raises(InvalidArgument, match="never be delivered"):
@@ -173,7 +162,6 @@ async def test_an_event_that_would_never_be_delivered_is_refused(clock: MockCloc
 
 
 async def test_a_publish_that_is_repeated_after_the_expiry_is_a_duplicate(clock: MockClock) -> None:
-    """Its client may have missed the answer: that it has expired since is no error."""
     async with topic_broker(clock) as (node, client):
         row = expiring("a", START_MS + 10)
         assert row.due_ms == NOW
@@ -187,7 +175,6 @@ async def test_a_publish_that_is_repeated_after_the_expiry_is_a_duplicate(clock:
 
 
 async def test_the_library_shows_when_an_event_expires(clock: MockClock) -> None:
-    """On deliveries, rows and what `get` finds."""
     async with topic_broker(clock) as (node, _), node.library() as db:
         await db.publish("t", b"x", message_id="a", after=60, expires_after=30)
         expected = START_MS + 90_000
@@ -202,7 +189,6 @@ async def test_the_library_shows_when_an_event_expires(clock: MockClock) -> None
 
 
 async def test_a_redriven_dead_letter_does_not_expire(clock: MockClock) -> None:
-    """Whoever redrives it wants it delivered, whenever that is."""
     async with topic_broker(clock, max_attempts=1) as (node, _), node.library() as db:
         await db.publish("t", b"x", expires_after=1)
         async with db.consume("t", group="g") as events:
@@ -214,8 +200,9 @@ async def test_a_redriven_dead_letter_does_not_expire(clock: MockClock) -> None:
             await again.ack()
 
 
-async def test_a_clock_that_was_ahead_lets_nothing_expire_that_came_after(clock: MockClock) -> None:
-    """A machine may begin with its clock hours ahead, until NTP sets it; log time stays there for hours."""
+async def test_events_published_after_a_step_back_expire_by_the_wall_clock(
+    clock: MockClock,
+) -> None:
     async with topic_broker(clock) as (node, client):
         node.step_clock(2 * HOUR_MS)
         await client.publish(event("ahead"))

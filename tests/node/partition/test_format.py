@@ -1,4 +1,4 @@
-"""node/FORMAT.md says what the code writes: its hex is made again here, its tables are looked up."""
+"""The examples and tables of node/FORMAT.md match what the code writes."""
 
 from __future__ import annotations
 
@@ -27,19 +27,18 @@ T_MS: Final = 1_700_000_000_000
 
 
 def batch() -> EventBatch:
-    """One event that has everything, due in a second, and a bare one, due when it was stored."""
+    """Build a batch of one event with every field, and one minimal event."""
     meta = msgspec.msgpack.encode({"k": "v"})
     full = Row(b"pay-42", T_MS + 1000, b"u7", meta, b"hi")
     return EventBatch(encode_batch([full, Row(b"a", T_MS, b"", b"", b"!", RELATIVE)]))
 
 
 def third() -> EventBatch:
-    """An event that will be moved, and then cancelled."""
+    """Build the event that the example reschedules and then cancels."""
     return EventBatch(encode_batch([Row(b"b", T_MS + 5000, b"", b"", b"?")]))
 
 
-def life() -> list[Draft]:
-    """The records of the document's example, in order."""
+def example_records() -> list[Draft]:
     second = T_MS + 1000
     moved = due({2: T_MS + 9000})
     return [
@@ -58,13 +57,11 @@ def life() -> list[Draft]:
 
 
 def carried() -> Draft:
-    """Both events of the first batch, which have fired."""
     load = Load([Run(0, T_MS, batch(), np.frombuffer(batch().due, np.int64), 0, 2)])
     return load.draft(load.due_ms, np.zeros(2, np.bool_), T_MS + 1000, 1)
 
 
 def billing() -> GroupSnapshot:
-    """The group after all of it."""
     retries = records.retries("billing", [RetryRow(0, 2, T_MS + 2000, 1)])
     cursor = Cursor(0)
     cursor.settle(1, 2)
@@ -72,36 +69,33 @@ def billing() -> GroupSnapshot:
 
 
 def due(times: dict[int, int]) -> Due:
-    """Offsets and when they are due."""
     return Due(np.array(list(times.values())), np.array(list(times)))
 
 
-def log_of_life(*more: Draft) -> Log:
-    """The example as a log, and perhaps more after it."""
+def example_log(*more: Draft) -> Log:
     disk = MemoryDisk()
     disk.mkdir("/log")
     log = Log.open(disk, "/log", LogOptions(), log_id=LOG_ID)
-    log.append([*life(), *more])
+    log.append([*example_records(), *more])
     log.sync()
     return log
 
 
 def examples() -> list[bytes]:
-    """The bytes of each hex block."""
     blocks = re.findall(r"^```hex\n(.*?)^```", DOCUMENT, re.MULTILINE | re.DOTALL)
     return [bytes.fromhex(re.sub("#.*", "", block)) for block in blocks]
 
 
 def row(record: Record) -> str:
-    """What the example's table says of a record's header."""
-    facts = (record.ts_ms - T_MS, record.offset, record.offsets, record.position, record.positions)
-    return f"| {Kind(record.kind).name} | {' | '.join(map(str, facts))} |"
+    """Format a record's header as a row of the document's table."""
+    fields = (record.ts_ms - T_MS, record.offset, record.offsets, record.position, record.positions)
+    return f"| {Kind(record.kind).name} | {' | '.join(map(str, fields))} |"
 
 
 def stored_views() -> KeyValue:
-    """The views of the example and of an event still pending, as a checkpoint leaves them."""
+    """Checkpoint the example log plus one pending event, and return the store."""
     pending = EventBatch(encode_batch([Row(b"later", T_MS + 9000, b"", b"", b"?")]))
-    log = log_of_life(records.publish(pending, T_MS + 1000, 1))
+    log = example_log(records.publish(pending, T_MS + 1000, 1))
     store = MemoryKV()
     state = PartitionState(log, LOG_ID, store, T_MS)
     state.recover()
@@ -110,30 +104,25 @@ def stored_views() -> KeyValue:
 
 
 def test_each_body_is_as_shown() -> None:
-    """The hex blocks are the bodies of the example's records, byte for byte."""
-    written = [b"".join(draft.body) for draft in life()]
+    written = [b"".join(draft.body) for draft in example_records()]
     assert [body.hex(" ") for body in examples()] == [body.hex(" ") for body in written]
 
 
 def test_each_header_is_as_shown() -> None:
-    """The table holds time, offsets and positions of the example's records, in order."""
-    rows = [row(record) for record in log_of_life().scan()]
+    rows = [row(record) for record in example_log().scan()]
     assert [line for line in DOCUMENT.splitlines() if line in rows] == rows
 
 
 @pytest.mark.parametrize("kind", Kind)
 def test_each_kind_is_documented(kind: Kind) -> None:
-    """The table of kinds has each name with its number."""
     assert re.search(rf"^\| `{kind.name}` \| {kind.value} \|", DOCUMENT, re.MULTILINE)
 
 
 def test_no_kind_is_left_out_of_the_example() -> None:
-    """The example shows every kind."""
-    assert {draft.kind for draft in life()} == set(Kind)
+    assert {draft.kind for draft in example_records()} == set(Kind)
 
 
 def test_the_views_hold_the_rows_that_are_listed() -> None:
-    """A checkpoint writes rows of each documented prefix, and of no other."""
     section = DOCUMENT.split("\n## Views\n")[1]
     prefixes = [
         key.encode() for key in re.findall(r"^\| `([a-z:]+)[^`]*` \|", section, re.MULTILINE)

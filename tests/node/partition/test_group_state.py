@@ -10,21 +10,20 @@ from chronosdb.node.partition.views.state import GroupState
 from tests.node.partition.test_dedup_expiry import Life
 
 
-def test_a_checkpoint_keeps_nobody_waiting_for_a_groups_retries(
+def test_retries_are_copied_at_the_snapshot_and_encoded_in_the_checkpoint_thread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The thread that writes them encodes them, as they were when it began."""
     life = Life()
     life.write(records.group("g", 0, 0, 1))
     life.write(records.retry("g", [RetryRow(7, 2, 1000, 1)], 0, 1))
     encoded: list[str] = []
-    stands = GroupState.snapshot
+    snapshot = GroupState.snapshot
 
-    def noted(group: GroupState, name: str) -> GroupSnapshot:
+    def spy(group: GroupState, name: str) -> GroupSnapshot:
         encoded.append(name)
-        return stands(group, name)
+        return snapshot(group, name)
 
-    monkeypatch.setattr(GroupState, "snapshot", noted)
+    monkeypatch.setattr(GroupState, "snapshot", spy)
     checkpoint = life.state.begin_checkpoint()
     assert encoded == []
     group = life.state.groups["g"]

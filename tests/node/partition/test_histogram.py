@@ -1,4 +1,4 @@
-"""Histograms against the plain definition, and what is said of the disk they are about."""
+"""Histogram counts, and the disk monitor's log messages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ VALUES = st.lists(st.integers(-5, 40), max_size=30)
 
 
 def counted(values: list[int]) -> list[int]:
-    """How many values are in each bucket, by definition."""
     edges = [float("-inf"), *BOUNDS, float("inf")]
     return [sum(low < value <= high for value in values) for low, high in pairwise(edges)]
 
@@ -30,7 +29,6 @@ def counted(values: list[int]) -> list[int]:
 def test_values_are_counted_at_the_first_bound_that_they_do_not_exceed(
     batches: list[list[int]], single: list[int]
 ) -> None:
-    """One by one, in batches of any size, and merged: the same counts and sum."""
     one, other = Histogram(BOUNDS), Histogram(BOUNDS)
     for batch in batches:
         one.add_many(np.array(batch, dtype=np.int64))
@@ -43,7 +41,7 @@ def test_values_are_counted_at_the_first_bound_that_they_do_not_exceed(
 
 
 class SlowLog:
-    """A log whose fsyncs take the time they are told, on a clock of their own."""
+    """A log whose fsync advances a fake clock by `takes_s`."""
 
     def __init__(self) -> None:
         self.clock_s = 0.0
@@ -57,20 +55,19 @@ class SlowLog:
 
 
 def test_a_slow_disk_is_reported_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
-    """Every fsync is timed; those over a second are said, but not over and over."""
     log, counters = SlowLog(), DiskCounters(sync_s=Histogram((1.0,)))
-    watch = DiskMonitor("orders/3", cast("Log", log), counters)
-    said = []
+    monitor = DiskMonitor("orders/3", cast("Log", log), counters)
+    logged = []
     with caplog.at_level(logging.WARNING):
         for takes_s in (0.5, 2.0, 50.0, 9.0, 3.0):
             log.takes_s = takes_s
             caplog.clear()
-            watch.sync(log.now_s)
-            watch.count(0)
-            said.append(caplog.messages)
+            monitor.sync(log.now_s)
+            monitor.count(0)
+            logged.append(caplog.messages)
     assert counters.sync_s.counts == [1, 4]
-    assert [len(messages) for messages in said] == [0, 1, 0, 0, 1]
-    assert said[1] == [
+    assert [len(messages) for messages in logged] == [0, 1, 0, 0, 1]
+    assert logged[1] == [
         "orders/3: an fsync took 2.0 s; acks wait for it. Is the disk failing, or shared?"
     ]
 
@@ -78,14 +75,13 @@ def test_a_slow_disk_is_reported_once_a_minute(caplog: pytest.LogCaptureFixture)
 def test_a_full_disk_is_reported_when_it_begins_and_when_it_ends(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Publishers that insist do not fill the log of the process as well."""
-    watch = DiskMonitor("orders/3", cast("Log", SlowLog()), DiskCounters())
+    monitor = DiskMonitor("orders/3", cast("Log", SlowLog()), DiskCounters())
     with caplog.at_level(logging.INFO):
-        watch.stored()
+        monitor.stored()
         for _ in range(3):
-            watch.full()
-        watch.stored()
-        watch.stored()
+            monitor.full()
+        monitor.stored()
+        monitor.stored()
     assert caplog.messages == [
         "orders/3: the disk is full; publishes are refused, other writes use the reserve",
         "orders/3: there is disk space again",

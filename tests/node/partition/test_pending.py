@@ -1,4 +1,4 @@
-"""Pending events are rows: listed, counted, cancelled and moved, and never both fired and withdrawn."""
+"""Listing, counting, cancelling and rescheduling pending events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EVER = (-(2**63) + 1, 2**62 + 1)
 async def rows(
     client: RawClient, start: int = EVER[0], end: int = EVER[1], *, key: bytes | None = None
 ) -> list[tuple[int, str]]:
-    """All rows of a range, read in pages of three."""
+    """List a range of pending events, in pages of three."""
     found: list[tuple[int, str]] = []
     after = None
     while True:
@@ -36,26 +36,23 @@ async def rows(
 
 
 async def change(client: RawClient, message_id: str, due_ms: int | None = None) -> str:
-    """How cancelling (or moving) an event ended."""
     reply = await client.call(m.Change, "t", 0, message_id.encode(), due_ms)
     assert isinstance(reply, m.Changed)
     return reply.outcome
 
 
 async def count(client: RawClient, start: int = EVER[0], end: int = EVER[1]) -> int:
-    """How many events are pending in a range."""
     reply = await client.call(m.CountPending, "t", 0, start, end, None)
     assert isinstance(reply, m.Counted)
     return reply.count
 
 
 async def save_views(node: Broker) -> None:
-    """Let a checkpoint pass."""
+    """Wait long enough for a checkpoint."""
     await node.wait(31_000)
 
 
 async def test_rows_come_in_due_order_from_memory_and_from_checkpoints(clock: MockClock) -> None:
-    """Whether an event was saved to the views or not makes no difference, nor how far away it is."""
     async with topic_broker(clock) as (node, client):
         far = [event(f"e{n}", START_MS + n * HOUR_MS) for n in (40, 2, 7, 9000)]
         await client.publish(*far)
@@ -72,8 +69,7 @@ async def test_rows_come_in_due_order_from_memory_and_from_checkpoints(clock: Mo
         assert await rows(client) == expected
 
 
-async def test_a_key_chooses_its_events_only(clock: MockClock) -> None:
-    """A longer key that begins alike is another key."""
+async def test_a_key_filter_matches_only_the_exact_key(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         keyed = [event(f"e{n}", START_MS + HOUR_MS + n, key=b"ab"[: n % 3]) for n in range(9)]
         await client.publish(*keyed)
@@ -82,7 +78,6 @@ async def test_a_key_chooses_its_events_only(clock: MockClock) -> None:
 
 
 async def test_a_cancelled_event_never_fires_and_stays_cancelled(clock: MockClock) -> None:
-    """Over checkpoint, crash and restart; cancelling again says the same."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("a", START_MS + HOUR_MS), event("b", START_MS + HOUR_MS))
@@ -104,8 +99,7 @@ async def test_a_cancelled_event_never_fires_and_stays_cancelled(clock: MockCloc
         assert (await client.get("a")).state == "cancelled"
 
 
-async def test_what_has_fired_cannot_be_withdrawn(clock: MockClock) -> None:
-    """Nor what never was: both are answers, not errors."""
+async def test_changing_a_fired_or_unknown_event_reports_its_state(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         assert await change(client, "a") == "already_fired"
@@ -113,8 +107,7 @@ async def test_what_has_fired_cannot_be_withdrawn(clock: MockClock) -> None:
         assert await change(client, "nobody") == "not_found"
 
 
-async def test_an_event_cancelled_at_its_very_instant_does_not_fire(clock: MockClock) -> None:
-    """The cancel waits for the disk while the event comes due: the log says who was first."""
+async def test_an_event_cancelled_at_the_instant_it_is_due_does_not_fire(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("a", node.now_ms + 1000))
@@ -131,7 +124,6 @@ async def test_an_event_cancelled_at_its_very_instant_does_not_fire(clock: MockC
 
 
 async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(clock: MockClock) -> None:
-    """Published due at once and cancelled before the fsync: it fires, and the answer says so."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         with node.threads.held("_write"):
@@ -152,7 +144,6 @@ async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(clock: Mo
 
 
 async def test_a_moved_event_fires_at_its_new_time_only(clock: MockClock) -> None:
-    """Later, earlier, now, and away and back again; deliveries and rows show the time that counts."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         base = START_MS + HOUR_MS
@@ -195,7 +186,6 @@ async def test_a_row_keeps_its_neighbours_when_it_is_moved_within_its_slice(
 
 
 async def test_cancel_where_cancels_the_range_and_a_dry_run_only_counts(clock: MockClock) -> None:
-    """Page by page; what is outside stays."""
     async with topic_broker(clock) as (_, client):
         base = START_MS + HOUR_MS
         await client.publish(*(event(f"e{n}", base + n) for n in range(10)))
@@ -212,8 +202,9 @@ async def test_cancel_where_cancels_the_range_and_a_dry_run_only_counts(clock: M
             assert await count(client) == left
 
 
-async def test_what_is_moved_out_of_a_range_while_that_is_cancelled_stays(clock: MockClock) -> None:
-    """It was found in there, and has left when the disk is free; one that moves inside is cancelled."""
+async def test_an_event_moved_out_of_the_range_during_a_bulk_cancel_stays_pending(
+    clock: MockClock,
+) -> None:
     async with topic_broker(clock) as (node, client):
         base = START_MS + HOUR_MS
         await client.publish(*(event(f"e{n}", base + n) for n in range(3)))
@@ -233,8 +224,7 @@ async def test_what_is_moved_out_of_a_range_while_that_is_cancelled_stays(clock:
         assert await rows(client) == [(base + HOUR_MS, "e0")]
 
 
-async def test_the_time_a_moved_event_had_is_known_after_it_fired(clock: MockClock) -> None:
-    """`get` shows when it was due, before and after checkpoint and restart."""
+async def test_get_shows_the_new_due_time_of_a_moved_event_after_it_fired(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + HOUR_MS))
         await change(client, "a", START_MS + 1000)
@@ -249,8 +239,10 @@ async def test_the_time_a_moved_event_had_is_known_after_it_fired(clock: MockClo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-async def test_pending_is_published_less_fired_less_cancelled(clock: MockClock, seed: int) -> None:
-    """I13 against a model, with crashes, restarts and checkpoints between the changes."""
+async def test_pending_equals_published_minus_fired_and_cancelled(
+    clock: MockClock, seed: int
+) -> None:
+    """Check guarantee I13."""
     random = Random(seed)
     due: dict[str, int] = {}
     async with topic_broker(clock) as (node, client):
@@ -283,7 +275,6 @@ async def test_pending_is_published_less_fired_less_cancelled(clock: MockClock, 
 
 
 async def test_a_page_shows_when_each_event_was_published(clock: MockClock) -> None:
-    """Columns of a page are as long as its batch and belong to it."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("b", START_MS + 2 * HOUR_MS))
         await node.wait(5000)

@@ -1,4 +1,4 @@
-"""`fsync = "periodic"`: acks do not wait for the disk, and a power cut may take the last interval, no more."""
+"""With `fsync = "periodic"`, a power cut loses at most the last interval."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ CHECKPOINT_MS = 30_000
 
 
 async def cut_power(node: Broker) -> None:
-    """As in a real machine, whose view store is synced at each write: it may know more than the log."""
+    """Cut the power but keep the views: the real store is synced, and may be ahead of the log."""
     await node.end_process()
     node.disk.crash()
 
 
-async def test_a_clock_set_back_does_not_put_off_the_sync(clock: MockClock) -> None:
-    """What was acked an interval ago is on disk, whatever the wall clock shows."""
+async def test_a_clock_step_back_does_not_delay_the_sync(clock: MockClock) -> None:
     async with topic_broker(clock, fsync="periodic", fsync_interval_ms=INTERVAL_MS) as (
         node,
         client,
@@ -36,8 +35,9 @@ async def test_a_clock_set_back_does_not_put_off_the_sync(clock: MockClock) -> N
         assert (await client.get("b")).state == "pending"
 
 
-async def test_who_lost_events_to_it_can_turn_it_off(clock: MockClock) -> None:
-    """The views had seen what the log has lost: that is no damage, whatever `fsync` is at the next start."""
+async def test_a_lost_tail_is_not_corruption_after_switching_to_batch_fsync(
+    clock: MockClock,
+) -> None:
     async with topic_broker(clock, fsync="periodic", fsync_interval_ms=INTERVAL_MS) as (
         node,
         client,

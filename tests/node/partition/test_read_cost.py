@@ -19,12 +19,12 @@ SMALL = {"record_cache_bytes": 128 * 1024, "segment_bytes": 512 * 1024}
 
 
 def scattered(count=EVENTS, span_ms=4000):
-    dice = Random(1)
+    rng = Random(1)
     return [
         event(
-            dice.randbytes(8).hex(),
-            DUE_MS + dice.randrange(span_ms),
-            dice.randbytes(PAYLOAD_BYTES),
+            rng.randbytes(8).hex(),
+            DUE_MS + rng.randrange(span_ms),
+            rng.randbytes(PAYLOAD_BYTES),
             key=b"%d" % (i % 100),
         )
         for i in range(count)
@@ -217,13 +217,13 @@ async def test_a_corrupt_index_file_is_rebuilt(clock, caplog):
     rows = scattered(1000)
     async with cold(clock, rows) as (node, _), node.library() as db:
         [path] = index_files(node)
-        sound = node.disk.read_file(path)
-        node.disk.flip_bit(path, len(sound) - 1)
+        intact = node.disk.read_file(path)
+        node.disk.flip_bit(path, len(intact) - 1)
         assert [e.payload async for e in db.pending("t")] == in_due_order(rows)
         assert "will be rebuilt" in caplog.text
         await node.wait(2000)
         [path] = index_files(node)
-        assert node.disk.read_file(path)[-1000:] == sound[-1000:]
+        assert node.disk.read_file(path)[-1000:] == intact[-1000:]
 
 
 async def test_the_index_gives_way_on_a_full_disk(clock):

@@ -1,4 +1,4 @@
-"""A disk that fails to read while a request is served: that request gets an error, and nothing else does."""
+"""A disk read error fails only the request that needed the data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HOUR_MS = 3_600_000
 
 @contextmanager
 def no_reads(*, nbytes: int = 0) -> Iterator[None]:
-    """Every read of so much of an open file fails, as of a disk that has gone bad."""
+    """Make every file read of at least `nbytes` fail with EIO."""
     pread = MemoryFile.pread
 
     def failing(file: MemoryFile, n: int, pos: int) -> bytes:
@@ -35,16 +35,16 @@ def no_reads(*, nbytes: int = 0) -> Iterator[None]:
         yield
 
 
-async def test_a_failed_read_is_an_answer_and_the_connection_stays(clock: MockClock) -> None:
+async def test_a_failed_read_returns_an_error_and_keeps_the_connection(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + HOUR_MS))
-        # What was just written would be read from memory.
+        # Restart to empty the record cache.
         await node.crash()
         await node.start()
         await client.reconnect()
-        with no_reads(), pytest.raises(ChronosError, match="reading the log failed") as told:
+        with no_reads(), pytest.raises(ChronosError, match="reading the log failed") as raised:
             await client.get("a")
-        assert (told.value.code, told.value.retryable) == ("internal", False)
+        assert (raised.value.code, raised.value.retryable) == ("internal", False)
         assert (await client.get("a")).state == "pending"
         await client.publish(event("b", START_MS + HOUR_MS))
 
@@ -52,7 +52,6 @@ async def test_a_failed_read_is_an_answer_and_the_connection_stays(clock: MockCl
 async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(
     clock: MockClock,
 ) -> None:
-    """The node goes on, and the letter is written when its event can be read."""
     async with topic_broker(clock, topic={"max_attempts": 1}, record_cache_bytes=0) as (_, client):
         await client.publish(event("large", payload=bytes(200_000)))
         await client.publish(event("small"))
@@ -68,8 +67,8 @@ async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(
         assert (await client.next_event()).meta["message_id"] == "large"
 
 
-def test_a_client_can_tell_a_failed_read_from_damage() -> None:
+def test_a_client_can_tell_a_failed_read_from_corruption() -> None:
     unreadable = errors.from_log_error(UnreadableRecord(84, "the disk cannot be read: I/O error"))
-    damaged = errors.from_log_error(CorruptRecord(84, "its checksum does not match its bytes"))
+    corrupt = errors.from_log_error(CorruptRecord(84, "its checksum does not match its bytes"))
     assert str(unreadable).startswith("reading the log failed: no valid record at lsn 84")
-    assert str(damaged).startswith("the log is damaged: no valid record at lsn 84")
+    assert str(corrupt).startswith("the log is damaged: no valid record at lsn 84")

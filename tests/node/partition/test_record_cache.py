@@ -1,4 +1,4 @@
-"""The cache of decoded records against a list: it finds what holds an offset, and stays within its size."""
+"""The record cache finds records by offset and stays within its size limit."""
 
 from __future__ import annotations
 
@@ -43,20 +43,20 @@ def fired(start: int, size: int) -> Fired:
 )
 @settings(max_examples=100, deadline=None)
 def test_the_oldest_record_is_evicted_first(
-    story: list[tuple[Shelf, int, str, int]],
+    steps: list[tuple[Shelf, int, str, int]],
 ) -> None:
-    """Records of one shelf never overlap; here each holds four of every five numbers."""
+    """Each record covers four of every five offsets, so that lookups also hit gaps."""
     cache = RecordCache(LIMIT_BYTES)
-    #: What should be in it, the oldest first.
+    #: The expected contents, oldest first.
     kept: dict[tuple[Shelf, int], tuple[Fired, int]] = {}
-    for shelf, number, what, nbytes in story:
+    for shelf, number, action, nbytes in steps:
         key = (shelf, 5 * number)
-        if what == "put":
+        if action == "put":
             kept.setdefault(key, (fired(key[1], 4), nbytes))
             cache.put(shelf, kept[key][0], nbytes)
             while len(kept) > 1 and sum(size for _, size in kept.values()) > LIMIT_BYTES:
                 del kept[next(iter(kept))]
-        elif what == "forget":
+        elif action == "forget":
             cache.forget(shelf[0])
             kept = {key: value for key, value in kept.items() if key[0] != shelf}
         else:
@@ -65,8 +65,7 @@ def test_the_oldest_record_is_evicted_first(
             assert found == [expected] * 4 + [None]
 
 
-def test_records_of_single_events_take_no_more_memory_than_others() -> None:
-    """Their bytes are few, what is made of them is not: after days of them the cache would have ten times its size."""
+def test_the_limit_includes_the_object_overhead_of_small_records() -> None:
     cached = CachedRecords(RecordCache(1 << 20), FIRST.log_id)
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""What a node knows after it was stopped or lost its power: exactly what its log says (I1, I13)."""
+"""After a restart or power cut, a node's state matches its log exactly (I1, I13)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ LOG_ID = FIRST.log_id
 
 
 def recovered(node: Broker, views: KeyValue) -> PartitionState:
-    """The state of partition 0 of the first topic, as a node that starts on `views` finds it."""
+    """Recover the first partition's state from `views` and the node's log."""
     state = PartitionState(open_log(node.disk), LOG_ID, views.namespaced(LOG_ID), node.now_ms)
     state.recover()
     return state
 
 
-def picture(state: PartitionState, ids: list[str]) -> dict[str, object]:
-    """Everything a partition knows, as plain values."""
+def snapshot(state: PartitionState, ids: list[str]) -> dict[str, object]:
     due = state.timers.expire(2**62, 1 << 20)
     return {
         "timers": list(zip(due.due_ms.tolist(), due.offsets.tolist(), strict=True)),
@@ -37,8 +36,8 @@ def picture(state: PartitionState, ids: list[str]) -> dict[str, object]:
     }
 
 
-async def test_what_came_due_while_the_node_was_down_is_delivered(clock: MockClock) -> None:
-    """In order of due time, at once after the start (I4)."""
+async def test_events_that_came_due_during_downtime_are_delivered(clock: MockClock) -> None:
+    """Check guarantee I4."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("b", START_MS + 9000), event("a", START_MS + 5000))
         await client.publish(event("later", START_MS + 60_000))
@@ -52,8 +51,8 @@ async def test_what_came_due_while_the_node_was_down_is_delivered(clock: MockClo
         assert (later.message_id, later.arrived_ms) == ("later", START_MS + 60_000)
 
 
-async def test_what_fires_at_the_start_is_of_the_epoch_that_begins_then(clock: MockClock) -> None:
-    """Should the node become one of a cluster, no other takes a copy of a log that goes back to an older one."""
+async def test_events_that_fire_at_startup_belong_to_the_new_epoch(clock: MockClock) -> None:
+    """A follower would reject a log whose epochs decrease."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 5000))
         await node.crash()
@@ -66,7 +65,6 @@ async def test_what_fires_at_the_start_is_of_the_epoch_that_begins_then(clock: M
 
 
 async def test_pending_events_survive_two_crashes_in_a_row(clock: MockClock) -> None:
-    """The second one before the node has done anything."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 10_000))
         for _ in range(2):
@@ -77,8 +75,7 @@ async def test_pending_events_survive_two_crashes_in_a_row(clock: MockClock) -> 
         assert (await client.next_event()).arrived_ms == START_MS + 10_000
 
 
-async def test_twenty_restarts_lose_and_double_nothing(clock: MockClock) -> None:
-    """Stops and crashes by turns, each after a publish and an ack."""
+async def test_twenty_restarts_lose_and_duplicate_nothing(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         for i in range(20):
@@ -98,7 +95,7 @@ async def test_twenty_restarts_lose_and_double_nothing(clock: MockClock) -> None
 
 
 async def test_a_settled_event_stays_settled_over_a_crash(clock: MockClock) -> None:
-    """And one that was delivered but not acked comes again (I7, I8)."""
+    """Check guarantees I7 and I8."""
     async with topic_broker(clock) as (node, client):
         await client.publish(*(event(f"e{i}") for i in range(5)))
         await client.subscribe()
@@ -112,7 +109,6 @@ async def test_a_settled_event_stays_settled_over_a_crash(clock: MockClock) -> N
 
 
 async def test_attempts_are_counted_over_a_restart(clock: MockClock) -> None:
-    """A retry that waited when the node crashed comes at its time, with its number."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -126,8 +122,8 @@ async def test_attempts_are_counted_over_a_restart(clock: MockClock) -> None:
         assert (again.attempt, again.arrived_ms) == (2, due_ms)
 
 
-async def busy_life(node: Broker) -> list[str]:
-    """Leaves behind every kind of record, some before checkpoints and some after; the ids used."""
+async def run_workload(node: Broker) -> list[str]:
+    """Publish, ack and nack across several checkpoints, and return the ids used."""
     client = await node.connect()
     await client.subscribe("g", credit=1000)
     await client.subscribe("idle", credit=0, start="latest")
@@ -146,35 +142,30 @@ async def busy_life(node: Broker) -> list[str]:
 
 @pytest.mark.parametrize("stop", ["crash", "stop"])
 async def test_views_thrown_away_are_rebuilt_to_the_same_state(clock: MockClock, stop: str) -> None:
-    """Timers, pending events, cursors, retries, ids: a function of the log alone."""
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, _):
-        ids = await busy_life(node)
+        ids = await run_workload(node)
         await (node.stop() if stop == "stop" else node.crash(Random(1)))
-        with_views = picture(recovered(node, node.views.store), ids)
-        assert picture(recovered(node, MemoryKV()), ids) == with_views
+        with_views = snapshot(recovered(node, node.views.store), ids)
+        assert snapshot(recovered(node, MemoryKV()), ids) == with_views
         assert with_views["pending"] == len(with_views["timers"])  # type: ignore[arg-type]
         assert with_views["timers"]
         assert all(offset is not None for offset in with_views["ids"])  # type: ignore[attr-defined]
 
 
-async def test_a_log_that_is_read_whole_is_saved_on_the_way(clock: MockClock) -> None:
-    """Often enough that memory is bounded; what is known in the end is the same."""
+async def test_checkpoints_during_a_rebuild_give_the_same_state(clock: MockClock) -> None:
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, _):
-        ids = await busy_life(node)
+        ids = await run_workload(node)
         await node.crash(Random(1))
-        with_views = picture(recovered(node, node.views.store), ids)
+        with_views = snapshot(recovered(node, node.views.store), ids)
         views = MemoryKV()
-        on_the_way = PartitionState(
-            open_log(node.disk), LOG_ID, views.namespaced(LOG_ID), node.now_ms
-        )
-        on_the_way.recover(save_every=1)
-        assert on_the_way.saved_lsn == on_the_way.applied_lsn
-        assert picture(on_the_way, ids) == with_views
-        assert picture(recovered(node, views), ids) == with_views
+        rebuilt = PartitionState(open_log(node.disk), LOG_ID, views.namespaced(LOG_ID), node.now_ms)
+        rebuilt.recover(save_every=1)
+        assert rebuilt.saved_lsn == rebuilt.applied_lsn
+        assert snapshot(rebuilt, ids) == with_views
+        assert snapshot(recovered(node, views), ids) == with_views
 
 
 async def test_a_checkpoint_saves_the_work_of_reading_the_log(clock: MockClock) -> None:
-    """After an orderly stop no record is applied again; after a crash, those since the checkpoint."""
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, client):
         await client.publish(event("a", START_MS + 10**6))
         await node.advance(6000)
@@ -192,7 +183,7 @@ async def test_a_checkpoint_saves_the_work_of_reading_the_log(clock: MockClock) 
 async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired(
     clock: MockClock,
 ) -> None:
-    """They have left the wheel, but fire only when their record is on disk: a crash undoes that."""
+    """The timers have left the wheel, but their FIRE record is not durable yet."""
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, client):
         await client.publish(event("near", START_MS + 8000), event("far", START_MS + 10**9))
         await node.advance(5000)
@@ -200,9 +191,9 @@ async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired
         with node.threads.held("_write"):
             await node.advance(3000)
             await node.advance(5000)
-            life_with_views = node.views.store
+            saved_views = node.views.store
             await node.crash(Random(0))
-            node.views.store = life_with_views
+            node.views.store = saved_views
         await node.start()
         await client.reconnect()
         await client.subscribe()
@@ -210,8 +201,7 @@ async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired
 
 
 @pytest.mark.parametrize("key", [b"timer:pending", b"group:g", b"meta"])
-async def test_damaged_views_are_rebuilt_not_believed(clock: MockClock, key: bytes) -> None:
-    """Whatever LevelDB's own checksums let through; the log is what counts."""
+async def test_corrupt_views_are_rebuilt(clock: MockClock, key: bytes) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("b", START_MS + 10_000))
         await client.subscribe()
@@ -231,7 +221,6 @@ async def test_damaged_views_are_rebuilt_not_believed(clock: MockClock, key: byt
 async def test_views_of_another_layout_are_rebuilt(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A later version that changes the rows raises the number, and old rows are not read."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 10_000))
         await node.stop()

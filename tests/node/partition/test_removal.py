@@ -1,4 +1,4 @@
-"""A partition that moved away and may come back: its folder is a whole log, or none, whatever cut its removal short."""
+"""An interrupted removal leaves a partition's log either complete or absent."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ def opened(disk: MemoryDisk) -> Log:
 
 
 def disk_with_a_log() -> MemoryDisk:
-    """Of several segments."""
     disk = MemoryDisk()
     disk.mkdir(DATA.partitions)
     log = opened(disk)
@@ -39,13 +38,13 @@ def disk_with_a_log() -> MemoryDisk:
 
 
 def held_again() -> ClusterView:
-    """Metadata by which the partition is on this node once more."""
+    """Build metadata that assigns the partition to this node again."""
     topic = TopicInfo("t", 1, {}, 0, ("n2",), (3,), (("n1", "n2"),), (("n2",),), (9,))
     return ClusterView(9, {"t": topic}, {}, {}, 2, {})
 
 
 class Rows:
-    """Views of which it takes space to delete rows, as it does in LevelDB until that has tidied up."""
+    """A view store that needs free disk space to delete rows, as LevelDB does."""
 
     def __init__(self, disk: MemoryDisk) -> None:
         self._disk = disk
@@ -58,8 +57,7 @@ class Rows:
             raise ViewsUnavailable("No space left on device")
 
 
-def test_a_log_makes_room_for_deleting_its_views() -> None:
-    """Topics are deleted because a disk is full; the node would end, and at each start again."""
+def test_a_partition_can_be_removed_from_a_full_disk() -> None:
     disk = disk_with_a_log()
     disk.capacity = disk.used_bytes + 100
     remove_partition(disk, DATA, cast("KeyValue", Rows(disk)), MOVED)
@@ -67,8 +65,7 @@ def test_a_log_makes_room_for_deleting_its_views() -> None:
 
 
 @pytest.mark.parametrize("survives", ["all", "only what is synced", "any of it"])
-def test_a_removal_that_a_power_cut_ends_leaves_all_or_nothing(survives: str) -> None:
-    """At each call of the disk in turn; the partition is held again by the time of the next start."""
+def test_a_power_cut_during_removal_leaves_all_or_nothing(survives: str) -> None:
     for n in count(1):
         disk, views = disk_with_a_log(), MemoryKV()
         disk.cut_power_at(n)

@@ -1,7 +1,4 @@
-"""The oldest segments go when nothing needs them; what is pending stays, wherever it was stored.
-
-Under virtual time, with segments of a few kilobytes.
-"""
+"""Retention deletes old segments and keeps pending events, in virtual time with tiny segments."""
 
 from __future__ import annotations
 
@@ -23,41 +20,38 @@ from tests.support.raw_client import Delivery, RawClient, event
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
-#: Segments of a few events; clients may be silent.
+#: Node settings: segments of a few events, and no idle timeout in practice.
 NODE: dict[str, Any] = {"segment_bytes": 16 * 1024, "idle_timeout_ms": 5000 * DAY_MS}
-#: A topic that forgets after two days, and may delete after three.
+#: Topic settings: a two-day dedup window and three days of retention.
 SHORT = {"dedup_window_ms": 2 * DAY_MS, "retention_ms": 3 * DAY_MS}
 
 pytestmark = pytest.mark.usefixtures("steady")
 
 
 def segments(node: Broker, partition: int = 0) -> int:
-    """How many segments the log of topic "t" has."""
     return len(open_log(node.disk, PartitionId("t", 1, partition)).segments())
 
 
 def first_offset(node: Broker) -> int:
-    """Where the log of topic "t" begins."""
     return open_log(node.disk).segments()[0].start.offset
 
 
 def carries(node: Broker) -> list[Record]:
-    """The CARRY records in the log of topic "t"."""
     return [record for record in open_log(node.disk).scan() if record.kind == Kind.CARRY]
 
 
 async def days(node: Broker, client: RawClient, count: int, *, per_day: int = 4) -> None:
-    """Traffic: events of 2 KB, due as they are published."""
+    """Simulate `count` days of traffic: 2 KB events that are due immediately."""
     for _ in range(count):
         for n in range(per_day):
             await client.publish(event(f"day {node.now_ms} {n}", None, b"x" * 2000))
         await node.advance(DAY_MS - 1000)
-        await node.wait(1000)  # for who does things by and by
+        await node.wait(1000)  # lets background tasks run
         await client.reconnect()
 
 
 async def all_of(client: RawClient, group: str = "all") -> list[Delivery]:
-    """Whatever can be delivered now, acked."""
+    """Receive, ack and return all events that are deliverable now."""
     await client.subscribe(group)
     found: list[Delivery] = []
     while got := await client.drain(100):
@@ -67,7 +61,7 @@ async def all_of(client: RawClient, group: str = "all") -> list[Delivery]:
 
 
 async def fired(node: Broker, client: RawClient, due: dict[str, int]) -> list[Delivery]:
-    """Leaps to each due time, at which just that event must arrive, and acks it."""
+    """Advance to each due time, check that exactly that event arrives, and ack it."""
     found = []
     for name, due_ms in sorted(due.items(), key=lambda item: item[1]):
         await node.advance(max(0, due_ms - 1 - node.now_ms))
@@ -82,7 +76,6 @@ async def fired(node: Broker, client: RawClient, due: dict[str, int]) -> list[De
 
 
 async def restart(node: Broker, client: RawClient, how: str) -> None:
-    """The node ends and begins again."""
     if how == "crash":
         await node.crash()
     else:
@@ -98,22 +91,21 @@ HOW = pytest.mark.parametrize("how", ["restart", "crash", "views deleted"])
 
 
 async def test_without_a_limit_nothing_is_ever_deleted(clock: MockClock) -> None:
-    """Absent means for ever."""
     async with topic_broker(clock, **NODE) as (node, client):
         await days(node, client, 30)
         assert first_offset(node) == 0
 
 
-async def test_what_is_older_than_retention_goes_a_segment_at_a_time(clock: MockClock) -> None:
-    """The log is as long as three days and a segment or two, whatever the month was."""
+async def test_segments_older_than_retention_are_deleted(clock: MockClock) -> None:
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await days(node, client, 30)
         assert segments(node) <= 5
         assert 30 * 4 - 5 * 8 <= first_offset(node) <= 30 * 4 - 2 * 4
 
 
-async def test_a_log_larger_than_retention_bytes_loses_its_oldest(clock: MockClock) -> None:
-    """But nothing of the dedup window: a day here, which is larger."""
+async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_window(
+    clock: MockClock,
+) -> None:
     topic = {"dedup_window_ms": DAY_MS, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
         await days(node, client, 20)
@@ -128,7 +120,6 @@ async def test_a_log_larger_than_retention_bytes_loses_its_oldest(clock: MockClo
 async def test_pending_events_are_carried_and_fire_once_at_their_time(
     clock: MockClock, how: str
 ) -> None:
-    """With their bytes, headers, key, offset and time of publishing."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         due = {f"far {n}": START_MS + (41 + n) * DAY_MS for n in range(10)}
         rows = [event(name, at, name.encode(), key=b"k", meta={"n": 1}) for name, at in due.items()]
@@ -151,10 +142,9 @@ async def test_pending_events_are_carried_and_fire_once_at_their_time(
 
 
 @HOW
-async def test_a_carried_event_is_a_row_that_can_be_seen_moved_and_cancelled(
+async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(
     clock: MockClock, how: str
 ) -> None:
-    """By its id, which is known for as long as it is pending."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         far = START_MS + 100 * DAY_MS
         names = ["kept", "cancelled", "moved", "moved back", "moved early"]
@@ -176,8 +166,9 @@ async def test_a_carried_event_is_a_row_that_can_be_seen_moved_and_cancelled(
 
 
 @HOW
-async def test_a_slow_group_holds_the_log(clock: MockClock, how: str) -> None:
-    """Until it has settled; then it is where it was, though its records are gone."""
+async def test_a_slow_group_blocks_deletion_and_keeps_its_position_afterwards(
+    clock: MockClock, how: str
+) -> None:
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await days(node, client, 1)
         await client.subscribe("slow", credit=1)
@@ -194,15 +185,14 @@ async def test_a_slow_group_holds_the_log(clock: MockClock, how: str) -> None:
 
 
 @HOW
-async def test_earliest_is_the_first_that_is_stored(clock: MockClock, how: str) -> None:
-    """For a new group, and for one that is reset; a replay below it is an error that says so."""
+async def test_earliest_means_the_oldest_retained_event(clock: MockClock, how: str) -> None:
     async with (
         topic_broker(clock, topic=SHORT, **NODE) as (node, client),
         node.library() as db,
     ):
         await days(node, client, 20)
         await restart(node, client, how)
-        # The first that is stored may have fired before, and the first that fired be stored again.
+        # The first retained offset and the first retained position can be different events.
         start = first_offset(node)
         position = open_log(node.disk).segments()[0].start.position
         assert 0 < position <= start
@@ -220,10 +210,9 @@ async def test_earliest_is_the_first_that_is_stored(clock: MockClock, how: str) 
 
 
 @HOW
-async def test_what_fired_later_is_carried_for_groups_and_replays(
+async def test_events_that_fired_after_the_deleted_segments_are_carried(
     clock: MockClock, how: str
 ) -> None:
-    """Its bytes are from long before the oldest segment, its position is not."""
     async with (
         topic_broker(clock, topic=SHORT, **NODE) as (node, client),
         node.library(timeout_s=60) as db,
@@ -249,30 +238,31 @@ async def test_what_fired_later_is_carried_for_groups_and_replays(
 
 
 @HOW
-async def test_a_replay_by_due_time_that_lost_events_to_retention_says_so(
+async def test_a_replay_by_due_time_that_lost_events_to_retention_fails(
     clock: MockClock, how: str
 ) -> None:
-    """They are stored behind the cut of its token; one that begins anew has them (I12)."""
+    """The events were carried past the token's end LSN; a new replay finds them (I12)."""
     async with (
         topic_broker(clock, topic=SHORT, **NODE) as (node, client),
         node.library(timeout_s=60) as db,
     ):
-        terms: dict[str, Any] = {"by": "scheduled", "start": START_MS + 90 * DAY_MS}
-        await client.publish(*(event(f"far {n}", terms["start"] + n) for n in range(10)))
+        options: dict[str, Any] = {"by": "scheduled", "start": START_MS + 90 * DAY_MS}
+        await client.publish(*(event(f"far {n}", options["start"] + n) for n in range(10)))
         await days(node, client, 3)
-        token = (await anext(db.replay("t", **terms))).token
-        rest = [e.offset async for e in db.replay("t", **terms, token=token)]
+        token = (await anext(db.replay("t", **options))).token
+        rest = [e.offset async for e in db.replay("t", **options, token=token)]
         assert rest == list(range(1, 10))
         while first_offset(node) == 0:
             await days(node, client, 1)
         await restart(node, client, how)
         with pytest.raises(NotFound, match="has been deleted"):
-            await anext(db.replay("t", **terms, token=token))
-        assert [e.offset async for e in db.replay("t", **terms)] == list(range(10))
+            await anext(db.replay("t", **options, token=token))
+        assert [e.offset async for e in db.replay("t", **options)] == list(range(10))
 
 
-async def test_retries_and_attempts_survive_the_records_that_made_them(clock: MockClock) -> None:
-    """Of a group that is far from the oldest segment but for one event that it keeps failing."""
+async def test_retries_and_attempts_survive_segment_deletion_and_a_rebuild(
+    clock: MockClock,
+) -> None:
     async with topic_broker(clock, topic=SHORT, **NODE, max_attempts=1000) as (node, client):
         await days(node, client, 10)
         await all_of(client, "g")
@@ -287,8 +277,7 @@ async def test_retries_and_attempts_survive_the_records_that_made_them(clock: Mo
         assert (late.attempt, late.offset) == (2, 40)
 
 
-async def test_dead_letters_stay_until_they_are_dealt_with(clock: MockClock) -> None:
-    """However old they are, also where the node deletes everything else."""
+async def test_retention_keeps_unhandled_dead_letters(clock: MockClock) -> None:
     async with topic_broker(
         clock,
         dedup_window_ms=DAY_MS,
@@ -310,8 +299,7 @@ async def test_dead_letters_stay_until_they_are_dealt_with(clock: MockClock) -> 
         assert len(page.positions.cast("q")) == 20
 
 
-async def test_what_was_carried_twice_is_stored_once_in_the_end(clock: MockClock) -> None:
-    """Each pass carries what the last one carried; the log holds little more than what is pending."""
+async def test_repeated_carrying_does_not_accumulate_copies(clock: MockClock) -> None:
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await client.publish(*(event(f"far {n}", START_MS + 1000 * DAY_MS) for n in range(100)))
         await days(node, client, 60)
@@ -320,8 +308,7 @@ async def test_what_was_carried_twice_is_stored_once_in_the_end(clock: MockClock
         assert 1 <= len(list(store.scan())) <= 8
 
 
-async def test_what_is_over_is_carried_no_more(clock: MockClock) -> None:
-    """Once its fire is deleted, nothing of an event is left in the log."""
+async def test_an_event_is_not_carried_once_its_fire_record_is_deleted(clock: MockClock) -> None:
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         for n in range(10):
             await client.publish(event(f"far {n}", node.now_ms + 6 * DAY_MS))
@@ -332,7 +319,6 @@ async def test_what_is_over_is_carried_no_more(clock: MockClock) -> None:
 
 
 async def test_retention_shorter_than_the_dedup_window_is_refused(clock: MockClock) -> None:
-    """The error names both."""
     async with topic_broker(clock) as (_, client):
         with pytest.raises(InvalidArgument, match=r"retention_ms is 1d.*dedup_window_ms, 7d.*too"):
             await client.create_topic("other", 1, retention_ms=DAY_MS)
@@ -340,15 +326,15 @@ async def test_retention_shorter_than_the_dedup_window_is_refused(clock: MockClo
 
 
 async def change(client: RawClient, message_id: str, due_ms: int | None) -> str:
-    """Cancels or moves an event of topic "t"; the outcome."""
     reply = await client.call(m.Change, "t", 0, message_id.encode(), due_ms)
     assert isinstance(reply, m.Changed)
     return reply.outcome
 
 
 @pytest.mark.parametrize("end", ["stop", "crash", "delete"])
-async def test_the_end_may_come_in_the_middle_of_a_pass(clock: MockClock, end: str) -> None:
-    """Of the node, which finds everything later, or of the topic."""
+async def test_a_stop_crash_or_topic_deletion_can_interrupt_a_pass(
+    clock: MockClock, end: str
+) -> None:
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client), trio.open_nursery() as n:
         names = {f"far {n}" for n in range(100)}
         await client.publish(*(event(name, START_MS + 90 * DAY_MS) for name in names))
@@ -378,10 +364,10 @@ async def test_the_end_may_come_in_the_middle_of_a_pass(clock: MockClock, end: s
         assert len(page.offsets.cast("q")) == 100
 
 
-async def test_a_group_that_begins_in_the_middle_of_a_pass_gets_everything(
+async def test_a_group_created_during_a_pass_gets_every_retained_event(
     clock: MockClock,
 ) -> None:
-    """The pass is given up; one that begins after it was decided begins behind the cut."""
+    """A group created before the GROUPS record aborts the pass; a later one starts at the cut."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await days(node, client, 4, per_day=6)
         with node.threads.held("next"):
@@ -405,10 +391,10 @@ async def test_a_group_that_begins_in_the_middle_of_a_pass_gets_everything(
         assert first.position == open_log(node.disk).segments()[0].start.position
 
 
-async def test_a_group_that_begins_after_a_crash_in_a_pass_gets_everything(
+async def test_a_group_created_after_a_crash_in_a_pass_gets_every_retained_event(
     clock: MockClock,
 ) -> None:
-    """Also what was carried by an earlier pass, and needed no carrying by this one."""
+    """This includes events that an earlier pass carried and the interrupted pass did not."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         due = [START_MS + n * 3 * HOUR_MS for n in range(32, 96)]
         await client.publish(*(event(f"far {at}", at) for at in due))

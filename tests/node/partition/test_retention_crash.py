@@ -1,7 +1,7 @@
-"""The power is cut at every disk call while old segments are being carried and deleted.
+"""A power cut at every disk call of a retention pass.
 
-Afterwards the views as they were loaded, the views computed from the log alone, and what a client was
-promised must be one and the same (I1, I5, I7, I13).
+Afterwards, the loaded views, the rebuilt views and the acknowledged writes must all agree (I1, I5,
+I7, I13).
 """
 
 from __future__ import annotations
@@ -32,18 +32,17 @@ pytestmark = pytest.mark.usefixtures("steady")
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
-    """What a partition knows, in a form that can be compared."""
+class Snapshot:
+    """A partition's state as comparable values."""
 
     pending: dict[int, int]
     bodies: dict[int, tuple[bytes, bytes]]
     groups: dict[str, tuple[bytes, dict[int, Any], int]]
-    #: Of pending events, by id.
+    #: Offsets of the pending events, by id.
     ids: dict[bytes, int | None]
 
     @classmethod
-    def of(cls, state: PartitionState, log: Log) -> Picture:
-        """All of it, read through the views."""
+    def of(cls, state: PartitionState, log: Log) -> Snapshot:
         reader = EventReader(log, state.carried)
         due = list(state.timers.between(0, 1 << 45))
         pending = {
@@ -66,8 +65,8 @@ class Picture:
         return cls(pending, bodies, groups, dict(zip(ids, found, strict=True)))
 
 
-def pictures(node: Broker) -> tuple[Picture, Picture]:
-    """From the saved views and the log's tail, and from the log alone. The node is stopped."""
+def snapshots(node: Broker) -> tuple[Snapshot, Snapshot]:
+    """Recover a stopped node's state twice: from its checkpoint, and from the log alone."""
     log = open_log(node.disk)
     stored = MemoryKV()
     stored.write(node.views.store.namespaced(FIRST.log_id).scan())
@@ -76,12 +75,12 @@ def pictures(node: Broker) -> tuple[Picture, Picture]:
         state = PartitionState(log, FIRST.log_id, store, node.now_ms)
         state.recover()
         state.slide_window(node.now_ms, HOUR_MS)
-        found.append(Picture.of(state, log))
+        found.append(Snapshot.of(state, log))
     return found[0], found[1]
 
 
 async def fill(node: Broker, client: RawClient) -> None:
-    """Three segments, nearly all of it over; a group that has done its work, with one retry."""
+    """Fill three segments with mostly settled events, a few pending ones and one retry."""
     await client.create_topic("t", 1, **TOPIC)
     await client.publish(
         *(event(f"far {n}", START_MS + (10_000 + n) * HOUR_MS, b"%d" % n) for n in range(FAR))
@@ -98,12 +97,11 @@ async def fill(node: Broker, client: RawClient) -> None:
 
 
 async def change(client: RawClient, message_id: str, due_ms: int | None) -> None:
-    """Cancels or moves."""
     await client.call(m.Change, "t", 0, message_id.encode(), due_ms)
 
 
-async def retire(node: Broker, client: RawClient) -> None:
-    """The hours in which the first segments go; a client does this and that meanwhile."""
+async def run_retention(node: Broker, client: RawClient) -> None:
+    """Advance until the first segments are deleted, changing events meanwhile."""
     with node_may_die():
         await node.advance(3 * HOUR_MS)
         await change(client, "far 3", None)
@@ -114,15 +112,15 @@ async def retire(node: Broker, client: RawClient) -> None:
         await node.wait(1000)
 
 
-def expect(picture: Picture) -> None:
-    """What was promised before anything was cut."""
-    names = {message_id for message_id, _ in picture.bodies.values()}
+def expect(snapshot: Snapshot) -> None:
+    """Assert that everything acknowledged before the power cut is present."""
+    names = {message_id for message_id, _ in snapshot.bodies.values()}
     assert {b"far 0", b"far 1", b"far 5"} <= names <= {b"far %d" % n for n in (0, 1, 3, 4, 5)}
-    assert picture.ids == {message_id: o for o, (message_id, _) in picture.bodies.items()}
-    assert all(body == (b"far %d" % o, b"%d" % o) for o, body in picture.bodies.items())
-    assert picture.pending[1] == START_MS + 5000 * HOUR_MS
-    assert picture.pending.get(4) in {START_MS + 6000 * HOUR_MS, START_MS + 10_004 * HOUR_MS}
-    cursor, retries, _ = picture.groups["g"]
+    assert snapshot.ids == {message_id: o for o, (message_id, _) in snapshot.bodies.items()}
+    assert all(body == (b"far %d" % o, b"%d" % o) for o, body in snapshot.bodies.items())
+    assert snapshot.pending[1] == START_MS + 5000 * HOUR_MS
+    assert snapshot.pending.get(4) in {START_MS + 6000 * HOUR_MS, START_MS + 10_004 * HOUR_MS}
+    cursor, retries, _ = snapshot.groups["g"]
     assert cursor.hex() == "0114"  # 20 settled, the 21st failed
     assert [(p, retry.attempt) for p, retry in retries.items()] == [(20, 2)]
 
@@ -132,23 +130,22 @@ def expect(picture: Picture) -> None:
 async def test_a_power_cut_at_any_disk_call_of_a_pass_loses_nothing(
     clock: MockClock, torn: bool
 ) -> None:
-    """Nor at a second one, in the pass that follows the first."""
     starts = set()
     for n in count(1):
         async with broker(clock, seed=n, **NODE) as node:
             client = await node.connect()
             await fill(node, client)
             node.disk.cut_power_at(n)
-            await retire(node, client)
+            await run_retention(node, client)
             reached = node.died
             await node.crash(Random(n) if torn else None)
-            loaded, rebuilt = pictures(node)
+            loaded, rebuilt = snapshots(node)
             assert loaded == rebuilt
             expect(loaded)
             await node.start()
             await node.wait(2000)
             await node.stop()
-            loaded, rebuilt = pictures(node)
+            loaded, rebuilt = snapshots(node)
             assert loaded == rebuilt
             expect(loaded)
             starts.add(open_log(node.disk).segments()[0].start.offset)

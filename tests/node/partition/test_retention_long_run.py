@@ -1,7 +1,4 @@
-"""Retention in the long run: passes that do not end, or would begin again every minute; ids that leave late.
-
-Under virtual time, with segments of a few kilobytes.
-"""
+"""Retention over long periods: stalled passes, repeated carrying and slow id expiry."""
 
 from __future__ import annotations
 
@@ -18,10 +15,9 @@ from tests.support.raw_client import event
 pytestmark = pytest.mark.usefixtures("steady")
 
 
-async def test_a_partition_that_waits_for_replicas_does_not_keep_the_others(
+async def test_a_stalled_partition_does_not_block_retention_of_others(
     clock: MockClock,
 ) -> None:
-    """It commits nothing for as long, perhaps weeks, and what is alive in it cannot be stored again."""
     async with topic_broker(clock, partitions=2, topic=SHORT, **NODE) as (node, client):
         for partition in range(2):
             for n in range(20):
@@ -38,8 +34,9 @@ async def test_a_partition_that_waits_for_replicas_does_not_keep_the_others(
         assert segments(node, 0) == 1
 
 
-async def test_what_is_pending_is_not_stored_again_every_minute(clock: MockClock) -> None:
-    """Though it is more than `retention_bytes`: only what comes besides can go."""
+async def test_pending_events_above_retention_bytes_are_not_carried_every_minute(
+    clock: MockClock,
+) -> None:
     topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
         for n in range(30):
@@ -55,8 +52,7 @@ async def test_what_is_pending_is_not_stored_again_every_minute(clock: MockClock
         assert (await client.get("far 0 0")).state == "pending"
 
 
-async def test_what_was_pending_and_has_fired_can_go(clock: MockClock) -> None:
-    """At once, not only when as much has been published since: it was stored again, and is over."""
+async def test_carried_events_are_deleted_soon_after_they_fire(clock: MockClock) -> None:
     topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
         for n in range(60):
@@ -69,10 +65,9 @@ async def test_what_was_pending_and_has_fired_can_go(clock: MockClock) -> None:
         assert log.end_lsn - log.start_lsn < 40_000
 
 
-async def test_no_id_outlives_what_the_log_says_of_it(
+async def test_ids_expire_before_their_segments_are_deleted(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where a checkpoint forgets few of very many, the oldest segments wait for some more of them."""
     monkeypatch.setattr(dedup_expiry, "_BACKLOG", 0)
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         for n in range(40):

@@ -1,4 +1,4 @@
-"""A year of traffic with limits: the log stays small, and every promise holds all year."""
+"""Retention keeps the log small and every guarantee intact over a year of traffic."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FAR = 1000
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("seed", [0])
 async def test_a_year_with_a_thousand_events_pending(clock: MockClock, seed: int) -> None:
-    """Through restarts, crashes and lost views each fires once, at its time, to a group that acks."""
+    """Each event fires once and on time, despite restarts, crashes and lost views."""
     rng = Random(seed)
     due = {f"far {n}": rng.randint(5, LEAPS) for n in range(FAR)}
     async with broker(clock, seed=seed, segment_bytes=32 * 1024, idle_timeout_ms=1 << 40) as node:
@@ -64,7 +64,6 @@ async def test_a_year_with_a_thousand_events_pending(clock: MockClock, seed: int
 
 @st.composite
 def logs(draw: st.DrawFn) -> list[SegmentInfo]:
-    """Segments of any length and time."""
     point = Point(*(draw(st.integers(0, 50)) for _ in range(4)))
     found = []
     for _ in range(draw(st.integers(1, 6))):
@@ -86,10 +85,9 @@ def logs(draw: st.DrawFn) -> list[SegmentInfo]:
     st.builds(RetentionLimits, st.integers(0, 100), st.integers(0, 150)),
     st.tuples(st.integers(0, 300), st.integers(0, 300), st.integers(0, 300)),
 )
-def test_only_what_nothing_needs_may_go(
+def test_only_unneeded_segments_may_be_deleted(
     segments: list[SegmentInfo], limits: RetentionLimits, at: tuple[int, int, int]
 ) -> None:
-    """A prefix of whole segments, never the last, each for a reason; the one behind has none."""
     now_ms, window_lsn, position = at
     gone = may_delete(segments, limits, now_ms, window_lsn=window_lsn, position=position)
     assert list(gone) == segments[: len(gone)]

@@ -1,7 +1,4 @@
-"""Retention where there is too little room: for all that is pending, or for one event in a segment.
-
-Under virtual time, with segments of a few kilobytes.
-"""
+"""Retention when the disk or a segment is too small for the events to carry."""
 
 from __future__ import annotations
 
@@ -26,13 +23,12 @@ pytestmark = pytest.mark.usefixtures("steady")
 
 
 async def fill_up(client: RawClient) -> None:
-    """More than there is space for."""
     for n in range(20):
         await client.publish(event(f"too much {n}", None, b"x" * 2000))
 
 
 async def test_a_full_disk_is_freed(clock: MockClock) -> None:
-    """Carrying may use the reserve, and needs no checkpoint for what was saved long ago."""
+    """Carrying may use the reserve, and needs no new checkpoint if the last one is recent enough."""
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=100_000, **NODE) as (
         node,
         client,
@@ -49,8 +45,9 @@ async def test_a_full_disk_is_freed(clock: MockClock) -> None:
         assert (await client.get("far 3")).state == "pending"
 
 
-async def test_a_full_disk_is_not_filled_in_vain(clock: MockClock) -> None:
-    """Where more is pending than there is room for, nothing is carried until there is."""
+async def test_nothing_is_carried_until_the_disk_has_space_for_all_live_events(
+    clock: MockClock,
+) -> None:
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=20_000, **NODE) as (
         node,
         client,
@@ -70,8 +67,7 @@ async def test_a_full_disk_is_not_filled_in_vain(clock: MockClock) -> None:
         assert carries(node)
 
 
-async def test_a_disk_that_becomes_full_during_a_pass_is_left_to_others(clock: MockClock) -> None:
-    """The reserve is for events that fire; the next pass will know how much it needs."""
+async def test_a_pass_stops_when_the_disk_fills_up(clock: MockClock) -> None:
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=20_000, **NODE) as (
         node,
         client,
@@ -86,8 +82,7 @@ async def test_a_disk_that_becomes_full_during_a_pass_is_left_to_others(clock: M
         assert not carries(node)
 
 
-async def test_an_event_that_no_segment_can_hold_any_more_keeps_the_log(clock: MockClock) -> None:
-    """The node was given smaller segments meanwhile; it says so, goes on, and carries nothing in vain."""
+async def test_an_event_larger_than_the_new_segment_size_blocks_deletion(clock: MockClock) -> None:
     async with topic_broker(
         clock, topic=SHORT, segment_bytes=64 * 1024, idle_timeout_ms=1 << 40
     ) as (node, client):

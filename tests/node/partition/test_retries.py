@@ -1,4 +1,4 @@
-"""Failed deliveries: when they come again, how often they are counted, and where they end."""
+"""Retry timing, attempt counts and dead-lettering of failed deliveries."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ from tests.support.raw_client import Delivery, RawClient, event
 FAST: dict[str, int] = {"ack_timeout_ms": 5000, "backoff_ms": 0, "backoff_max_ms": 0}
 
 
-async def test_a_nack_with_a_delay_brings_the_event_back_after_exactly_that(
+async def test_a_nack_with_a_delay_redelivers_after_exactly_that_delay(
     clock: MockClock,
 ) -> None:
-    """Same id, position and offset; the next attempt number."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -31,8 +30,7 @@ async def test_a_nack_with_a_delay_brings_the_event_back_after_exactly_that(
         assert (again.message_id, again.position, again.offset) == ("a", 0, 0)
 
 
-async def test_backoff_doubles_up_to_its_maximum_less_a_random_part(clock: MockClock) -> None:
-    """1 s, 2 s, 4 s, 5 s, 5 s, each up to a fifth shorter, and not all by the same part."""
+async def test_backoff_doubles_up_to_its_maximum_with_jitter(clock: MockClock) -> None:
     settings = {"backoff_ms": 1000, "backoff_max_ms": 5000, "max_attempts": 100}
     async with topic_broker(clock, topic=settings) as (node, client):
         await client.publish(event("a"))
@@ -49,8 +47,8 @@ async def test_backoff_doubles_up_to_its_maximum_less_a_random_part(clock: MockC
         assert len(parts) > 1
 
 
-async def test_without_an_ack_the_event_goes_to_another_after_the_timeout(clock: MockClock) -> None:
-    """The silent member keeps nothing (I16)."""
+async def test_an_unacked_event_goes_to_another_member_after_the_timeout(clock: MockClock) -> None:
+    """Check guarantee I16."""
     async with topic_broker(clock, topic=FAST) as (node, silent):
         await silent.publish(event("a"))
         await silent.subscribe(credit=1)
@@ -66,8 +64,7 @@ async def test_without_an_ack_the_event_goes_to_another_after_the_timeout(clock:
             await silent.extend(lost, 1000)
 
 
-async def test_extending_keeps_the_event_longer(clock: MockClock) -> None:
-    """From the moment of the request, as often as asked."""
+async def test_extending_a_lease_delays_redelivery(clock: MockClock) -> None:
     async with topic_broker(clock, topic=FAST) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -80,8 +77,10 @@ async def test_extending_keeps_the_event_longer(clock: MockClock) -> None:
         assert again.arrived_ms == extended_ms + 6000
 
 
-async def test_a_late_ack_counts(clock: MockClock) -> None:
-    """Also while another holds the event, and when it waits for its next attempt (I8)."""
+async def test_a_late_ack_counts_while_the_event_is_leased_again_or_awaits_a_retry(
+    clock: MockClock,
+) -> None:
+    """Check guarantee I8."""
     async with topic_broker(clock, topic={**FAST, "backoff_ms": 0}) as (node, slow):
         await slow.publish(event("held"), event("waiting"))
         await slow.subscribe(credit=2)
@@ -95,8 +94,7 @@ async def test_a_late_ack_counts(clock: MockClock) -> None:
         assert await slow.drain() == []
 
 
-async def test_acking_twice_is_acking_once(clock: MockClock) -> None:
-    """Both requests succeed; so does one for positions that were never sent."""
+async def test_acks_are_idempotent(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -107,8 +105,7 @@ async def test_acking_twice_is_acking_once(clock: MockClock) -> None:
         await client.ack(got)
 
 
-async def test_a_member_that_leaves_gives_back_what_it_held_at_once(clock: MockClock) -> None:
-    """By unsubscribing or by hanging up, with a higher attempt number, since it may have been seen."""
+async def test_a_member_that_leaves_releases_its_leases_at_once(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, first):
         await first.publish(event("a"))
         subscription = await first.subscribe()
@@ -124,8 +121,7 @@ async def test_a_member_that_leaves_gives_back_what_it_held_at_once(clock: MockC
         assert (await third.next_event(within_ms=10)).attempt == 3
 
 
-async def test_members_that_leave_bring_no_event_nearer_to_its_end(clock: MockClock) -> None:
-    """Also over a restart, `max_attempts` bounds failures, while the attempts go on counting."""
+async def test_disconnects_do_not_count_towards_max_attempts(clock: MockClock) -> None:
     async with topic_broker(clock, topic={**FAST, "max_attempts": 2}) as (node, client):
         await client.publish(event("a"))
         for _ in range(3):
@@ -147,27 +143,27 @@ async def test_members_that_leave_bring_no_event_nearer_to_its_end(clock: MockCl
         assert (await client.next_event()).meta["reason"] == "second failure"
 
 
-async def test_dead_letters_can_be_waited_for_before_there_is_one(clock: MockClock) -> None:
-    """Subscribing makes the dead-letter topic of a topic that exists, and of no other."""
+async def test_subscribing_creates_the_dead_letter_topic_of_an_existing_topic(
+    clock: MockClock,
+) -> None:
     async with topic_broker(clock, topic=FAST | {"max_attempts": 1}) as (node, client):
-        undertaker = await node.connect()
-        await undertaker.subscribe(topic="t.dlq")
+        dlq_reader = await node.connect()
+        await dlq_reader.subscribe(topic="t.dlq")
         with pytest.raises(NotFound, match=r"no topic 'u\.dlq'"):
-            await undertaker.subscribe(topic="u.dlq")
+            await dlq_reader.subscribe(topic="u.dlq")
         await client.publish(event("a"))
         await client.subscribe()
-        await use_up(client, 1, "broken")
-        assert (await undertaker.next_event()).meta["message_id"] == "a"
+        await nack_times(client, 1, "broken")
+        assert (await dlq_reader.next_event()).meta["message_id"] == "a"
 
 
 async def read_dead_letters(node: Broker, client: RawClient) -> None:
-    """Subscribes to the dead-letter topic, once it is there."""
     await node.advance(1000)
     await client.subscribe(topic="t.dlq")
 
 
-async def use_up(client: RawClient, attempts: int, reason: str) -> Delivery:
-    """Nacks the next event until it has no attempts left; its last delivery."""
+async def nack_times(client: RawClient, attempts: int, reason: str) -> Delivery:
+    """Nack the next event `attempts` times, and return its last delivery."""
     for attempt in range(1, attempts + 1):
         got = await client.next_event()
         assert got.attempt == attempt
@@ -178,12 +174,11 @@ async def use_up(client: RawClient, attempts: int, reason: str) -> Delivery:
 async def test_an_event_that_used_up_its_attempts_goes_to_the_dead_letter_topic(
     clock: MockClock,
 ) -> None:
-    """With key, payload and headers as published, and why, from where and after how many attempts."""
     async with topic_broker(clock, topic={**FAST, "max_attempts": 3}) as (node, client):
         own = {"colour": "red", "reason": "mine"}
         await client.publish(event("a", 5, b"payload", key=b"k", meta=own))
         await client.subscribe("billing")
-        dead = await use_up(client, 3, "no such account")
+        dead = await nack_times(client, 3, "no such account")
         await read_dead_letters(node, client)
         got = await client.next_event()
         assert (got.payload, got.key) == (b"payload", b"k")
@@ -203,24 +198,22 @@ async def test_an_event_that_used_up_its_attempts_goes_to_the_dead_letter_topic(
         assert await client.drain(200_000) == []
 
 
-async def test_a_handler_that_refuses_everything_piles_up_no_dead_letters(clock: MockClock) -> None:
-    """They go together: on a disk of a hundred fsyncs a second, too."""
+async def test_dead_letters_are_batched_to_keep_up_on_a_slow_disk(clock: MockClock) -> None:
     async with topic_broker(clock, topic=FAST | {"max_attempts": 1}) as (node, client):
         await client.publish(*(event(f"e{n}") for n in range(500)))
         await client.subscribe()
         got = await client.events(500)
-        undertaker = await node.connect()
-        await undertaker.subscribe(topic="t.dlq")
+        dlq_reader = await node.connect()
+        await dlq_reader.subscribe(topic="t.dlq")
         node.threads.delay_s = lambda: 0.01
         for delivery in got:
             place = (delivery.subscription, delivery.partition, delivery.position, 1)
             await client.post(m.Nack(client.number(), *place, None, "broken"))
-        letters = await undertaker.events(500, within_ms=1000)
+        letters = await dlq_reader.events(500, within_ms=1000)
         assert [letter.meta["message_id"] for letter in letters] == [d.message_id for d in got]
 
 
 async def test_an_ack_timeout_uses_up_attempts_too(clock: MockClock) -> None:
-    """The reason says so."""
     async with topic_broker(clock, topic={**FAST, "max_attempts": 2}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -230,18 +223,17 @@ async def test_an_ack_timeout_uses_up_attempts_too(clock: MockClock) -> None:
         assert (await client.next_event()).meta["reason"] == "ack timeout"
 
 
-async def test_attempts_of_one_group_are_not_those_of_another(clock: MockClock) -> None:
-    """One group's dead letter is another group's first delivery."""
+async def test_attempts_are_counted_per_group(clock: MockClock) -> None:
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (_, client):
         await client.publish(event("a"))
         await client.subscribe("g1")
-        await use_up(client, 1, "bad")
+        await nack_times(client, 1, "bad")
         await client.subscribe("g2")
         assert (await client.next_event()).attempt == 1
 
 
 async def crash_between_copy_and_settle(node: Broker, client: RawClient) -> None:
-    """Uses up the attempts of the next event, and cuts the power when only its copy is on disk."""
+    """Dead-letter the next event, and cut the power before its position is settled."""
     got = await client.next_event()
     await client.create_topic("t.dlq")
     await client.get("none", topic="t.dlq")
@@ -257,10 +249,9 @@ async def crash_between_copy_and_settle(node: Broker, client: RawClient) -> None
     await client.reconnect()
 
 
-async def test_a_crash_between_copy_and_settle_leaves_one_copy_and_nobody_stuck(
+async def test_a_crash_between_copy_and_settle_leaves_exactly_one_dead_letter(
     clock: MockClock,
 ) -> None:
-    """The event fails again, for another reason, an hour later: the copy that is there will do."""
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -293,40 +284,37 @@ async def test_a_crash_between_copy_and_settle_leaves_one_copy_and_nobody_stuck(
     ],
     ids=["no msgpack", "no UTF-8", "too deep", "no map", "no names"],
 )
-async def test_headers_that_cannot_be_read_do_not_keep_a_dead_letter(
+async def test_undecodable_headers_are_preserved_in_the_dead_letter(
     clock: MockClock, meta: bytes
 ) -> None:
-    """The copy carries them as they are."""
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.publish(Row(b"a", 1, b"", meta, b"payload"))
         await client.subscribe()
-        await use_up(client, 1, "bad")
+        await nack_times(client, 1, "bad")
         await read_dead_letters(node, client)
         assert (await client.next_event()).meta["undecodable"] == meta
 
 
-async def test_an_event_as_large_as_one_can_be_becomes_a_dead_letter(clock: MockClock) -> None:
-    """Which is larger by what it says of its end."""
+async def test_an_event_of_maximum_size_can_become_a_dead_letter(clock: MockClock) -> None:
     settings = FAST | {"max_attempts": 1}
     async with topic_broker(clock, topic=settings, segment_bytes=1_000_000) as (node, client):
         await client.publish(event("large", payload=bytes(333_300)))
         with pytest.raises(InvalidArgument, match="segment_bytes"):
             await client.publish(event("too large", payload=bytes(333_400)))
         await client.subscribe()
-        await use_up(client, 1, "broken")
+        await nack_times(client, 1, "broken")
         await read_dead_letters(node, client)
         assert (await client.next_event()).meta["message_id"] == "large"
 
 
-async def test_a_dead_letter_is_tried_until_somebody_can_handle_it(clock: MockClock) -> None:
-    """Whatever its topic's `max_attempts`: it stays one letter, as it was written."""
+async def test_a_dead_letter_is_retried_without_limit(clock: MockClock) -> None:
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.create_topic("t.dlq", **FAST, max_attempts=1)
         await client.publish(event("a"))
         await client.subscribe()
-        await use_up(client, 1, "one")
+        await nack_times(client, 1, "one")
         await read_dead_letters(node, client)
-        last = await use_up(client, 20, "two")
+        last = await nack_times(client, 20, "two")
         again = await client.next_event()
         assert (again.position, again.meta) == (last.position, last.meta)
         await client.ack(again)
@@ -341,7 +329,6 @@ async def test_a_dead_letter_is_tried_until_somebody_can_handle_it(clock: MockCl
 async def test_impossible_retry_settings_are_refused_when_the_topic_is_created(
     clock: MockClock, settings: dict[str, Any]
 ) -> None:
-    """Not when somebody subscribes; and the topic does not exist afterwards."""
     async with topic_broker(clock) as (_, client):
         with pytest.raises(InvalidArgument, match=next(iter(settings))):
             await client.create_topic("bad", **settings)

@@ -1,4 +1,4 @@
-"""A partition's state against dictionaries: whatever was checkpointed, lost and applied again (I1, I8, I13)."""
+"""PartitionState matches a dictionary model across checkpoints and crashes (I1, I8, I13)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.raw_client import event
 
 LOG_ID = b"a log of 16 byte"
 START_MS = 1_900_000_000_000
-#: Beyond every time in here; some are far apart, so that timers lie in several rows.
+#: The model's clock stops here. Due times are spread widely enough to span several rows.
 END_MS = START_MS + (1 << 32)
 EPOCH = 1
 
@@ -31,20 +31,20 @@ NAMES = ("g", "h")
 
 groups = st.sampled_from(NAMES)
 waits = st.one_of(st.integers(0, 50), st.sampled_from([1 << 20, 1 << 21, 1 << 30]))
-#: Chooses among as many things as there are, in whatever proportion.
+#: A bit mask that selects a subset of the pending events.
 masks = st.integers(0, 255)
 
 
 @dataclass
 class Group:
-    """What is known of a group."""
+    """The expected state of a consumer group."""
 
     settled: set[int]
     retries: dict[int, Retry] = field(default_factory=dict)
 
 
 class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
-    """Records come one by one; checkpoints begin and end between them; views and process are lost."""
+    """Interleaves records with checkpoints, crashes and lost views."""
 
     @initialize(
         timer_bytes=st.sampled_from([64, 256, 1 << 20]), save_every=st.sampled_from([1, 1 << 20])
@@ -65,12 +65,12 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         self.floor = 0
         self.window_ms: int | None = None
         self.applied_ms = 0
-        #: Log time of each record, and the offset of the next event behind it.
+        #: The log time and offset of each record.
         self.records: list[tuple[int, int]] = []
         #: When each pending event is due.
         self.pending: dict[int, int] = {}
         self.cancelled: set[int] = set()
-        #: Where a moved event was moved last.
+        #: The latest due time of each rescheduled event.
         self.moved: dict[int, int] = {}
         self.fired = 0
         self.groups: dict[str, Group] = {}
@@ -83,7 +83,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         return state
 
     def write(self, *drafts: Draft) -> None:
-        """As the committer does: one group, then its records in turn, then the wheel."""
+        """Append and apply a write group, as the committer does."""
         for record in self.log.append(drafts):
             self.records.append((record.ts_ms, record.offset))
             self.applied_ms = record.ts_ms
@@ -92,7 +92,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         self.state.timers.place()
 
     def batch(self, waits: list[int]) -> EventBatch:
-        """Events under new ids, but for the first: its id was used before, if one may be."""
+        """Build a batch with new ids, except that the first event reuses an expired id if possible."""
         names = [f"e{next(self.serial)}" for _ in waits]
         names[0] = next((i.decode() for i in self.latest if self.may_be_used(i)), names[0])
         rows = [event(name, self.now_ms + wait) for name, wait in zip(names, waits, strict=True)]
@@ -103,14 +103,12 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         return EventBatch(encode_batch(rows))
 
     def must_know(self, offset: int) -> bool:
-        """Whether the event is in the dedup window, or pending."""
         return offset >= self.floor or offset in self.pending
 
     def may_be_used(self, message_id: bytes) -> bool:
         return self.state.dedup.find([message_id]) in (None, [None])
 
     def chosen(self, mask: int) -> list[int]:
-        """Some of the pending offsets."""
         return [o for i, o in enumerate(self.pending) if mask >> i % 8 & 1]
 
     def due_now(self, limit: int) -> list[tuple[int, int]]:
@@ -128,7 +126,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         self.write(records.publish(self.batch(waits), self.now_ms, EPOCH))
 
     @rule(waits=st.lists(waits, min_size=1, max_size=3))
-    def publish_what_is_due_at_once(self, waits: list[int]) -> None:
+    def publish_and_fire(self, waits: list[int]) -> None:
         first = len(self.ids)
         published = records.publish(self.batch([0, *waits]), self.now_ms, EPOCH)
         self.write(published, self.fire([(self.now_ms, first)]))
@@ -138,7 +136,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         self.now_ms = min(self.now_ms + wait, END_MS)
         expired = self.state.timers.expire(self.now_ms, limit)
         due = self.due_now(limit)
-        # What was cancelled or moved may take a place among the first `limit`.
+        # Cancelled and rescheduled timers may count towards `limit`.
         assert rows_of(expired) == due[: expired.size]
         if expired.size:
             self.write(self.fire(rows_of(expired)))
@@ -209,15 +207,15 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
 
     @precondition(lambda self: self.fired)
     @rule(name=groups, position=st.integers(0, 40))
-    def fail_behind_the_ack(self, name: str, position: int) -> None:
-        """A delivery timed out while the ack of another attempt was on its way."""
+    def fail_after_ack(self, name: str, position: int) -> None:
+        """Simulate an ack timeout that races with the ack of another attempt."""
         self.settle(name, position, 1)
         self.fail(name, position, 2, 0)
 
     @precondition(lambda self: self.checkpoint is None)
     @rule()
     def begin_checkpoint(self) -> None:
-        """What has left the window by the time of the last record applied is forgotten for good."""
+        """Start a checkpoint, which expires ids as of the last applied record."""
         if self.window_ms is not None:
             self.floor = max(self.floor, self.floor_at(self.applied_ms - self.window_ms))
         self.checkpoint = self.state.begin_checkpoint()
@@ -233,7 +231,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
     @precondition(lambda self: self.checkpoint is None)
     @rule(waits=st.lists(waits, min_size=1, max_size=3))
     def checkpoint_while_a_group_is_written(self, waits: list[int]) -> None:
-        """Its records are in the log and nowhere else."""
+        """Take a checkpoint while a record is appended but not yet applied."""
         draft = records.publish(self.batch(waits), self.now_ms, EPOCH)
         [record] = self.log.append([draft])
         self.records.append((record.ts_ms, record.offset))
@@ -246,7 +244,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
 
     @precondition(lambda self: self.checkpoint is None)
     @rule()
-    def crash_behind_a_checkpoint(self) -> None:
+    def crash_after_checkpoint(self) -> None:
         self.begin_checkpoint()
         self.end_checkpoint()
         self.crash("as saved")
@@ -263,7 +261,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         self.state = self.opened()
 
     @invariant()
-    def it_knows_what_is_pending(self) -> None:
+    def pending_events_match(self) -> None:
         timers = self.state.timers
         shown = [row for due in timers.between(START_MS, 2 * END_MS) for row in rows_of(due)]
         assert shown == sorted((due_ms, offset) for offset, due_ms in self.pending.items())
@@ -273,8 +271,8 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         assert {o: timers.due_of(o) for o in wanted} == wanted
 
     @invariant()
-    def it_knows_every_id_in_the_window_or_pending(self) -> None:
-        """Of others, it may have forgotten that there is such an event, not which it is."""
+    def live_ids_are_indexed(self) -> None:
+        """Other ids may have expired, but must never map to a wrong offset."""
         ids = list(self.latest)
         found = self.state.dedup.find(ids) or [None] * len(ids)
         for message_id, offset in zip(ids, found, strict=True):
@@ -282,7 +280,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
             assert offset == latest or (offset is None and not self.must_know(latest))
 
     @invariant()
-    def it_knows_how_far_groups_are(self) -> None:
+    def groups_match(self) -> None:
         settled = {
             name: {p for p in range(self.fired) if group.cursor.is_settled(p)}
             for name, group in self.state.groups.items()
@@ -292,7 +290,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         assert retries == {name: group.retries for name, group in self.groups.items()}
 
     @invariant()
-    def it_has_applied_the_log(self) -> None:
+    def log_is_applied(self) -> None:
         assert self.state.applied_lsn == self.log.end_lsn
         assert self.state.epoch == (EPOCH if self.log.end_lsn else 0)
 

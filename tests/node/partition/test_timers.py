@@ -1,4 +1,4 @@
-"""The timers of a partition as rows: while a checkpoint is being written, and when few fit into the wheel."""
+"""A partition's timers during checkpoints, and when the wheel holds only some of them."""
 
 from __future__ import annotations
 
@@ -15,12 +15,10 @@ NOW_MS = 1_900_000_000_000
 
 
 def listed(timers: Timers) -> list[int]:
-    """Every pending offset, as often as it is listed."""
     return [o for due in timers.between(NOW_MS, NOW_MS + 10**6) for o in due.offsets.tolist()]
 
 
 def test_a_running_checkpoint_shows_every_timer_once() -> None:
-    """At every row that has reached the store, and when it has ended: each timer once."""
     store = MemoryKV()
     timers = Timers(store, NOW_MS, TimerMemory())
     first = 0
@@ -35,8 +33,7 @@ def test_a_running_checkpoint_shows_every_timer_once() -> None:
         assert sorted(listed(timers)) == list(range(first))
 
 
-def test_a_checkpoint_without_news_hides_nothing() -> None:
-    """Saved a second time at one place of the log, the rows of the first time still count."""
+def test_a_second_checkpoint_at_the_same_lsn_hides_no_timers() -> None:
     store = MemoryKV()
     timers = Timers(store, NOW_MS, TimerMemory())
     timers.publish(NOW_MS + np.arange(5, dtype=np.int64), 0)
@@ -47,8 +44,8 @@ def test_a_checkpoint_without_news_hides_nothing() -> None:
         timers.end_checkpoint()
 
 
-def some_at_hand() -> tuple[MemoryKV, Timers]:
-    """A thousand timers, one a second, of which a wheel may hold 64; saved."""
+def partly_loaded() -> tuple[MemoryKV, Timers]:
+    """Save 1,000 timers, one per second, with a wheel that holds at most 64."""
     store = MemoryKV()
     timers = Timers(store, NOW_MS, TimerMemory(64 * 16))
     timers.publish(NOW_MS + 1000 * np.arange(1, 1001, dtype=np.int64), 0)
@@ -59,7 +56,7 @@ def some_at_hand() -> tuple[MemoryKV, Timers]:
 
 
 def fired(timers: Timers) -> list[int]:
-    """Offsets as they fire, each when it is due."""
+    """Fire every timer on time, and return the offsets in order."""
     offsets: list[int] = []
     while (wakeup_ms := timers.next_wakeup_ms()) is not None:
         due = timers.expire(wakeup_ms, 10)
@@ -70,14 +67,12 @@ def fired(timers: Timers) -> list[int]:
 
 
 def test_the_wheel_holds_no_more_than_its_share() -> None:
-    """What does not fit is loaded when its time comes, and nothing is left out."""
-    _, timers = some_at_hand()
+    _, timers = partly_loaded()
     assert 0 < len(timers.wheel) <= 64
     assert fired(timers) == list(range(1000))
 
 
 def test_the_wheel_holds_no_more_than_its_share_after_the_clock_was_ahead() -> None:
-    """What is due before the clock is there again is no more at hand than all the rest."""
     timers = Timers(MemoryKV(), NOW_MS, TimerMemory(64 * 16))
     assert not timers.expire(NOW_MS + 86_400_000, 10).size
     for first in range(0, 1000, 10):
@@ -88,9 +83,8 @@ def test_the_wheel_holds_no_more_than_its_share_after_the_clock_was_ahead() -> N
     assert fired(timers) == list(range(1000))
 
 
-def test_a_restart_takes_up_what_is_due_next() -> None:
-    """However many are pending, only as many are read as the wheel has room for."""
-    store, _ = some_at_hand()
+def test_a_restart_loads_only_the_next_timers() -> None:
+    store, _ = partly_loaded()
     timers = Timers(store, NOW_MS, TimerMemory(64 * 16))
     timers.load()
     timers.fill()
@@ -98,11 +92,10 @@ def test_a_restart_takes_up_what_is_due_next() -> None:
     assert fired(timers) == list(range(1000))
 
 
-def test_what_was_cancelled_holds_up_nobody_after_a_downtime(
+def test_overdue_cancelled_timers_are_skipped_during_recovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It is passed over while the partition is opened, in a thread; for three million that took seconds."""
-    store, timers = some_at_hand()
+    store, timers = partly_loaded()
     timers.cancel(np.arange(990, dtype=np.int64))
     store.write(timers.begin_checkpoint(200))
     timers.end_checkpoint()
@@ -116,19 +109,18 @@ def test_what_was_cancelled_holds_up_nobody_after_a_downtime(
     assert reads.call_count <= 1
 
 
-def test_only_minutes_that_are_wholly_at_hand_are_counted() -> None:
-    """Of sixty timers a minute it has 32 at hand or a few more: the first twenty seconds, but no minute."""
-    _, timers = some_at_hand()
+def test_only_fully_loaded_intervals_are_counted() -> None:
+    """About 32 timers are loaded, which covers 20 seconds but not a minute."""
+    _, timers = partly_loaded()
     assert timers.count_due([NOW_MS, NOW_MS + 20_000, NOW_MS + 60_000]) == [19]
 
 
-def test_a_checkpoint_of_an_empty_wheel_keeps_what_is_beyond_it() -> None:
-    """All that was at hand has fired; the rows of the rest are still needed."""
-    store, timers = some_at_hand()
-    at_hand = len(timers.wheel)
-    timers.fire(timers.expire(NOW_MS + 1000 * at_hand, at_hand).offsets)
+def test_a_checkpoint_of_an_empty_wheel_keeps_unloaded_timers() -> None:
+    store, timers = partly_loaded()
+    loaded = len(timers.wheel)
+    timers.fire(timers.expire(NOW_MS + 1000 * loaded, loaded).offsets)
     assert not timers.wheel
     store.write(timers.begin_checkpoint(200))
     store.delete_range(*timers.stale_rows())
     timers.end_checkpoint()
-    assert fired(timers) == list(range(at_hand, 1000))
+    assert fired(timers) == list(range(loaded, 1000))

@@ -1,4 +1,4 @@
-"""Timers of which few are at hand, against a dictionary: loaded in time, once, in order, whatever is lost."""
+"""Timers with a small wheel match a dictionary model: each fires once, on time and in order."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ masks = st.integers(0, 255)
 
 
 class TimersAgainstADictionary(RuleBasedStateMachine):
-    """Checkpoints and loads begin, are under way, and end; what was not saved is applied again."""
+    """Interleaves timer changes with partial checkpoints, partial loads and crashes."""
 
     @initialize(nbytes=st.sampled_from([64, 160, 1 << 20]))
     def start(self, nbytes: int) -> None:
@@ -41,7 +41,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.count = 0
         #: When each pending event is due.
         self.pending: dict[int, int] = {}
-        #: What has been done since the last checkpoint began: as the log would say it.
+        #: The records applied since the last checkpoint began.
         self.log: list[tuple[str, Due]] = []
         self.unsaved_log: list[tuple[str, Due]] = []
         self.lsn = 0
@@ -49,11 +49,10 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.written: Rows = []
         self.loading: list[Portion] | None = None
 
-    def do(self, what: str, due: Due) -> None:
-        """Apply one record."""
-        self.log.append((what, due))
+    def do(self, kind: str, due: Due) -> None:
+        self.log.append((kind, due))
         self.lsn += 1
-        apply(self.timers, what, due)
+        apply(self.timers, kind, due)
         self.timers.place()
 
     def chosen(self, mask: int) -> list[int]:
@@ -92,7 +91,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     def let_time_pass(self, wait: int, limit: int, disk_is_full: bool) -> None:
         self.now_ms += wait
         expired = self.timers.expire(self.now_ms, limit)
-        # What was cancelled or moved may take a place among the first `limit`.
+        # Cancelled and rescheduled timers may count towards `limit`.
         assert rows_of(expired) == self.due_now()[: expired.size]
         if disk_is_full:
             self.timers.put_back(expired)
@@ -103,7 +102,6 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
 
     @rule(wait=waits)
     def fire_all_that_is_due(self, wait: int) -> None:
-        """As a committer does that is asked again as long as it should be."""
         self.now_ms += wait
         due = self.due_now()
         fired: list[tuple[int, int]] = []
@@ -161,14 +159,14 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
 
     @precondition(lambda self: self.loading)
     @rule()
-    def go_on_loading(self) -> None:
+    def continue_loading(self) -> None:
         assert self.loading is not None
         self.timers.load_portion(self.loading.pop(0))
 
     @precondition(lambda self: self.saving is None and self.loading is None)
     @rule(wait=waits)
     def load_too_late(self, wait: int) -> None:
-        """What the thread reads is due before it has read it, or room is needed for something else."""
+        """Let timers come due or be evicted while the loader is reading them."""
         self.publish([1, 2, 2, 3, 3, 3, 4, wait])
         self.begin_to_load()
         self.let_time_pass(wait, limit=6, disk_is_full=True)
@@ -178,7 +176,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
 
     @rule(written=st.booleans())
     def crash(self, written: bool) -> None:
-        """In the store is the last checkpoint, perhaps the one under way; the rest is in the log."""
+        """Recover from the last checkpoint, or from the running one if `written`."""
         again = [*self.unsaved_log, *self.log]
         if self.saving is not None and written:
             self.store.write(self.rows)
@@ -186,19 +184,19 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.saving = self.loading = None
         self.timers = Timers(self.store, self.now_ms, self.memory)
         self.timers.load()
-        for what, due in again:
-            apply(self.timers, what, due)
+        for kind, due in again:
+            apply(self.timers, kind, due)
         self.timers.place()
         self.timers.fill()
         self.log, self.unsaved_log = again, []
 
     @invariant()
-    def it_shows_what_is_pending(self) -> None:
+    def pending_events_match(self) -> None:
         shown = [row for due in self.timers.between(0, START_MS * 2) for row in rows_of(due)]
         assert shown == sorted((due_ms, offset) for offset, due_ms in self.pending.items())
 
     @invariant()
-    def it_wakes_in_time(self) -> None:
+    def wakeup_is_never_late(self) -> None:
         wakeup_ms = self.timers.next_wakeup_ms()
         first_ms = min(self.pending.values(), default=None)
         assert first_ms is None or (wakeup_ms is not None and wakeup_ms <= first_ms)
@@ -208,12 +206,12 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         return [row for row in rows if row[0] <= self.now_ms]
 
 
-def apply(timers: Timers, what: str, due: Due) -> None:
-    if what == "publish":
+def apply(timers: Timers, kind: str, due: Due) -> None:
+    if kind == "publish":
         timers.publish(due.due_ms, int(due.offsets[0]))
-    elif what == "move":
+    elif kind == "move":
         timers.move(due)
-    elif what == "cancel":
+    elif kind == "cancel":
         timers.cancel(due.offsets)
     else:
         timers.fire(due.offsets)

@@ -1,4 +1,4 @@
-"""How far ahead a topic takes events, and how many may wait in a partition."""
+"""The topic limits `max_delay_ms` and `max_pending`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HOUR_MS = 3_600_000
 
 
 async def publish(client: RawClient, ms: int, *message_ids: str) -> m.Published:
-    """Events that are due `ms` after the start of the test."""
+    """Publish events due `ms` after the start of the test."""
     return await client.publish(*(event(i, START_MS + ms) for i in message_ids))
 
 
@@ -23,11 +23,10 @@ async def cancel(client: RawClient, message_id: str) -> str:
     return str(reply.outcome)
 
 
-async def test_an_event_due_too_far_ahead_is_refused_by_name(clock: MockClock) -> None:
-    """The message says which setting, which topic and how far; nothing of the batch is stored."""
+async def test_an_event_beyond_max_delay_fails_its_whole_batch(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"max_delay_ms": HOUR_MS}) as (node, client):
-        says = rf"90m ahead; topic 't' takes .* 1h ahead \(max_delay_ms={HOUR_MS}\)"
-        with pytest.raises(InvalidArgument, match=says):
+        pattern = rf"90m ahead; topic 't' takes .* 1h ahead \(max_delay_ms={HOUR_MS}\)"
+        with pytest.raises(InvalidArgument, match=pattern):
             await client.publish(event("a"), event("b", START_MS + HOUR_MS * 3 // 2))
         assert (await client.get("a")).state == ""
         await publish(client, HOUR_MS, "a")
@@ -38,7 +37,6 @@ async def test_an_event_due_too_far_ahead_is_refused_by_name(clock: MockClock) -
 
 
 async def test_an_event_is_not_moved_too_far_ahead(clock: MockClock) -> None:
-    """It stays where it was."""
     async with topic_broker(clock, topic={"max_delay_ms": HOUR_MS}) as (_, client):
         await publish(client, 1000, "a")
         with pytest.raises(InvalidArgument, match="max_delay_ms"):
@@ -47,8 +45,7 @@ async def test_an_event_is_not_moved_too_far_ahead(clock: MockClock) -> None:
         assert (await client.next_event()).schedule_ts == START_MS + 1000
 
 
-async def test_a_partition_takes_so_many_pending_events(clock: MockClock) -> None:
-    """What is due now is not pending; there is room again when some have fired or are cancelled."""
+async def test_max_pending_limits_only_events_that_are_not_due_yet(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"max_pending": 3}) as (node, client):
         await publish(client, 1000, "a", "b")
         with pytest.raises(
@@ -66,16 +63,14 @@ async def test_a_partition_takes_so_many_pending_events(clock: MockClock) -> Non
             await publish(client, HOUR_MS, "g")
 
 
-async def test_a_batch_that_never_fits_is_not_to_be_tried_again(clock: MockClock) -> None:
-    """It is too large by itself, however much fires meanwhile."""
+async def test_a_batch_above_max_pending_is_an_invalid_argument(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"max_pending": 3}) as (_, client):
         with pytest.raises(InvalidArgument, match="publish fewer at a time"):
             await publish(client, HOUR_MS, "a", "b", "c", "d")
         await client.publish(*(event(f"now-{n}") for n in range(9)))
 
 
-async def test_a_duplicate_is_answered_although_there_is_no_room(clock: MockClock) -> None:
-    """It adds nothing, alone or beside an event that is new."""
+async def test_a_duplicate_is_accepted_at_the_limit(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"max_pending": 2}) as (_, client):
         await publish(client, HOUR_MS, "a")
         assert (await publish(client, HOUR_MS, "a", "b")).duplicates == b"\x01\x00"
@@ -84,8 +79,7 @@ async def test_a_duplicate_is_answered_although_there_is_no_room(clock: MockCloc
             await publish(client, HOUR_MS, "a", "c")
 
 
-async def test_events_of_one_write_group_count_for_those_behind_them(clock: MockClock) -> None:
-    """Published and cancelled while the disk works: decided together, in their order."""
+async def test_max_pending_counts_earlier_changes_in_the_same_write_group(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"max_pending": 3}) as (node, client):
         with node.threads.held("_write"):
             await client.publish_later(event("busy"))
@@ -112,7 +106,6 @@ async def test_events_of_one_write_group_count_for_those_behind_them(clock: Mock
 
 
 async def test_the_limits_hold_after_a_restart(clock: MockClock) -> None:
-    """Pending events are counted from the log."""
     async with topic_broker(clock, topic={"max_pending": 1}) as (node, client):
         await publish(client, HOUR_MS, "a")
         await node.crash()
@@ -122,8 +115,7 @@ async def test_the_limits_hold_after_a_restart(clock: MockClock) -> None:
             await publish(client, HOUR_MS, "b")
 
 
-async def test_a_topic_may_say_otherwise_than_its_node(clock: MockClock) -> None:
-    """The node's settings are for topics without their own; 0 is no limit."""
+async def test_topic_limits_override_node_limits(clock: MockClock) -> None:
     async with topic_broker(clock, max_delay_ms=1000, max_pending=1) as (_, client):
         await client.create_topic("free", 1, max_delay_ms=0, max_pending=0)
         rows = [event(f"e{n}", START_MS + HOUR_MS) for n in range(9)]
@@ -135,8 +127,8 @@ async def test_a_topic_may_say_otherwise_than_its_node(clock: MockClock) -> None
             await publish(client, 1000, "b")
 
 
-async def test_a_schedule_needs_a_topic_that_takes_events_as_far_ahead(clock: MockClock) -> None:
-    """They are made up to five seconds ahead, plus the jitter."""
+async def test_a_schedule_must_fit_within_max_delay(clock: MockClock) -> None:
+    """Occurrences are published up to five seconds ahead, plus the jitter."""
     async with topic_broker(clock, topic={"max_delay_ms": 6000}) as (node, _), node.library() as db:
         with pytest.raises(InvalidArgument, match=r"up to 6001 ms ahead .* \(max_delay_ms=6000\)"):
             await db.schedules.put("s", "t", b"x", every=60, jitter=1.001)

@@ -1,4 +1,4 @@
-"""What is on its way to the disk has not happened yet, and what has to wait for it is not lost."""
+"""Uncommitted writes are invisible, and work that waits for them is not lost."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrences, owne
 
 
 @pytest.mark.parametrize("by", ["offset", "published", "fired"])
-async def test_a_replay_does_not_show_what_is_not_committed(clock: MockClock, by: str) -> None:
-    """It is written, and whoever published it does not know yet (I11)."""
+async def test_a_replay_hides_events_that_are_not_committed(clock: MockClock, by: str) -> None:
+    """Check guarantee I11."""
     async with topic_broker(clock) as (node, client), node.library() as db:
         await client.publish(event("committed"))
         node.threads.delay_s = lambda: 1.0
@@ -29,8 +29,8 @@ async def test_a_replay_does_not_show_what_is_not_committed(clock: MockClock, by
         assert shown == ["committed", "written"]
 
 
-async def test_what_expired_and_what_was_published_late_fire_in_one_order(clock: MockClock) -> None:
-    """In a write group that has both: by due time, whichever was known first (I6)."""
+async def test_due_timers_and_overdue_publishes_fire_in_one_order(clock: MockClock) -> None:
+    """Check guarantee I6."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("due", START_MS + 1000), event("later", START_MS + 1500))
         with node.threads.held("_write"):
@@ -43,10 +43,10 @@ async def test_what_expired_and_what_was_published_late_fire_in_one_order(clock:
         assert [d.message_id for d in await client.events(3)] == ["due", "late", "later"]
 
 
-async def test_an_ack_on_its_way_when_its_group_is_reset_settles_nothing_for_good(
+async def test_an_ack_queued_behind_a_group_reset_settles_nothing(
     clock: MockClock,
 ) -> None:
-    """Not in the life after the reset either, which a restart reads from the log (I8)."""
+    """Check guarantee I8."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("b"))
         await client.subscribe(credit=2)
@@ -66,8 +66,8 @@ async def test_an_ack_on_its_way_when_its_group_is_reset_settles_nothing_for_goo
         assert [d.message_id for d in await client.events(2)] == ["a", "b"]
 
 
-async def test_an_ack_of_what_was_sent_before_a_restart_counts(clock: MockClock) -> None:
-    """Whoever was sent it has done the work; positions outlive the node (I8)."""
+async def test_an_ack_of_a_delivery_from_before_a_restart_counts(clock: MockClock) -> None:
+    """Check guarantee I8."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("b"), event("c"))
         await client.subscribe(credit=3)
@@ -81,8 +81,10 @@ async def test_an_ack_of_what_was_sent_before_a_restart_counts(clock: MockClock)
         assert [d.message_id for d in await client.drain(1000)] == ["c"]
 
 
-async def test_an_occurrence_is_not_done_before_its_event_is_stored(clock: MockClock) -> None:
-    """The power is cut while it waits for the disk; the next life makes it (I4)."""
+async def test_an_occurrence_lost_in_a_power_cut_is_published_after_the_restart(
+    clock: MockClock,
+) -> None:
+    """Check guarantee I4."""
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS, end_ms=START_MS + 2 * MINUTE_MS)
         with one.node.threads.held("_write"):
@@ -92,10 +94,10 @@ async def test_an_occurrence_is_not_done_before_its_event_is_stored(clock: MockC
         assert occurrences(await one.receive_for(3 * MINUTE_MS)) == [START_MS + MINUTE_MS]
 
 
-async def test_an_event_that_is_acked_before_it_is_a_dead_letter_becomes_none(
+async def test_a_late_ack_cancels_a_waiting_dead_letter(
     clock: MockClock,
 ) -> None:
-    """Its letter waited for space meanwhile; a redrive of it would do the work twice (I8)."""
+    """Check guarantee I8."""
     async with topic_broker(clock, topic={"max_attempts": 1}) as (node, client):
         await client.publish(event("a", payload=bytes(1_200_000)))
         await client.subscribe()
@@ -110,7 +112,7 @@ async def test_an_event_that_is_acked_before_it_is_a_dead_letter_becomes_none(
 
 
 async def test_a_dead_letter_waits_for_space(clock: MockClock) -> None:
-    """It is neither dropped nor sent to its group again (I4)."""
+    """Check guarantee I4."""
     async with topic_broker(clock, topic={"max_attempts": 1}) as (node, client):
         await client.publish(event("a", payload=bytes(1_200_000)))
         await client.subscribe()

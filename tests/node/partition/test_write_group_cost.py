@@ -1,4 +1,4 @@
-"""What a write group costs to decide: it is one step of the event loop, and everybody waits for it."""
+"""The CPU cost of deciding a write group, which blocks the event loop."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import RawClient, event
 
 FAR_MS = START_MS + 10**9
-#: Events that are cancelled, or published again, and publishes that wait for the same write.
+#: The number of events cancelled or republished, and of other publishes in the write group.
 MANY, OTHERS = 1000, 200
 
 
 @pytest.fixture
 def costs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Instructions that each write group took."""
+    """Record the instructions spent deciding each write group."""
     found: list[int] = []
     decide = Committer._decide
 
@@ -39,7 +39,7 @@ def costs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 async def cost_of_one_group(
     node: Broker, client: RawClient, costs: list[int], *messages: m.Message
 ) -> int:
-    """All of these wait for the same write."""
+    """Send `messages` as one write group, and return its instruction count."""
     with node.threads.held("_write"):
         await client.publish_later(event(f"first, before {len(costs)}", FAR_MS))
         await node.wait(1)
@@ -52,10 +52,9 @@ async def cost_of_one_group(
 
 
 @pytest.mark.parametrize("what", ["cancelled", "repeated"])
-async def test_many_events_cost_no_more_beside_many_publishes(
+async def test_the_costs_of_a_bulk_request_and_many_publishes_add_rather_than_multiply(
     clock: MockClock, costs: list[int], what: str
 ) -> None:
-    """Not a look at each of those for each of these: with thousands of both that took seconds."""
     async with topic_broker(clock) as (node, client):
 
         def publish(*rows: Row) -> m.Message:
@@ -70,7 +69,7 @@ async def test_many_events_cost_no_more_beside_many_publishes(
         for due_ms in (FAR_MS, FAR_MS + 1):
             await client.publish(*(event(f"{due_ms} {n}", due_ms) for n in range(MANY)))
         others = [publish(event(f"other {n}", 2 * FAR_MS)) for n in range(2 * OTHERS)]
-        alone = await cost_of_one_group(node, client, costs, change(FAR_MS))
-        alone += await cost_of_one_group(node, client, costs, *others[:OTHERS])
+        separate = await cost_of_one_group(node, client, costs, change(FAR_MS))
+        separate += await cost_of_one_group(node, client, costs, *others[:OTHERS])
         both = (*others[OTHERS:], change(FAR_MS + 1))
-        assert await cost_of_one_group(node, client, costs, *both) < 1.5 * alone
+        assert await cost_of_one_group(node, client, costs, *both) < 1.5 * separate
