@@ -17,8 +17,8 @@ current = st.dictionaries(st.integers(0, 30), st.sampled_from("abcdefg"))
 
 @given(partitions, names.filter(bool), current)
 def test_every_partition_has_a_member_and_shares_differ_by_at_most_one(
-    partitions: list[int], members: list[str], current: dict[int, str]
-) -> None:
+    partitions, members, current
+):
     result = assign(partitions, members, current)
     assert result.keys() == set(partitions)
     shares = Counter(result.values())
@@ -33,9 +33,7 @@ def test_every_partition_has_a_member_and_shares_differ_by_at_most_one(
     st.dictionaries(st.integers(0, 6), st.sampled_from("abcx")),
 )
 @settings(max_examples=60, deadline=None)
-def test_no_even_assignment_moves_fewer_partitions(
-    partitions: list[int], members: list[str], current: dict[int, str]
-) -> None:
+def test_no_even_assignment_moves_fewer_partitions(partitions, members, current):
     def moved(owners: tuple[str, ...]) -> int:
         return sum(current.get(p) != owner for p, owner in zip(partitions, owners, strict=True))
 
@@ -50,19 +48,17 @@ def test_no_even_assignment_moves_fewer_partitions(
 
 
 @given(partitions, names, current)
-def test_the_order_of_the_arguments_does_not_matter(
-    partitions: list[int], members: list[str], current: dict[int, str]
-) -> None:
+def test_the_order_of_the_arguments_does_not_matter(partitions, members, current):
     result = assign(partitions, members, current)
     backwards = dict(reversed(current.items()))
     assert assign(partitions[::-1], members[::-1], backwards) == result
 
 
 @given(partitions, names)
-def test_a_second_assignment_changes_nothing(partitions: list[int], members: list[str]) -> None:
+def test_a_second_assignment_changes_nothing(partitions, members):
     result = assign(partitions, members, {})
     assert assign(partitions, members, result) == result
 
 
-def test_without_members_nothing_is_assigned() -> None:
+def test_without_members_nothing_is_assigned():
     assert assign([1, 2], [], {1: "a"}) == {}

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.sched import CatchUp, Recurrence, wanted
+from chronosdb.sched import Recurrence, wanted
 from chronosdb.sched.catch_up import GRACE_MS, latest
 
 LEAD_MS = 5_000
@@ -33,9 +33,7 @@ rules = st.sampled_from(
     limit=st.integers(1, 500),
 )
 @settings(max_examples=200, deadline=None)
-def test_selected_occurrences_match_the_policy(
-    rule: Recurrence, catch_up: CatchUp, done_ms: int, now_ms: int, limit: int
-) -> None:
+def test_selected_occurrences_match_the_policy(rule, catch_up, done_ms, now_ms, limit):
     until_ms = now_ms + LEAD_MS
     after = list(takewhile(lambda o: o <= until_ms, rule.after(done_ms)))
     past = [o for o in after if o <= now_ms]
@@ -64,15 +62,13 @@ def test_selected_occurrences_match_the_policy(
         ("* * 3 * * *", 10 * YEAR_MS - 1, 10 * YEAR_MS - 20 * 3_600_000 - 1_000),
     ],
 )
-def test_the_newest_is_found_at_any_distance(expression: str, now: int, newest: int) -> None:
+def test_the_newest_is_found_at_any_distance(expression, now, newest):
     rule = Recurrence(start_ms=0, cron=expression)
     assert latest(rule, 0, now) == newest
     assert latest(rule, newest, now) is None
 
 
-def test_finding_the_newest_occurrence_does_not_scan_a_dense_rule(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_finding_the_newest_occurrence_does_not_scan_a_dense_rule(monkeypatch):
     looked = [0]
     after = Recurrence.after
 

@@ -57,7 +57,7 @@ TestCursor = CursorAgainstSet.TestCase
 TestCursor.settings = settings(max_examples=80, stateful_step_count=30, deadline=None)
 
 
-def test_the_worked_example_of_the_format() -> None:
+def test_the_worked_example_of_the_format():
     cursor = Cursor(10)
     cursor.settle(12, 14)
     assert cursor.to_bytes() == bytes.fromhex("010a0202")
@@ -65,7 +65,7 @@ def test_the_worked_example_of_the_format() -> None:
 
 @given(st.binary(max_size=20) | st.binary(max_size=20).map(lambda tail: b"\x01" + tail))
 @settings(max_examples=300)
-def test_arbitrary_bytes_round_trip_or_are_rejected(data: bytes) -> None:
+def test_arbitrary_bytes_round_trip_or_are_rejected(data):
     try:
         cursor = Cursor.from_bytes(data)
     except CorruptStateError:
@@ -88,23 +88,23 @@ def test_arbitrary_bytes_round_trip_or_are_rejected(data: bytes) -> None:
         "01 ff ff ff ff ff ff ff ff 7f 01 01",  # a run above the last position
     ],
 )
-def test_invalid_encodings_are_rejected(data: str) -> None:
+def test_invalid_encodings_are_rejected(data):
     with pytest.raises(CorruptStateError):
         Cursor.from_bytes(bytes.fromhex(data))
 
 
-def test_the_last_position_is_kept_exactly() -> None:
+def test_the_last_position_is_kept_exactly():
     cursor = Cursor(POSITION_MAX - 2)
     cursor.settle(POSITION_MAX - 1, POSITION_MAX)
     assert Cursor.from_bytes(cursor.to_bytes()) == cursor
 
 
-def test_settling_the_past_again_changes_nothing() -> None:
+def test_settling_the_past_again_changes_nothing():
     cursor = Cursor(10)
     assert cursor.settle(0, 10) == []
     assert cursor == Cursor(10)
 
 
-def test_a_cursor_is_unhashable() -> None:
+def test_a_cursor_is_unhashable():
     with pytest.raises(TypeError):
         hash(Cursor())

@@ -193,7 +193,7 @@ TestGroupQueue = GroupQueueAgainstDict.TestCase
 TestGroupQueue.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 
 
-def test_a_batch_is_one_grant_and_one_ack() -> None:
+def test_a_batch_is_one_grant_and_one_ack():
     group = queue()
     assert group.take(1, 500, 10_000, 0) == [Grant(0, 500, 1)]
     assert group.ack(0, 500) == [(0, 500)]
@@ -202,7 +202,7 @@ def test_a_batch_is_one_grant_and_one_ack() -> None:
     assert group.cursor.low == 500
 
 
-def test_an_acked_event_is_not_settled_before_the_commit() -> None:
+def test_an_acked_event_is_not_settled_before_the_commit():
     group = queue()
     group.take(1, 10, 10, 0)
     group.ack(0, 10)
@@ -212,7 +212,7 @@ def test_an_acked_event_is_not_settled_before_the_commit() -> None:
     assert group.lag(10) == 0
 
 
-def test_a_late_ack_counts_after_the_lease_went_to_another_member() -> None:
+def test_a_late_ack_counts_after_the_lease_went_to_another_member():
     group = queue()
     group.take(1, 1, 1, 0)
     group.expire(10, 0.0)
@@ -222,7 +222,7 @@ def test_a_late_ack_counts_after_the_lease_went_to_another_member() -> None:
     assert group.expire(1_000, 0.0) == []
 
 
-def test_an_ack_in_pieces_covers_leases_retries_and_settled_positions() -> None:
+def test_an_ack_in_pieces_covers_leases_retries_and_settled_positions():
     group = queue()
     group.take(1, 6, 10, 0)
     group.fail(2, 4, 1, 1, now_ms=0, unit=0.0)
@@ -232,21 +232,21 @@ def test_an_ack_in_pieces_covers_leases_retries_and_settled_positions() -> None:
     assert dict(group.retries) == {}
 
 
-def test_an_ack_of_undelivered_positions_is_ignored() -> None:
+def test_an_ack_of_undelivered_positions_is_ignored():
     group = queue()
     group.take(1, 5, 10, 0)
     assert group.ack(3, 10) == [(3, 5)]
     assert group.take(1, 5, 10, 0) == [Grant(5, 10, 1)]
 
 
-def test_an_ack_below_end_counts_for_deliveries_from_before_a_restart() -> None:
+def test_an_ack_below_end_counts_for_deliveries_from_before_a_restart():
     group = queue()
     assert group.ack(3, 5) == []
     assert group.ack(3, 99, end=5) == [(3, 5)]
     assert group.take(1, 9, 7, 0) == [Grant(0, 3, 1), Grant(5, 7, 1)]
 
 
-def test_settled_runs_above_the_low_mark_are_skipped_after_a_restart() -> None:
+def test_settled_runs_above_the_low_mark_are_skipped_after_a_restart():
     cursor = Cursor()
     cursor.settle(2, 4)
     cursor.settle(5, 6)
@@ -254,7 +254,7 @@ def test_settled_runs_above_the_low_mark_are_skipped_after_a_restart() -> None:
     assert group.take(1, 4, 9, 0) == [Grant(0, 2, 1), Grant(4, 5, 1), Grant(6, 7, 1)]
 
 
-def test_a_commit_without_an_ack_ends_leases_retries_and_parking() -> None:
+def test_a_commit_without_an_ack_ends_leases_retries_and_parking():
     group = queue(RetryPolicy(max_attempts=2))
     group.take(1, 9, 9, 0)
     group.fail(0, 3, 1, 1, now_ms=0, unit=0.0, delay_ms=0)
@@ -266,13 +266,13 @@ def test_a_commit_without_an_ack_ends_leases_retries_and_parking() -> None:
     assert group.cursor.low == 9
 
 
-def test_a_position_committed_before_delivery_is_never_leased() -> None:
+def test_a_position_committed_before_delivery_is_never_leased():
     group = queue()
     group.commit(2, 4)
     assert group.take(1, 9, 6, 0) == [Grant(0, 2, 1), Grant(4, 6, 1)]
 
 
-def test_a_nack_with_a_delay_waits_that_long() -> None:
+def test_a_nack_with_a_delay_waits_that_long():
     group = queue()
     group.take(1, 1, 1, 0)
     failures = group.fail(0, 1, 1, 1, now_ms=5, unit=0.0, delay_ms=100)
@@ -281,7 +281,7 @@ def test_a_nack_with_a_delay_waits_that_long() -> None:
     assert group.take(1, 1, 1, 105) == [Grant(0, 1, 2)]
 
 
-def test_only_the_holder_of_that_attempt_can_nack() -> None:
+def test_only_the_holder_of_that_attempt_can_nack():
     group = queue()
     group.take(1, 1, 1, 0)
     assert group.fail(0, 1, 2, 1, now_ms=0, unit=0.0) == []
@@ -290,7 +290,7 @@ def test_only_the_holder_of_that_attempt_can_nack() -> None:
     assert group.in_flight(1) == 1
 
 
-def test_the_last_attempt_parks_and_a_late_ack_still_saves_it() -> None:
+def test_the_last_attempt_parks_and_a_late_ack_still_saves_it():
     group = queue(RetryPolicy(max_attempts=1))
     group.take(1, 2, 2, 0)
     failures = group.fail(0, 2, 1, 1, now_ms=0, unit=0.0)
@@ -301,7 +301,7 @@ def test_the_last_attempt_parks_and_a_late_ack_still_saves_it() -> None:
     assert group.take(1, 2, 2, 10**9) == []
 
 
-def test_a_disconnect_counts_as_a_delivery_but_not_as_a_failure() -> None:
+def test_a_disconnect_counts_as_a_delivery_but_not_as_a_failure():
     group = queue(RetryPolicy(max_attempts=2, jitter=0.0))
     for attempt in (1, 2, 3):
         assert group.take(1, 1, 1, 0) == [Grant(0, 1, attempt)]
@@ -314,7 +314,7 @@ def test_a_disconnect_counts_as_a_delivery_but_not_as_a_failure() -> None:
     assert group.fail(0, 1, 1, 6, now_ms=0, unit=0.0) == [Failure(0, 6, None)]
 
 
-def test_untake_preserves_the_failure_count() -> None:
+def test_untake_preserves_the_failure_count():
     group = queue()
     group.take(1, 2, 2, 0)
     group.fail(0, 2, 1, 1, now_ms=0, unit=0.0, delay_ms=0)
@@ -323,14 +323,14 @@ def test_untake_preserves_the_failure_count() -> None:
     assert group.fail(0, 2, 1, 2, now_ms=0, unit=0.0) == [Failure(0, 2, None), Failure(1, 2, None)]
 
 
-def test_attempt_numbers_saturate() -> None:
+def test_attempt_numbers_saturate():
     group = GroupQueue(POLICY, Cursor(), {0: Retry(ATTEMPTS_MAX - 1, 0)})
     for attempt in (ATTEMPTS_MAX - 1, ATTEMPTS_MAX, ATTEMPTS_MAX):
         assert group.take(1, 1, 1, 0) == [Grant(0, 1, attempt)]
         group.release(1, 0)
 
 
-def test_a_new_policy_holds_for_the_next_decision() -> None:
+def test_a_new_policy_holds_for_the_next_decision():
     group = queue(RetryPolicy(max_attempts=9))
     group.take(1, 1, 1, 0)
     group.policy = RetryPolicy(max_attempts=1, ack_timeout_ms=7)
@@ -339,25 +339,25 @@ def test_a_new_policy_holds_for_the_next_decision() -> None:
     assert group.next_event_ms() == 7
 
 
-def test_a_retry_above_the_committed_end_is_not_sent() -> None:
+def test_a_retry_above_the_committed_end_is_not_sent():
     group = GroupQueue(POLICY, Cursor(), {5: Retry(2, 0)})
     assert group.take(1, 9, 3, 0) == [Grant(0, 3, 1)]
     assert group.take(1, 9, 6, 0) == [Grant(5, 6, 2), Grant(3, 5, 1)]
 
 
-def test_a_saved_retry_of_a_settled_position_is_ignored() -> None:
+def test_a_saved_retry_of_a_settled_position_is_ignored():
     group = GroupQueue(POLICY, Cursor(3), {1: Retry(2, 0)})
     assert group.take(1, 9, 4, 0) == [Grant(3, 4, 1)]
 
 
-def test_retries_of_unequal_attempts_are_separate_grants() -> None:
+def test_retries_of_unequal_attempts_are_separate_grants():
     retries = {0: Retry(2, 0), 1: Retry(2, 0), 2: Retry(3, 0), 4: Retry(3, 0)}
     group = GroupQueue(POLICY, Cursor(), retries)
     assert group.take(1, 4, 5, 0) == [Grant(0, 2, 2), Grant(2, 3, 3), Grant(4, 5, 3)]
 
 
 @pytest.mark.slow
-def test_a_backlog_settled_in_the_wrong_order_ends_as_one_low_mark() -> None:
+def test_a_backlog_settled_in_the_wrong_order_ends_as_one_low_mark():
     group = queue()
     group.take(1, 20_000, 20_000, 0)
     for position in [*range(1, 20_000, 2), *range(0, 20_000, 2)]:

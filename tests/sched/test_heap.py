@@ -46,7 +46,7 @@ TestLazyHeap = LazyHeapAgainstSet.TestCase
 TestLazyHeap.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
-def test_discarded_items_do_not_accumulate() -> None:
+def test_discarded_items_do_not_accumulate():
     heap: LazyHeap[int] = LazyHeap()
     heap.add(0)
     for item in range(1, 10_000):
@@ -56,6 +56,6 @@ def test_discarded_items_do_not_accumulate() -> None:
     assert heap.min() == 0
 
 
-def test_popping_an_empty_heap_fails_an_assertion() -> None:
+def test_popping_an_empty_heap_fails_an_assertion():
     with pytest.raises(AssertionError):
         LazyHeap[int]().pop()

@@ -90,7 +90,7 @@ TestLeaseTable = LeaseTableAgainstDict.TestCase
 TestLeaseTable.settings = settings(max_examples=80, stateful_step_count=30, deadline=None)
 
 
-def test_an_extension_never_shortens_a_lease() -> None:
+def test_an_extension_never_shortens_a_lease():
     table = LeaseTable()
     table.grant(0, 2, Lease(1, 1, 10))
     assert table.extend(0, 2, 1, 1, 5) == 2
@@ -98,7 +98,7 @@ def test_an_extension_never_shortens_a_lease() -> None:
     assert [table.holder(0), table.holder(1)] == [Lease(1, 1, 15), Lease(1, 1, 10)]
 
 
-def test_a_renewed_batch_leaves_no_trace_of_its_old_deadlines() -> None:
+def test_a_renewed_batch_leaves_no_trace_of_its_old_deadlines():
     table = LeaseTable()
     table.grant(0, 500, Lease(1, 1, 0))
     table.grant(500, 501, Lease(1, 1, 0))

@@ -79,7 +79,7 @@ TestPendingSet.settings = settings(max_examples=50, stateful_step_count=25, dead
 
 @given(st.data())
 @settings(max_examples=100)
-def test_a_changed_byte_or_truncation_is_an_error(data: st.DataObject) -> None:
+def test_a_changed_byte_or_truncation_is_an_error(data):
     pending = PendingSet()
     pending.add_many(array_of(data.draw(offsets)))
     whole = pending.to_bytes()
@@ -91,13 +91,13 @@ def test_a_changed_byte_or_truncation_is_an_error(data: st.DataObject) -> None:
             PendingSet.from_bytes(damaged)
 
 
-def test_an_invalid_bitmap_with_a_valid_checksum_is_an_error() -> None:
+def test_an_invalid_bitmap_with_a_valid_checksum_is_an_error():
     body = b"not a bitmap at all"
     with pytest.raises(CorruptStateError, match="not a bitmap"):
         PendingSet.from_bytes(b"\x01" + zlib.crc32(body).to_bytes(4, "little") + body)
 
 
-def test_asking_for_a_negative_offset_finds_nothing() -> None:
+def test_asking_for_a_negative_offset_finds_nothing():
     pending = PendingSet()
     pending.add_range(0, 10)
     mask = pending.filter(array_of([-1, 5]))
@@ -105,20 +105,20 @@ def test_asking_for_a_negative_offset_finds_nothing() -> None:
     assert mask.tolist() == [False, True]
 
 
-def test_filter_accepts_repeated_offsets() -> None:
+def test_filter_accepts_repeated_offsets():
     pending = PendingSet()
     pending.add_range(0, 10)
     assert pending.filter(array_of([5, 5, 3])) is None
 
 
-def test_a_million_contiguous_offsets_cost_next_to_nothing() -> None:
+def test_a_million_contiguous_offsets_cost_next_to_nothing():
     pending = PendingSet()
     pending.add_range(0, 1_000_000)
     assert pending.nbytes < 10_000
     assert len(pending.to_bytes()) < 10_000
 
 
-def test_only_int64_is_accepted() -> None:
+def test_only_int64_is_accepted():
     with pytest.raises(AssertionError):
         PendingSet().add_many(np.array([1.5]))
 
@@ -138,7 +138,7 @@ class OneByOne:
         return len(self._offsets)
 
 
-def test_small_updates_avoid_bulk_bitmap_operations(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_updates_avoid_bulk_bitmap_operations(monkeypatch):
     pending = PendingSet()
     monkeypatch.setattr(pending, "_bitmap", OneByOne())
     pending.add_many(array_of([3, 1 << 40]))

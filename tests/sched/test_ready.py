@@ -42,7 +42,7 @@ TestReadyQueue = ReadyQueueAgainstSortedList.TestCase
 TestReadyQueue.settings = settings(max_examples=80, stateful_step_count=30, deadline=None)
 
 
-def test_popped_timers_do_not_keep_their_run_in_memory() -> None:
+def test_popped_timers_do_not_keep_their_run_in_memory():
     queue = ReadyQueue()
     queue.push(np.zeros(10_000, dtype=np.int64), np.arange(10_000))
     due_ms, keys = queue.pop(0, 10)

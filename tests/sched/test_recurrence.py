@@ -114,7 +114,7 @@ def test_occurrences_match_the_wall_clock_model(  # noqa: PLR0917 - drawn by nam
         ),
     ],
 )
-def test_half_past_two_in_a_dst_gap(policy: dict[str, Any], expected: list[str]) -> None:
+def test_half_past_two_in_a_dst_gap(policy, expected):
     """Clocks in Paris jump from 02:00 to 03:00."""
     rule = cron("30 2 * * *", tz="Europe/Paris", **policy)
     found = between(rule, ms("2030-03-30"), ms("2030-04-01T12:00"))
@@ -129,20 +129,20 @@ def test_half_past_two_in_a_dst_gap(policy: dict[str, Any], expected: list[str])
         ("both", ["2030-10-27T02:30+02:00", "2030-10-27T02:30+01:00"]),
     ],
 )
-def test_half_past_two_in_a_dst_fold(fold: Fold, expected: list[str]) -> None:
+def test_half_past_two_in_a_dst_fold(fold, expected):
     """Clocks in Paris go back from 03:00 to 02:00."""
     rule = cron("30 2 * * *", tz="Europe/Paris", fold=fold)
     found = between(rule, ms("2030-10-27"), ms("2030-10-27T12:00"))
     assert [iso(o, "Europe/Paris") for o in found] == expected
 
 
-def test_a_shifted_time_that_meets_another_is_one_occurrence() -> None:
+def test_a_shifted_time_that_meets_another_is_one_occurrence():
     rule = cron("*/15 * * * *", tz="Europe/Paris", gap="shift")
     found = between(rule, ms("2030-03-31T00:00"), ms("2030-03-31T04:00"))
     assert {later - earlier for earlier, later in pairwise(found)} == {15 * 60_000}
 
 
-def test_six_fields_begin_with_seconds() -> None:
+def test_six_fields_begin_with_seconds():
     first, *others = islice(cron("*/20 1 8 * * *").after(ms("2030-01-01")), 4)
     assert iso(first) == "2030-01-01T08:01+00:00"
     assert [o - first for o in others] == [20_000, 40_000, DAY_MS]
@@ -160,7 +160,7 @@ def test_six_fields_begin_with_seconds() -> None:
         ("0 0 13 * FRI", "2030-01-04T00:00+00:00"),
     ],
 )
-def test_cron_syntax(expression: str, first: str) -> None:
+def test_cron_syntax(expression, first):
     assert iso(next(cron(expression).after(ms("2030-01-01")))) == first
 
 
@@ -170,7 +170,7 @@ def test_cron_syntax(expression: str, first: str) -> None:
     after=st.integers(-1, 10**13),
 )
 @settings(max_examples=100, deadline=None)
-def test_an_interval_counts_from_its_start(every: int, start: int, after: int) -> None:
+def test_an_interval_counts_from_its_start(every, start, after):
     first, second = islice(Recurrence(start_ms=start, every_ms=every).after(after), 2)
     assert first > after
     assert first >= start
@@ -179,7 +179,7 @@ def test_an_interval_counts_from_its_start(every: int, start: int, after: int) -
     assert second == first + every
 
 
-def test_start_is_inclusive_and_end_is_exclusive() -> None:
+def test_start_is_inclusive_and_end_is_exclusive():
     minute: dict[str, Any] = {"start_ms": 60_000, "end_ms": 240_000}
     for rule in (Recurrence(every_ms=60_000, **minute), cron("* * * * *", **minute)):
         assert list(rule.after(-1)) == [60_000, 120_000, 180_000]
@@ -187,30 +187,30 @@ def test_start_is_inclusive_and_end_is_exclusive() -> None:
         assert list(rule.after(10**17)) == []
 
 
-def test_occurrences_end_before_the_year_9999() -> None:
+def test_occurrences_end_before_the_year_9999():
     for rule in (cron("0 0 31 12 *"), Recurrence(start_ms=0, every_ms=DAY_MS)):
         last = list(rule.after(TIME_MAX_MS - 2 * 366 * DAY_MS))[-1]
         assert iso(last).startswith("9998-12-31")
 
 
-def test_an_expression_that_never_matches_ends() -> None:
+def test_an_expression_that_never_matches_ends():
     assert list(cron("0 0 */20 * 1L").after(0)) == []
 
 
 @given(st.text(alphabet="0123456789*/,-#LW MONFRI?", max_size=40) | st.text(max_size=300))
 @settings(max_examples=300, deadline=None)
-def test_any_text_is_an_expression_or_refused(text: str) -> None:
+def test_any_text_is_an_expression_or_refused(text):
     with suppress(RecurrenceError):
         list(islice(cron(text).after(0), 2))
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "../UTC", "/etc/localtime", "Mars", "UTC\0"])
-def test_only_names_of_the_database_are_zones(name: str) -> None:
+def test_only_names_of_the_database_are_zones(name):
     with pytest.raises(RecurrenceError, match="no time zone"):
         zone(name)
 
 
-def test_jitter_is_bounded_spread_and_deterministic() -> None:
+def test_jitter_is_bounded_spread_and_deterministic():
     rule = Recurrence(start_ms=0, every_ms=60_000, jitter_ms=10_000)
     occurrences = list(islice(rule.after(0), 500))
     delays = [rule.due_ms("a", o) - o for o in occurrences]
@@ -221,7 +221,7 @@ def test_jitter_is_bounded_spread_and_deterministic() -> None:
     assert Recurrence(start_ms=0, every_ms=60_000).due_ms("a", 7) == 7
 
 
-def test_jitter_is_stable_across_versions() -> None:
+def test_jitter_is_stable_across_versions():
     """Different values would move the occurrences of existing schedules."""
     rule = Recurrence(start_ms=0, every_ms=60_000, jitter_ms=10_000)
     delays = [rule.due_ms("backup", n * 60_000) - n * 60_000 for n in range(4)]

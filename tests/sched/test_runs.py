@@ -107,16 +107,16 @@ TestRunMap.settings = settings(max_examples=80, stateful_step_count=30, deadline
 
 
 @given(st.lists(run, max_size=10))
-def test_a_run_set_is_the_same_in_whatever_order_it_was_filled(runs: list[Run]) -> None:
+def test_a_run_set_is_the_same_in_whatever_order_it_was_filled(runs):
     assert list(RunSet(runs)) == list(RunSet(reversed(runs)))
 
 
-def test_an_empty_run_can_not_be_added() -> None:
+def test_an_empty_run_can_not_be_added():
     with pytest.raises(AssertionError):
         RunSet().add(3, 3)
 
 
-def test_a_run_map_does_not_merge_adjacent_runs() -> None:
+def test_a_run_map_does_not_merge_adjacent_runs():
     runs: RunMap[str] = RunMap()
     runs.put(5, 9, "x")
     runs.put(0, 5, "x")

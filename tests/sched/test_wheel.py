@@ -126,7 +126,7 @@ TestWheel.settings = settings(max_examples=70, stateful_step_count=30, deadline=
 
 @given(st.lists(distances, min_size=1, max_size=60))
 @settings(max_examples=60, deadline=None)
-def test_following_the_wakeups_delivers_everything_on_its_millisecond(dues: list[int]) -> None:
+def test_following_the_wakeups_delivers_everything_on_its_millisecond(dues):
     wheel = Wheel(0)
     insert(wheel, [(due, key) for key, due in enumerate(dues)])
     fired = []
@@ -141,14 +141,14 @@ def test_following_the_wakeups_delivers_everything_on_its_millisecond(dues: list
 
 
 @pytest.mark.parametrize("count", [1, 8, 9, 5_000])
-def test_one_instant_comes_out_in_key_order_whatever_the_batch_size(count: int) -> None:
+def test_one_instant_comes_out_in_key_order_whatever_the_batch_size(count):
     wheel = Wheel(10)
     insert(wheel, [(70_000, key) for key in reversed(range(count))])
     assert expire(wheel, 69_999) == []
     assert expire(wheel, 70_000) == [(70_000, key) for key in range(count)]
 
 
-def test_times_before_1970_and_the_last_representable_one_are_accepted() -> None:
+def test_times_before_1970_and_the_last_representable_one_are_accepted():
     wheel = Wheel(0)
     insert(wheel, [(LAST_MS, 1), (-LAST_MS, 2), (-1, 3), (0, 4)])
     assert expire(wheel, 0) == [(-LAST_MS, 2), (-1, 3), (0, 4)]
@@ -156,7 +156,7 @@ def test_times_before_1970_and_the_last_representable_one_are_accepted() -> None
     assert expire(wheel, LAST_MS) == [(LAST_MS, 1)]
 
 
-def test_a_jump_of_a_century_expires_every_timer_in_order() -> None:
+def test_a_jump_of_a_century_expires_every_timer_in_order():
     wheel = Wheel(0)
     rng = np.random.default_rng(1)
     timers = [(int(due), key) for key, due in enumerate(rng.integers(0, 100 * YEAR_MS, 3_000))]
@@ -167,7 +167,7 @@ def test_a_jump_of_a_century_expires_every_timer_in_order() -> None:
     assert fired == sorted(timers)
 
 
-def test_after_a_step_back_a_timer_waits_for_the_clock_to_reach_it_again() -> None:
+def test_after_a_step_back_a_timer_waits_for_the_clock_to_reach_it_again():
     wheel = Wheel(0)
     assert expire(wheel, 5_000) == []
     insert(wheel, [(3_000, 1), (4_000, 2)])
@@ -177,7 +177,7 @@ def test_after_a_step_back_a_timer_waits_for_the_clock_to_reach_it_again() -> No
     assert expire(wheel, 4_000) == [(4_000, 2)]
 
 
-def test_timers_left_by_a_limit_wait_when_the_clock_steps_back() -> None:
+def test_timers_left_by_a_limit_wait_when_the_clock_steps_back():
     wheel = Wheel(0)
     insert(wheel, [(100, 1), (100, 2), (200, 3)])
     assert expire(wheel, 300, limit=1) == [(100, 1)]
@@ -186,7 +186,7 @@ def test_timers_left_by_a_limit_wait_when_the_clock_steps_back() -> None:
     assert expire(wheel, 200, limit=9) == [(200, 3)]
 
 
-def test_latecomers_are_merged_into_a_leftover_burst_in_order() -> None:
+def test_latecomers_are_merged_into_a_leftover_burst_in_order():
     wheel = Wheel(0)
     insert(wheel, [(500, key) for key in range(1_000)])
     fired = expire(wheel, 600, limit=10)
@@ -199,7 +199,7 @@ def test_latecomers_are_merged_into_a_leftover_burst_in_order() -> None:
 
 
 @pytest.mark.parametrize("now_ms", [1 << 17, 1 << 25, 1 << 45])
-def test_a_slot_far_above_tail_max_expires_in_order(now_ms: int) -> None:
+def test_a_slot_far_above_tail_max_expires_in_order(now_ms):
     wheel = Wheel(0, tail_max=10)
     due_ms = np.random.default_rng(2).integers(1 << 24, 1 << 25, 5_000)
     keys = np.arange(5_000, dtype=np.int64)
@@ -212,7 +212,7 @@ def test_a_slot_far_above_tail_max_expires_in_order(now_ms: int) -> None:
     assert fired == np.lexsort((keys, due_ms)).tolist()
 
 
-def test_timers_in_a_nested_ring_and_its_tail_expire_in_order() -> None:
+def test_timers_in_a_nested_ring_and_its_tail_expire_in_order():
     wheel = Wheel(0, tail_max=1)
     start_ms = 1 << 16
     for key, offset_ms in enumerate([1, 1, 300, 3]):
@@ -221,9 +221,7 @@ def test_timers_in_a_nested_ring_and_its_tail_expire_in_order() -> None:
     assert [keys for [(_, keys)] in fired] == [0, 1, 3, 2]
 
 
-def test_no_slot_is_ever_opened_with_more_than_a_tail_of_timers(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_no_slot_is_ever_opened_with_more_than_a_tail_of_timers(monkeypatch):
     moved: list[int] = []
     place = Level.place
 
@@ -241,7 +239,7 @@ def test_no_slot_is_ever_opened_with_more_than_a_tail_of_timers(
     assert max(moved) <= 120
 
 
-def test_a_cut_keeps_about_the_requested_number_of_earliest_timers() -> None:
+def test_a_cut_keeps_about_the_requested_number_of_earliest_timers():
     wheel = Wheel(1_700_000_000_000)
     keys = np.arange(1_000_000, dtype=np.int64)
     wheel.insert(wheel._time_ms + 1 + keys * 7, keys)
@@ -251,14 +249,14 @@ def test_a_cut_keeps_about_the_requested_number_of_earliest_timers() -> None:
     assert [key for _, key in expire(wheel, LAST_MS)] == list(range(kept))
 
 
-def test_a_cut_does_not_divide_a_millisecond() -> None:
+def test_a_cut_does_not_divide_a_millisecond():
     wheel = Wheel(1_700_000_000_000)
     insert(wheel, [(1_700_000_001_000 + i // 10, i) for i in range(100)])
     assert wheel.cut(3) == 1_700_000_001_001
     assert len(wheel) == 10
 
 
-def test_an_inserted_batch_is_copied() -> None:
+def test_an_inserted_batch_is_copied():
     wheel = Wheel(0)
     due_ms, keys = np.full(20, -5), np.arange(20)
     wheel.insert(due_ms, keys)
@@ -266,7 +264,7 @@ def test_an_inserted_batch_is_copied() -> None:
     assert [key for _, key in expire(wheel, 0)] == list(range(20))
 
 
-def test_columns_must_be_int64_and_of_equal_length() -> None:
+def test_columns_must_be_int64_and_of_equal_length():
     wheel = Wheel(0)
     with pytest.raises(AssertionError):
         wheel.insert(np.array([1, 2]), np.array([1]))
@@ -275,7 +273,7 @@ def test_columns_must_be_int64_and_of_equal_length() -> None:
 
 
 @pytest.mark.slow
-def test_a_pending_timer_takes_at_most_22_bytes() -> None:
+def test_a_pending_timer_takes_at_most_22_bytes():
     wheel = Wheel(1_700_000_000_000)
     rng = np.random.default_rng(3)
     for start in range(0, 1_000_000, 10_000):
@@ -284,7 +282,7 @@ def test_a_pending_timer_takes_at_most_22_bytes() -> None:
     assert wheel.nbytes / len(wheel) <= 22
 
 
-def test_an_empty_wheel_holds_no_timer_memory() -> None:
+def test_an_empty_wheel_holds_no_timer_memory():
     wheel = Wheel(0)
     insert(wheel, [(due, due) for due in range(1, 100_000, 97)])
     expire(wheel, 100_000)

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from chronosdb.client import Client
 from chronosdb.node.configuration.config import ConfigError
@@ -26,9 +25,7 @@ async def take_all(db: Client, broker: Broker, taken: list[tuple[str, int, int]]
             await event.ack()
 
 
-async def test_events_fire_on_their_own_millisecond_while_a_year_passes(
-    chronos_broker: Broker, nursery: trio.Nursery
-) -> None:
+async def test_events_fire_on_their_own_millisecond_while_a_year_passes(chronos_broker, nursery):
     broker = chronos_broker
     due_ms = [START_MS + n for n in (1, 9_001, DAY_MS, 100 * DAY_MS + 7, 365 * DAY_MS)]
     async with broker.connect() as db:
@@ -44,9 +41,7 @@ async def test_events_fire_on_their_own_millisecond_while_a_year_passes(
         nursery.cancel_scope.cancel()
 
 
-async def test_nothing_is_sent_a_millisecond_before_its_time(
-    chronos_broker: Broker, nursery: trio.Nursery
-) -> None:
+async def test_nothing_is_sent_a_millisecond_before_its_time(chronos_broker, nursery):
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", after=3600)
@@ -58,7 +53,7 @@ async def test_nothing_is_sent_a_millisecond_before_its_time(
         nursery.cancel_scope.cancel()
 
 
-async def test_waiting_for_an_event_advances_time_automatically(chronos_broker: Broker) -> None:
+async def test_waiting_for_an_event_advances_time_automatically(chronos_broker):
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", after=3600)
@@ -70,8 +65,8 @@ async def test_waiting_for_an_event_advances_time_automatically(chronos_broker: 
 
 
 async def test_events_that_come_due_after_a_crash_are_delivered_after_the_restart(
-    chronos_broker: Broker, nursery: trio.Nursery
-) -> None:
+    chronos_broker, nursery
+):
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", message_id="a", after=60)
@@ -85,7 +80,7 @@ async def test_events_that_come_due_after_a_crash_are_delivered_after_the_restar
         nursery.cancel_scope.cancel()
 
 
-async def test_restarting_a_running_node_keeps_its_events(chronos_broker: Broker) -> None:
+async def test_restarting_a_running_node_keeps_its_events(chronos_broker):
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", message_id="a", after=60)
@@ -93,7 +88,7 @@ async def test_restarting_a_running_node_keeps_its_events(chronos_broker: Broker
         assert await db.count_pending("t") == 1
 
 
-async def test_the_wall_clock_can_be_set(chronos_broker: Broker, nursery: trio.Nursery) -> None:
+async def test_the_wall_clock_can_be_set(chronos_broker, nursery):
     """An event fired by a step forward does not count as early after a step back."""
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
@@ -109,7 +104,7 @@ async def test_the_wall_clock_can_be_set(chronos_broker: Broker, nursery: trio.N
         nursery.cancel_scope.cancel()
 
 
-async def test_retries_come_at_their_time(autojump_clock: MockClock) -> None:
+async def test_retries_come_at_their_time(autojump_clock):
     assert autojump_clock.autojump_threshold == 0
     async with Broker(START_MS, ack_timeout_ms=5_000, backoff_ms=0) as broker:
         async with broker.connect() as db:
@@ -124,7 +119,7 @@ async def test_retries_come_at_their_time(autojump_clock: MockClock) -> None:
         ]
 
 
-async def test_assert_never_early_reports_an_early_delivery(chronos_broker: Broker) -> None:
+async def test_assert_never_early_reports_an_early_delivery(chronos_broker):
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         await db.publish("t", b"", message_id="a")
@@ -136,9 +131,7 @@ async def test_assert_never_early_reports_an_early_delivery(chronos_broker: Brok
         chronos_broker.assert_never_early()
 
 
-async def test_the_broker_uses_a_clock_supplied_by_the_test(
-    chronos_broker: Broker, mock_clock: MockClock
-) -> None:
+async def test_the_broker_uses_a_clock_supplied_by_the_test(chronos_broker, mock_clock):
     assert trio.lowlevel.current_clock() is mock_clock
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
@@ -148,7 +141,7 @@ async def test_the_broker_uses_a_clock_supplied_by_the_test(
     assert [d.lateness_ms for d in chronos_broker.deliveries] == [0]
 
 
-async def test_a_second_broker_begins_at_its_own_time(autojump_clock: MockClock) -> None:
+async def test_a_second_broker_begins_at_its_own_time(autojump_clock):
     assert autojump_clock.autojump_threshold == 0
     for _ in range(2):
         async with Broker() as broker:
@@ -156,12 +149,12 @@ async def test_a_second_broker_begins_at_its_own_time(autojump_clock: MockClock)
             await trio.sleep(5.0007)
 
 
-async def test_time_does_not_go_back(chronos_broker: Broker) -> None:
+async def test_time_does_not_go_back(chronos_broker):
     with pytest.raises(ValueError, match=r"1000 ms in the past.*step_clock"):
         await chronos_broker.advance_to(START - dt.timedelta(seconds=1))
 
 
-async def test_errors_are_not_wrapped_in_exception_groups(autojump_clock: MockClock) -> None:
+async def test_errors_are_not_wrapped_in_exception_groups(autojump_clock):
     assert autojump_clock.autojump_threshold == 0
     with pytest.raises(KeyError):
         async with Broker():
@@ -170,7 +163,7 @@ async def test_errors_are_not_wrapped_in_exception_groups(autojump_clock: MockCl
         await Broker(backoff_ms=100_000, backoff_max_ms=1).__aenter__()
 
 
-def test_real_time_is_refused() -> None:
+def test_real_time_is_refused():
 
     async def test() -> None:
         async with Broker():

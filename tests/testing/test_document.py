@@ -17,7 +17,7 @@ BLOCKS = re.findall(
 
 
 @pytest.mark.slow
-def test_the_examples_pass(tmp_path: Path) -> None:
+def test_the_examples_pass(tmp_path):
     for number, block in enumerate(BLOCKS):
         (tmp_path / f"test_example_{number}.py").write_text(block)
     scripts = Path(sys.executable).parent
@@ -43,7 +43,7 @@ def test_the_examples_pass(tmp_path: Path) -> None:
     assert f"{len(BLOCKS)} passed" in done.stdout
 
 
-def test_loading_the_plugin_does_not_import_the_node() -> None:
+def test_loading_the_plugin_does_not_import_the_node():
     program = (
         "import sys, chronosdb.testing.pytest_plugin;"
         "print([n for n in sys.modules if n.startswith('chronosdb.') and 'testing' not in n])"

@@ -53,8 +53,8 @@ def offsets(*numbers: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
     st.integers(50, 3000),
 )
 def test_each_live_event_is_carried_once_in_records_of_bounded_size(
-    batches: list[list[int]], fired: set[int], cancelled: set[int], load_bytes: int
-) -> None:
+    batches, fired, cancelled, load_bytes
+):
     drafts, count = [], 0
     for sizes in batches:
         drafts.append(batch(count, sizes))
@@ -88,7 +88,7 @@ def test_each_live_event_is_carried_once_in_records_of_bounded_size(
             assert (run.due_ms[i], len(run.batch.payload(i))) == (1000 + offset, sizes[offset])
 
 
-def test_a_new_due_time_survives_being_carried_twice() -> None:
+def test_a_new_due_time_survives_being_carried_twice():
     moved = Due(offsets(7777), offsets(1))
     log = log_of(batch(0, [1, 1, 1]), records.move(moved, 5, 1))
     [first] = [load for load in Prefix(log, log.end_lsn, PendingSet()).loads() if load]
@@ -100,7 +100,7 @@ def test_a_new_due_time_survives_being_carried_twice() -> None:
     assert list(Carry(record).batch.due) == [1000, 1001, 1002]
 
 
-def test_an_event_carried_after_it_fired_is_not_carried_again() -> None:
+def test_an_event_carried_after_it_fired_is_not_carried_again():
     """Its FIRE record may have been deleted, so only the CARRY record shows that it fired."""
     log = log_of(batch(0, [1, 1, 1]))
     [first] = [load for load in Prefix(log, log.end_lsn, PendingSet()).loads() if load]
@@ -118,7 +118,7 @@ def carry_all(log: Log, index: CarryIndex) -> int:
     return record.lsn
 
 
-def test_a_record_is_found_before_and_after_a_checkpoint() -> None:
+def test_a_record_is_found_before_and_after_a_checkpoint():
     log = log_of(batch(0, [1] * 10))
     index = CarryIndex(MemoryKV(), log)
     lsns = [carry_all(log, index) for _ in range(2)]
@@ -134,7 +134,7 @@ def test_a_record_is_found_before_and_after_a_checkpoint() -> None:
     assert (index.find(3), index.find(10)) == (lsns[1], None)
 
 
-def test_an_abandoned_pass_does_not_hide_events_of_an_earlier_pass() -> None:
+def test_an_abandoned_pass_does_not_hide_events_of_an_earlier_pass():
     log = log_of(batch(0, [1] * 8))
     index = CarryIndex(MemoryKV(), log)
     first = carry_all(log, index)
@@ -149,7 +149,7 @@ def test_an_abandoned_pass_does_not_hide_events_of_an_earlier_pass() -> None:
     assert None not in [index.find(offset) for offset in range(8)]
 
 
-def test_an_event_is_read_while_the_record_that_held_it_is_deleted() -> None:
+def test_an_event_is_read_while_the_record_that_held_it_is_deleted():
 
     class Late(CarryIndex):
         def find(self, offset: int) -> int | None:
@@ -171,7 +171,7 @@ def test_an_event_is_read_while_the_record_that_held_it_is_deleted() -> None:
     assert (stored.batch.message_id(0), len(log.segments())) == (b"id 0", 1)
 
 
-def test_an_offset_that_was_not_carried_is_out_of_range() -> None:
+def test_an_offset_that_was_not_carried_is_out_of_range():
     log = log_of(batch(0, [1] * 5))
     gone = PendingSet()
     gone.add_many(offsets(2))
@@ -182,7 +182,7 @@ def test_an_offset_that_was_not_carried_is_out_of_range() -> None:
             Carry(record).run_with(offset)
 
 
-def test_many_move_and_cancel_records_take_bounded_memory() -> None:
+def test_many_move_and_cancel_records_take_bounded_memory():
     drafts = [batch(0, [0] * 4000)]
     for offset in range(4000):
         drafts.append(records.move(Due(offsets(9000), offsets(offset)), 0, 1))
@@ -201,7 +201,7 @@ def test_many_move_and_cancel_records_take_bounded_memory() -> None:
     assert peak < 2_000_000
 
 
-def test_a_few_live_events_do_not_keep_their_batches_in_memory() -> None:
+def test_a_few_live_events_do_not_keep_their_batches_in_memory():
     drafts = [batch(20 * n, [1000] * 20) for n in range(150)]
     ended = np.array([offset for offset in range(3000) if offset % 20], np.int64)
     log = log_of(*drafts, records.fire(Due(ended, ended), 0, 1))

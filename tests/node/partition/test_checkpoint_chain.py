@@ -5,45 +5,45 @@ from contextlib import closing
 import pytest
 
 from chronosdb.wal import LevelKV, MemoryKV
-from tests.node.partition.test_dedup_expiry import Life
+from tests.node.partition.support import BarePartition
 
 
-def checkpoint_one_event(life):
-    life.publish(1)
-    life.save()
+def checkpoint_one_event(partition):
+    partition.publish(1)
+    partition.save()
 
 
 @pytest.mark.parametrize("lost", [set(), {0}, {1}, {2}, {0, 1}], ids=str)
 def test_no_id_is_lost_with_a_checkpoint(lost):
-    life, damaged = Life(), MemoryKV()
+    partition, damaged = BarePartition(), MemoryKV()
     for number in range(3):
-        before = dict(life.store.scan())
-        checkpoint_one_event(life)
-        after = dict(life.store.scan())
+        before = dict(partition.store.scan())
+        checkpoint_one_event(partition)
+        after = dict(partition.store.scan())
         if number not in lost:
             damaged.write(after.items() - before.items(), before.keys() - after.keys())
-    life.begin(damaged)
-    assert life.state.dedup.find([b"e0", b"e1", b"e2"]) == [0, 1, 2]
-    assert life.state.is_rebuilt == bool(lost - {2})  # The last is replayed from the log.
+    partition.recover(damaged)
+    assert partition.state.dedup.find([b"e0", b"e1", b"e2"]) == [0, 1, 2]
+    assert partition.state.is_rebuilt == bool(lost - {2})  # The last is replayed from the log.
 
 
 def test_a_truncated_manifest_ends_in_a_rebuild(tmp_path):
-    life = Life()
+    partition = BarePartition()
     for _ in range(3):
         with closing(LevelKV.open_or_rebuild(str(tmp_path))) as store:
-            life.begin(store)
-            checkpoint_one_event(life)
-    assert not life.state.is_rebuilt
+            partition.recover(store)
+            checkpoint_one_event(partition)
+    assert not partition.state.is_rebuilt
     with closing(LevelKV.open_or_rebuild(str(tmp_path))) as store:
-        life.begin(store)
+        partition.recover(store)
         [manifest] = tmp_path.glob("MANIFEST-*")
         saved = {path: path.read_bytes() for path in [manifest, *tmp_path.glob("*.ldb")]}
-        checkpoint_one_event(life)
+        checkpoint_one_event(partition)
         store._db.compact_range()  # Moves that checkpoint to a table, and appends to the manifest.
-        checkpoint_one_event(life)
+        checkpoint_one_event(partition)
     for path, content in saved.items():
         path.write_bytes(content)
     with closing(LevelKV.open_or_rebuild(str(tmp_path))) as store:
         assert not store.rebuilt
-        life.begin(store)
-        assert life.state.dedup.find([b"e3", b"e4"]) == [3, 4]
+        partition.recover(store)
+        assert partition.state.dedup.find([b"e3", b"e4"]) == [3, 4]

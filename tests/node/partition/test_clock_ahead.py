@@ -4,7 +4,7 @@ import pytest
 
 from chronosdb.node.partition.views.dedup_expiry import Place
 from chronosdb.node.partition.views.log_age import LogAge
-from tests.node.partition.test_retention import (
+from tests.node.partition.support import (
     DAY_MS,
     HOUR_MS,
     HOW,
@@ -12,7 +12,7 @@ from tests.node.partition.test_retention import (
     SHORT,
     days,
     first_offset,
-    restart,
+    restart_and_wait,
 )
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
@@ -64,7 +64,7 @@ async def test_the_jump_does_not_age_earlier_events(clock, how):
         assert not await is_remembered(client, "a")
         await days(node, client, 1, per_day=20)
         await jump_and_return(node, client)
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         assert await is_remembered(client, "a")
         assert first_offset(node) == 0
         await days(node, client, 3)
@@ -83,7 +83,7 @@ async def test_a_long_retry_delay_survives_a_restart(clock):
         await jump_and_return(node, client)
         await client.subscribe()
         await client.nack(await client.next_event(), delay_ms=HOUR_MS)
-        await restart(node, client, "restart")
+        await restart_and_wait(node, client, "restart")
         await client.subscribe()
         assert await client.drain(1000) == []
 

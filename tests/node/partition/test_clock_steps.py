@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from trio.testing import MockClock
 
+from tests.node.partition.support import HOUR_MS, restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 
-HOUR_MS = 3_600_000
-
 
 @pytest.mark.parametrize("step_ms", [900, HOUR_MS])
-async def test_a_step_forward_fires_overdue_events_within_half_a_second(
-    clock: MockClock, step_ms: int
-) -> None:
+async def test_a_step_forward_fires_overdue_events_within_half_a_second(clock, step_ms):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("a", START_MS + step_ms))
@@ -26,7 +22,7 @@ async def test_a_step_forward_fires_overdue_events_within_half_a_second(
         assert got.sent_ms >= got.schedule_ts
 
 
-async def test_a_step_back_fires_nothing_early(clock: MockClock) -> None:
+async def test_a_step_back_fires_nothing_early(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000))
         await client.subscribe()
@@ -35,15 +31,13 @@ async def test_a_step_back_fires_nothing_early(clock: MockClock) -> None:
         assert (await client.next_event()).arrived_ms == START_MS + 1000
 
 
-async def test_a_step_back_fires_nothing_twice(clock: MockClock) -> None:
+async def test_a_step_back_fires_nothing_twice(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000), event("b", START_MS + 2000))
         await client.subscribe()
         await client.ack(await client.next_event())
         node.step_clock(-HOUR_MS)
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         got = await client.next_event(within_ms=2 * HOUR_MS)
         assert (got.message_id, got.arrived_ms) == ("b", START_MS + 2000)
@@ -51,7 +45,7 @@ async def test_a_step_back_fires_nothing_twice(clock: MockClock) -> None:
         assert await client.drain(2 * HOUR_MS) == []
 
 
-async def test_a_delivery_after_a_step_back_does_not_look_early(clock: MockClock) -> None:
+async def test_a_delivery_after_a_step_back_does_not_look_early(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000))
         await node.advance(1000)
@@ -61,7 +55,7 @@ async def test_a_delivery_after_a_step_back_does_not_look_early(clock: MockClock
         assert got.arrived_ms < got.schedule_ts <= got.sent_ms
 
 
-async def test_nothing_looks_late_after_a_clock_was_ahead(clock: MockClock) -> None:
+async def test_nothing_looks_late_after_a_clock_was_ahead(clock):
     async with topic_broker(clock) as (node, client):
         node.step_clock(HOUR_MS)
         await client.publish(event("ahead"))
@@ -73,7 +67,7 @@ async def test_nothing_looks_late_after_a_clock_was_ahead(clock: MockClock) -> N
         assert got.sent_ms - got.schedule_ts <= 5
 
 
-async def test_new_events_fire_by_the_wall_clock_after_a_step_back(clock: MockClock) -> None:
+async def test_new_events_fire_by_the_wall_clock_after_a_step_back(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("before"))
@@ -85,7 +79,7 @@ async def test_new_events_fire_by_the_wall_clock_after_a_step_back(clock: MockCl
         assert before.published_ms <= now.published_ms
 
 
-async def test_a_step_forward_expires_leases(clock: MockClock) -> None:
+async def test_a_step_forward_expires_leases(clock):
     async with topic_broker(clock, topic={"backoff_ms": 0}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -98,9 +92,7 @@ async def test_a_step_forward_expires_leases(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_a_step_back_does_not_delay_leases_or_retries(
-    clock: MockClock, restarted: bool
-) -> None:
+async def test_a_step_back_does_not_delay_leases_or_retries(clock, restarted):
     async with topic_broker(clock, topic={"ack_timeout_ms": 30_000}) as (node, client):
         node.step_clock(720 * HOUR_MS)
         await node.wait(1000)
@@ -112,8 +104,7 @@ async def test_a_step_back_does_not_delay_leases_or_retries(
         node.step_clock(-720 * HOUR_MS)
         if restarted:
             await client.drain(1000)
-            await node.restart()
-            await client.reconnect()
+            await restart(node, client)
             await client.subscribe()
         lost = await client.next_event(within_ms=33_000)
         await client.ack(lost)
@@ -122,9 +113,7 @@ async def test_a_step_back_does_not_delay_leases_or_retries(
         assert again.arrived_ms >= set_back_ms + 60_000
 
 
-async def test_a_step_back_during_downtime_does_not_delay_retries(
-    clock: MockClock,
-) -> None:
+async def test_a_step_back_during_downtime_does_not_delay_retries(clock):
     async with topic_broker(clock) as (node, client):
         node.step_clock(720 * HOUR_MS)
         await node.wait(1000)
@@ -140,9 +129,7 @@ async def test_a_step_back_during_downtime_does_not_delay_retries(
         assert (again.message_id, again.attempt) == ("a", 2)
 
 
-async def test_an_extension_or_nack_right_after_a_step_back_keeps_its_duration(
-    clock: MockClock,
-) -> None:
+async def test_an_extension_or_nack_right_after_a_step_back_keeps_its_duration(clock):
     async with topic_broker(clock, topic={"ack_timeout_ms": 30_000}) as (node, client):
         await client.publish(event("extended"), event("given back"))
         await client.subscribe()
@@ -153,7 +140,7 @@ async def test_an_extension_or_nack_right_after_a_step_back_keeps_its_duration(
         assert await client.drain(HOUR_MS // 2 - 1000) == []
 
 
-async def test_an_oscillating_clock_does_not_shorten_leases(clock: MockClock) -> None:
+async def test_an_oscillating_clock_does_not_shorten_leases(clock):
     async with topic_broker(clock, topic={"ack_timeout_ms": 60_000}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -165,7 +152,7 @@ async def test_an_oscillating_clock_does_not_shorten_leases(clock: MockClock) ->
         assert await client.drain(30_000) == []
 
 
-async def test_slow_drift_does_not_accumulate_into_lateness(clock: MockClock) -> None:
+async def test_slow_drift_does_not_accumulate_into_lateness(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + HOUR_MS))
         await client.subscribe()

@@ -7,7 +7,6 @@ from itertools import pairwise
 
 from hypothesis import given
 from hypothesis import strategies as st
-from trio.testing import MockClock
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.reader import Stored
@@ -56,7 +55,7 @@ def events(published: Sequence[Published]) -> list[tuple[int, bytes, int, bytes]
 
 
 @given(GROUPS)
-def test_coalescing_preserves_events_and_order(group: list[tuple[int, int] | None]) -> None:
+def test_coalescing_preserves_events_and_order(group):
     drafts, published = written(group)
     joined_drafts, joined = coalesce(drafts, published)
     assert events(joined) == events(published)
@@ -69,16 +68,14 @@ def test_coalescing_preserves_events_and_order(group: list[tuple[int, int] | Non
 
 
 @given(GROUPS)
-def test_adjacent_publishes_stay_separate_only_if_too_large_together(
-    group: list[tuple[int, int] | None],
-) -> None:
+def test_adjacent_publishes_stay_separate_only_if_too_large_together(group):
     drafts, _ = coalesce(*written(group))
     for first, second in pairwise(drafts):
         if first.kind == second.kind == Kind.PUBLISH:
             assert len(first.body[0]) + len(second.body[0]) > COALESCED_BYTES
 
 
-async def test_each_publish_of_a_coalesced_record_gets_its_own_response(clock: MockClock) -> None:
+async def test_each_publish_of_a_coalesced_record_gets_its_own_response(clock):
     async with topic_broker(clock) as (node, client):
         due_ms = node.now_ms + 9000
         await client.publish(event("taken", due_ms, b"before"))

@@ -8,7 +8,6 @@ from itertools import count
 from random import Random
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.wire.errors import Overloaded
 from tests.support.checking_client import CheckingClient
@@ -38,9 +37,7 @@ async def scenario(node: Broker, checker: CheckingClient) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("torn", [False, True], ids=["clean", "torn"])
-async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(
-    clock: MockClock, torn: bool
-) -> None:
+async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(clock, torn):
     for n in count(1):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:
             checker = CheckingClient(node)
@@ -57,7 +54,7 @@ async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-async def test_an_error_at_any_disk_call_breaks_no_guarantee(clock: MockClock, code: int) -> None:
+async def test_an_error_at_any_disk_call_breaks_no_guarantee(clock, code):
     """One call fails, and the node either continues or exits. A failed write writes half."""
     for n in count(1):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:

@@ -5,15 +5,14 @@ from __future__ import annotations
 from array import array
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
+from tests.node.partition.support import DAY_MS, restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 
-DAY_MS = 24 * 3_600_000
 FAR_MS = START_MS + 3000 * DAY_MS
 
 
@@ -24,7 +23,7 @@ def offsets(reply: m.Published, n: int) -> list[tuple[int, bool]]:
     return list(zip(array("q", reply.offsets), map(bool, reply.duplicates), strict=True))
 
 
-async def test_a_repeated_publish_is_answered_with_the_original_offset(clock: MockClock) -> None:
+async def test_a_repeated_publish_is_answered_with_the_original_offset(clock):
     async with topic_broker(clock) as (_, client):
         a, b, c = (event(name, FAR_MS) for name in "abc")
         assert offsets(await client.publish(a, b), 2) == [(0, False), (1, False)]
@@ -33,7 +32,7 @@ async def test_a_repeated_publish_is_answered_with_the_original_offset(clock: Mo
         assert offsets(await client.publish(c), 1) == [(2, True)]
 
 
-async def test_duplicates_in_one_batch_are_one_event(clock: MockClock) -> None:
+async def test_duplicates_in_one_batch_are_one_event(clock):
     async with topic_broker(clock) as (_, client):
         a, b = event("a", FAR_MS), event("b", FAR_MS)
         reply = await client.publish(a, a, b, a)
@@ -41,9 +40,7 @@ async def test_duplicates_in_one_batch_are_one_event(clock: MockClock) -> None:
         assert offsets(await client.publish(event("c")), 1) == [(2, False)]
 
 
-async def test_duplicates_across_batches_of_one_write_group_are_one_event(
-    clock: MockClock,
-) -> None:
+async def test_duplicates_across_batches_of_one_write_group_are_one_event(clock):
     async with topic_broker(clock) as (node, client):
         a, b = event("a", FAR_MS), event("b", FAR_MS)
         with node.threads.held("_write"):
@@ -53,10 +50,10 @@ async def test_duplicates_across_batches_of_one_write_group_are_one_event(
             await client.drain(1)
         replies = [await client.reply(request) for request in waiting]
         assert [getattr(r, "first_offset", None) for r in replies] == [1, 2, 1]
-        assert offsets(replies[1], 2) == [(2, False), (1, True)]  # type: ignore[arg-type]
+        assert offsets(replies[1], 2) == [(2, False), (1, True)]
 
 
-async def test_now_is_relative_without_the_relative_flag(clock: MockClock) -> None:
+async def test_now_is_relative_without_the_relative_flag(clock):
     """A client in another language may leave the flag out: its retry is still a duplicate."""
     async with topic_broker(clock) as (node, client):
         bare = event("a")._replace(flags=0)
@@ -65,9 +62,7 @@ async def test_now_is_relative_without_the_relative_flag(clock: MockClock) -> No
         assert offsets(await client.publish(bare), 1) == [(0, True)]
 
 
-async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_stored(
-    clock: MockClock,
-) -> None:
+async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_stored(clock):
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a", FAR_MS, b"one"))
         for other in (
@@ -85,7 +80,7 @@ async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_s
         assert offsets(await client.publish(event("b", FAR_MS)), 1) == [(1, False)]
 
 
-async def test_a_conflict_lists_a_bounded_number_of_ids(clock: MockClock) -> None:
+async def test_a_conflict_lists_a_bounded_number_of_ids(clock):
     """The ids are invalid UTF-8, which makes them longer as text."""
     async with topic_broker(clock) as (_, client):
         names = [b"\xff" * 124 + b"%04d" % n for n in range(4000)]
@@ -98,7 +93,7 @@ async def test_a_conflict_lists_a_bounded_number_of_ids(clock: MockClock) -> Non
             assert listed == [name.decode(errors="replace") for name in names[: min(count, 128)]]
 
 
-async def test_a_conflict_does_not_affect_the_rest_of_its_write_group(clock: MockClock) -> None:
+async def test_a_conflict_does_not_affect_the_rest_of_its_write_group(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", FAR_MS, b"one"))
         with node.threads.held("_write"):
@@ -113,7 +108,7 @@ async def test_a_conflict_does_not_affect_the_rest_of_its_write_group(clock: Moc
 
 
 @pytest.mark.parametrize("relative", [True, False])
-async def test_a_retry_of_a_relative_time_is_a_duplicate(clock: MockClock, relative: bool) -> None:
+async def test_a_retry_of_a_relative_time_is_a_duplicate(clock, relative):
     async with topic_broker(clock) as (node, client):
         first = event("a", node.now_ms + 5000, relative=True) if relative else event("a")
         await client.publish(first)
@@ -122,7 +117,7 @@ async def test_a_retry_of_a_relative_time_is_a_duplicate(clock: MockClock, relat
         assert offsets(await client.publish(second), 1) == [(0, True)]
 
 
-async def test_an_id_is_free_again_when_its_window_has_passed(clock: MockClock) -> None:
+async def test_an_id_is_free_again_when_its_window_has_passed(clock):
     async with topic_broker(clock, topic={"dedup_window_ms": 60_000}) as (node, client):
         await client.publish(event("a", START_MS))
         await node.advance(59_000)
@@ -132,9 +127,7 @@ async def test_an_id_is_free_again_when_its_window_has_passed(clock: MockClock) 
         assert offsets(await client.publish(event("a", START_MS, b"new")), 1) == [(1, False)]
 
 
-async def test_an_id_that_was_used_again_dedups_after_its_first_use_is_collected(
-    clock: MockClock,
-) -> None:
+async def test_an_id_that_was_used_again_dedups_after_its_first_use_is_collected(clock):
     async with topic_broker(clock, topic={"dedup_window_ms": 60_000}) as (node, client):
         await client.publish(event("a", START_MS))
         await node.advance(31_000)  # a checkpoint: the first use is in the store
@@ -146,9 +139,7 @@ async def test_an_id_that_was_used_again_dedups_after_its_first_use_is_collected
 
 
 @pytest.mark.parametrize("views", ["kept", "deleted"])
-async def test_dedup_follows_log_time_after_a_clock_jump_is_corrected(
-    clock: MockClock, views: str
-) -> None:
+async def test_dedup_follows_log_time_after_a_clock_jump_is_corrected(clock, views):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS))
         node.step_clock(10 * DAY_MS)
@@ -167,7 +158,7 @@ async def test_dedup_follows_log_time_after_a_clock_jump_is_corrected(
         assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, True)]
 
 
-async def test_a_clock_that_was_ahead_for_a_while_frees_no_id(clock: MockClock) -> None:
+async def test_a_clock_that_was_ahead_for_a_while_frees_no_id(clock):
     """No record was written while the clock was ahead, so log time did not advance."""
     async with topic_broker(clock, topic={"dedup_window_ms": 60_000}) as (node, client):
         await client.publish(event("a", START_MS))
@@ -178,7 +169,7 @@ async def test_a_clock_that_was_ahead_for_a_while_frees_no_id(clock: MockClock) 
         assert offsets(await client.publish(event("a", START_MS)), 1) == [(0, True)]
 
 
-async def test_a_window_can_be_made_longer(clock: MockClock) -> None:
+async def test_a_window_can_be_made_longer(clock):
     async with topic_broker(clock, dedup_window_ms=60_000) as (node, client):
         await client.publish(event("a", START_MS))
         await node.advance(62_000)
@@ -197,35 +188,29 @@ async def test_a_window_can_be_made_longer(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("how", ["restart", "views deleted", "crash", "crash twice"])
-async def test_ids_are_known_after_any_restart(clock: MockClock, how: str) -> None:
+async def test_ids_are_known_after_any_restart(clock, how):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("saved", FAR_MS))
         await node.advance(31_000)
         await client.publish(event("not saved", FAR_MS), event("past"))
-        if how in {"restart", "views deleted"}:
-            await node.stop()
-        if how == "views deleted":
-            node.views.discard()
-        for _ in range(how.count("crash") + how.count("twice")):
+        if how == "crash twice":
             await node.crash()
-            await node.start() if how == "crash twice" else None
-        if how != "crash twice":
             await node.start()
-        await client.reconnect()
+        await restart(node, client, how.removesuffix(" twice"))
         reply = await client.publish(
             event("past"), event("saved", FAR_MS), event("new"), event("not saved", FAR_MS)
         )
         assert offsets(reply, 4) == [(2, True), (0, True), (3, False), (1, True)]
 
 
-async def test_the_same_id_in_another_topic_is_another_event(clock: MockClock) -> None:
+async def test_the_same_id_in_another_topic_is_another_event(clock):
     async with topic_broker(clock) as (_, client):
         await client.create_topic("u")
         await client.publish(event("a"))
         assert offsets(await client.publish(event("a", FAR_MS), topic="u"), 1) == [(0, False)]
 
 
-async def test_a_batch_of_only_duplicates_writes_nothing(clock: MockClock) -> None:
+async def test_a_batch_of_only_duplicates_writes_nothing(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", FAR_MS))
         writes = node.disk.calls.count("pwrite")

@@ -6,7 +6,6 @@ from typing import cast
 
 import trio
 import trio.testing
-from trio.testing import MockClock
 
 from chronosdb.node.partition.writing.acks import Replication
 from chronosdb.node.partition.writing.deferred_responses import DeferredResponses
@@ -25,7 +24,7 @@ class Replicas:
         await self.caught_up.wait()
 
 
-async def test_deposing_the_leader_as_replicas_catch_up_responds_only_once() -> None:
+async def test_deposing_the_leader_as_replicas_catch_up_responds_only_once():
     replicas = Replicas()
     deferred = DeferredResponses(cast("Replication", replicas))
     proposal = cast("Proposal", object())
@@ -39,9 +38,7 @@ async def test_deposing_the_leader_as_replicas_catch_up_responds_only_once() -> 
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stopping_leader_reports_a_timeout_for_a_committed_publish(
-    autojump_clock: MockClock,
-) -> None:
+async def test_a_stopping_leader_reports_a_timeout_for_a_committed_publish(autojump_clock):
     """Overloaded would claim that nothing was stored, and invite a second publish."""
     async with world(autojump_clock, "a", "b", "c") as w:
         _, outcomes = await publish_to_all(w)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.node.partition import dispatcher
 from chronosdb.node.partition.dispatcher import Dispatcher
@@ -15,9 +14,7 @@ from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 
 
-async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(
-    clock: MockClock,
-) -> None:
+async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(clock):
     """Check guarantees I2 and I8."""
     async with topic_broker(clock) as (node, client):
         published_ms = node.now_ms
@@ -37,7 +34,7 @@ async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(
         assert await client.drain(120_000) == []
 
 
-async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(clock: MockClock) -> None:
+async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         stored_ms = node.now_ms
@@ -51,7 +48,7 @@ async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(clock: M
         assert {d.arrived_ms for d in got} == {stored_ms}
 
 
-async def test_events_fire_in_order_of_due_time_then_offset(clock: MockClock) -> None:
+async def test_events_fire_in_order_of_due_time_then_offset(clock):
     """Check guarantee I6."""
     async with topic_broker(clock) as (_, client):
         later, sooner = START_MS + 2000, START_MS + 1000
@@ -64,7 +61,7 @@ async def test_events_fire_in_order_of_due_time_then_offset(clock: MockClock) ->
         assert [d.arrived_ms for d in got] == [sooner, sooner, later, later]
 
 
-async def test_each_timer_fires_on_its_exact_millisecond(clock: MockClock) -> None:
+async def test_each_timer_fires_on_its_exact_millisecond(clock):
     async with topic_broker(clock) as (_, client):
         dues = [START_MS + 1 + i * 37 for i in range(700)]
         await client.publish(*(event(f"e{i}", due) for i, due in enumerate(dues)))
@@ -74,7 +71,7 @@ async def test_each_timer_fires_on_its_exact_millisecond(clock: MockClock) -> No
         assert [d.arrived_ms for d in got] == dues
 
 
-async def test_a_fired_event_waits_for_a_subscriber(clock: MockClock) -> None:
+async def test_a_fired_event_waits_for_a_subscriber(clock):
     """Check guarantee I4."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 1000))
@@ -84,7 +81,7 @@ async def test_a_fired_event_waits_for_a_subscriber(clock: MockClock) -> None:
         assert (await client.next_event()).message_id == "a"
 
 
-async def test_each_group_gets_every_event(clock: MockClock) -> None:
+async def test_each_group_gets_every_event(clock):
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         for group in ("g1", "g2"):
@@ -92,7 +89,7 @@ async def test_each_group_gets_every_event(clock: MockClock) -> None:
             await client.ack(await client.next_event())
 
 
-async def test_credit_is_never_exceeded(clock: MockClock) -> None:
+async def test_credit_is_never_exceeded(clock):
     async with topic_broker(clock) as (_, client):
         await client.publish(*(event(f"e{i}") for i in range(20)))
         subscription = await client.subscribe(credit=3)
@@ -105,7 +102,7 @@ async def test_credit_is_never_exceeded(clock: MockClock) -> None:
         assert [d.offset for d in await client.drain(10_000)] == [3, 4, 5, 6, 7]
 
 
-async def test_no_credit_no_delivery(clock: MockClock) -> None:
+async def test_no_credit_no_delivery(clock):
     async with topic_broker(clock) as (_, client):
         subscription = await client.subscribe(credit=0)
         await client.publish(event("a"))
@@ -114,7 +111,7 @@ async def test_no_credit_no_delivery(clock: MockClock) -> None:
         assert (await client.next_event()).message_id == "a"
 
 
-async def test_large_and_many_events_arrive_whole(clock: MockClock) -> None:
+async def test_large_and_many_events_arrive_whole(clock):
     async with topic_broker(clock) as (_, client):
         payloads = [bytes([i]) * (700_000 + i) for i in range(6)] + [b"x" * (4 << 20)]
         for i, payload in enumerate(payloads):
@@ -123,7 +120,7 @@ async def test_large_and_many_events_arrive_whole(clock: MockClock) -> None:
         assert [d.payload for d in await client.events(len(payloads))] == payloads
 
 
-async def test_get_reports_unknown_pending_and_fired_events(clock: MockClock) -> None:
+async def test_get_reports_unknown_pending_and_fired_events(clock):
     async with topic_broker(clock) as (node, client):
         assert (await client.get("a")).state == ""
         published_ms = node.now_ms
@@ -137,7 +134,7 @@ async def test_get_reports_unknown_pending_and_fired_events(clock: MockClock) ->
         assert (await client.get("a")).state == "fired"
 
 
-async def test_each_partition_has_its_own_offsets_and_positions(clock: MockClock) -> None:
+async def test_each_partition_has_its_own_offsets_and_positions(clock):
     async with topic_broker(clock, partitions=3) as (_, client):
         await client.subscribe()
         for partition in (2, 0, 2):
@@ -151,7 +148,7 @@ async def test_each_partition_has_its_own_offsets_and_positions(clock: MockClock
         ]
 
 
-async def test_an_unknown_topic_partition_or_subscription_is_not_found(clock: MockClock) -> None:
+async def test_an_unknown_topic_partition_or_subscription_is_not_found(clock):
     async with topic_broker(clock) as (_, client):
         with pytest.raises(NotFound, match="no topic 'nope'"):
             await client.publish(event("a"), topic="nope")
@@ -163,7 +160,7 @@ async def test_an_unknown_topic_partition_or_subscription_is_not_found(clock: Mo
             await client.call(m.Ack, 99, 0, memoryview(bytes(16)))
 
 
-async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(clock: MockClock) -> None:
+async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(clock):
     async with topic_broker(clock) as (_, client):
         assert await client.create_topic("new", 2, max_attempts=3)
         assert not await client.create_topic("new", 2, max_attempts=3)
@@ -173,9 +170,7 @@ async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(clock: 
         assert names == ["new", "t"]
 
 
-async def test_a_long_backlog_is_sent_in_turns(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_long_backlog_is_sent_in_turns(clock, monkeypatch):
     sent: list[int] = []
     deliver = Dispatcher._deliver
 
@@ -194,9 +189,7 @@ async def test_a_long_backlog_is_sent_in_turns(
 
 
 @pytest.mark.parametrize("payload", [b"", bytes(5000)], ids=["small", "large"])
-async def test_expired_events_of_a_scattered_backlog_are_skipped(
-    clock: MockClock, payload: bytes
-) -> None:
+async def test_expired_events_of_a_scattered_backlog_are_skipped(clock, payload):
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):
         for batch in range(3):
             rows = [event(f"{batch}-{i}", START_MS + 60_000 + i, payload) for i in range(200)]
@@ -211,7 +204,7 @@ async def test_expired_events_of_a_scattered_backlog_are_skipped(
         assert (topic.delivered, topic.settled) == (300, 300)
 
 
-async def test_groups_with_a_backlog_take_turns(clock: MockClock, monkeypatch) -> None:
+async def test_groups_with_a_backlog_take_turns(clock, monkeypatch):
     monkeypatch.setattr(dispatcher, "_TURN", 100)
     monkeypatch.setattr(dispatcher, "_SOLE_STEP", 100)
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):

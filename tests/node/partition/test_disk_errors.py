@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from chronosdb.raft import MetadataFailedError
 from chronosdb.wal import LogCorrupt, LogFailed
 from chronosdb.wire.errors import InvalidArgument, Overloaded
+from tests.node.partition.support import restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
 
@@ -21,9 +21,7 @@ LOG = "/data/partitions/1-0/00000000000000000000.log"
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(
-    clock: MockClock, call: str
-) -> None:
+async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(clock, call):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 60_000))
         node.disk.fail_at(["pwrite", "fdatasync"].index(call) + 1)
@@ -33,14 +31,12 @@ async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(
         assert "injected" in str(failed) or "Input/output error" in str(failed)
         with pytest.raises(trio.EndOfChannel):
             await client.reply(request)
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         assert (await client.next_event()).message_id == "a"
 
 
-async def test_a_failed_sync_is_not_tried_again(clock: MockClock) -> None:
+async def test_a_failed_sync_is_not_tried_again(clock):
     """A second fsync would succeed although the data is not on disk."""
     async with topic_broker(clock) as (node, client):
         node.disk.fail_at(2)
@@ -49,7 +45,7 @@ async def test_a_failed_sync_is_not_tried_again(clock: MockClock) -> None:
         assert node.disk.calls[-2:] == ["pwrite", "fdatasync"]
 
 
-async def test_a_failed_metadata_write_ends_the_node_too(clock: MockClock) -> None:
+async def test_a_failed_metadata_write_ends_the_node_too(clock):
     async with topic_broker(clock) as (node, client):
         node.disk.fail_at(1)
         with pytest.raises(trio.EndOfChannel):
@@ -58,9 +54,7 @@ async def test_a_failed_metadata_write_ends_the_node_too(clock: MockClock) -> No
         await node.crash()
 
 
-async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recoverably(
-    clock: MockClock,
-) -> None:
+async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recoverably(clock):
     for n in count(1):
         async with topic_broker(clock) as (node, client):
             node.disk.calls.clear()
@@ -73,17 +67,13 @@ async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recover
                 break
             if node.disk.calls[n - 1] not in {"pread", "read_file"}:  # a failed read is retried
                 assert await node.failure()
-            await node.crash()
-            await node.start()
-            await client.reconnect()
+            await restart(node, client, "crash")
             await client.create_topic("u")
             await client.publish(event("a"), topic="u")
     assert n > 20
 
 
-async def test_corruption_inside_the_log_prevents_startup_and_changes_nothing(
-    clock: MockClock,
-) -> None:
+async def test_corruption_inside_the_log_prevents_startup_and_changes_nothing(clock):
     """Check guarantee I14."""
     async with topic_broker(clock) as (node, client):
         for i in range(10):
@@ -118,7 +108,7 @@ async def fill_up(client: RawClient) -> None:
 SMALL: dict[str, Any] = {"segment_bytes": 1_000_000, "disk_reserve_bytes": 300 * KB}
 
 
-async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock: MockClock) -> None:
+async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock):
     async with topic_broker(clock, **SMALL) as (node, client):
         await client.publish(*(event(f"e{i}", START_MS + 1000 * i) for i in range(60)))
         await client.subscribe()
@@ -138,9 +128,7 @@ async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock: MockClo
         assert (await client.next_event()).message_id == "room"
 
 
-async def test_topics_and_groups_are_refused_on_a_full_disk_and_can_be_made_later(
-    clock: MockClock,
-) -> None:
+async def test_topics_and_groups_are_refused_on_a_full_disk_and_can_be_made_later(clock):
     """They must be refused beforehand, because a failed metadata write stops the node."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe("known")
@@ -167,9 +155,7 @@ async def publish_forever(client: RawClient) -> None:
                 await client.reply(request)
 
 
-async def test_refused_publishes_do_not_starve_acks_and_timers_on_a_full_disk(
-    clock: MockClock,
-) -> None:
+async def test_refused_publishes_do_not_starve_acks_and_timers_on_a_full_disk(clock):
     async with topic_broker(clock, **SMALL) as (node, client), trio.open_nursery() as nursery:
         due_ms = START_MS + 5000
         await client.publish(event("timer", due_ms))
@@ -198,7 +184,7 @@ async def ack_until_stuck(client: RawClient, deliveries: list[Delivery]) -> int:
     return pytest.fail("the acks never ran out of disk space")
 
 
-async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock: MockClock) -> None:
+async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock):
     async with topic_broker(clock, **SMALL) as (node, client):
         await client.publish(*(event(f"e{i}") for i in range(1000)))
         await client.publish(event("timer", START_MS + 5000))
@@ -212,14 +198,12 @@ async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock: Mock
         assert await client.drain(5000) == []
         node.disk.capacity = 1 << 40
         assert (await client.next_event()).message_id == "timer"
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         assert {d.position for d in await client.drain(1)} == set(range(acked, 1001))
 
 
-async def test_a_batch_too_large_for_the_segments_is_refused_not_fatal(clock: MockClock) -> None:
+async def test_a_batch_too_large_for_the_segments_is_refused_not_fatal(clock):
     async with topic_broker(clock, segment_bytes=1_000_000) as (_, client):
         with pytest.raises(InvalidArgument, match="segment_bytes"):
             await client.publish(event("big", payload=b"x" * 600_000))

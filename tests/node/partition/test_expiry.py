@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.wire import EventBatch, Row
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import Conflict, InvalidArgument
+from tests.node.partition.support import HOUR_MS, restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
-
-HOUR_MS = 3_600_000
 
 
 def expiring(message_id: str, expires_ms: int, at: int | None = None, payload: bytes = b"") -> Row:
@@ -36,9 +34,7 @@ def names(deliveries: list[Delivery]) -> list[str]:
     return [delivery.message_id for delivery in deliveries]
 
 
-async def test_an_event_is_delivered_before_it_expires_and_not_from_then_on(
-    clock: MockClock,
-) -> None:
+async def test_an_event_is_delivered_before_it_expires_and_not_from_then_on(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(expiring("a", START_MS + 1000), event("b"))
         await node.wait(999)
@@ -49,7 +45,7 @@ async def test_an_event_is_delivered_before_it_expires_and_not_from_then_on(
         assert names(await late.drain(1)) == ["b"]
 
 
-async def test_expired_events_are_settled_durably_and_cost_no_credit(clock: MockClock) -> None:
+async def test_expired_events_are_settled_durably_and_cost_no_credit(clock):
     async with topic_broker(clock) as (node, client):
         rows = [expiring(f"e{n}", START_MS + 5) if n % 3 else event(f"e{n}") for n in range(1000)]
         await client.publish(*rows)
@@ -61,15 +57,13 @@ async def test_expired_events_are_settled_durably_and_cost_no_credit(clock: Mock
         assert (await progress(client)).lag == 334
         await client.ack(*got)
         assert (await progress(client)).lag == 0
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         assert (await progress(client)).position == 1000
         await client.subscribe()
         assert await client.drain(HOUR_MS) == []
 
 
-async def test_many_expired_events_do_not_block_a_live_one(clock: MockClock) -> None:
+async def test_many_expired_events_do_not_block_a_live_one(clock):
     async with topic_broker(clock) as (node, client):
         for start in range(0, 9000, 3000):
             rows = (expiring(f"e{n}", START_MS + 5) for n in range(start, start + 3000))
@@ -81,7 +75,7 @@ async def test_many_expired_events_do_not_block_a_live_one(clock: MockClock) -> 
         assert await counted(client) == (1, 9000)
 
 
-async def test_there_is_no_further_attempt_after_the_expiry(clock: MockClock) -> None:
+async def test_there_is_no_further_attempt_after_the_expiry(clock):
     async with topic_broker(clock, max_attempts=3, ack_timeout_ms=30_000) as (node, client):
         expires_ms = START_MS + 20_000
         await client.publish(*(expiring(i, expires_ms) for i in ("nacked", "in time", "kept")))
@@ -99,7 +93,7 @@ async def test_there_is_no_further_attempt_after_the_expiry(clock: MockClock) ->
         assert await counted(client) == (4, 3)
 
 
-async def test_an_ack_after_the_expiry_counts(clock: MockClock) -> None:
+async def test_an_ack_after_the_expiry_counts(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(expiring("a", START_MS + 1000))
         await client.subscribe()
@@ -109,7 +103,7 @@ async def test_an_ack_after_the_expiry_counts(clock: MockClock) -> None:
         assert await counted(client) == (1, 1)
 
 
-async def test_a_clock_step_back_does_not_revive_an_expired_event(clock: MockClock) -> None:
+async def test_a_clock_step_back_does_not_revive_an_expired_event(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(expiring("a", START_MS + 5000))
         await node.wait(6000)
@@ -119,7 +113,7 @@ async def test_a_clock_step_back_does_not_revive_an_expired_event(clock: MockClo
         assert names(await client.drain(100)) == ["b"]
 
 
-async def test_an_expired_event_is_visible_to_get_and_replay(clock: MockClock) -> None:
+async def test_an_expired_event_is_visible_to_get_and_replay(clock):
     async with topic_broker(clock) as (node, client):
         expires_ms = START_MS + 2000
         await client.publish(expiring("a", expires_ms, START_MS + 1000, b"payload"))
@@ -136,7 +130,7 @@ async def test_an_expired_event_is_visible_to_get_and_replay(clock: MockClock) -
                 assert (seen.expires_ts, seen.payload) == (expires_ms, b"payload")
 
 
-async def test_a_moved_event_keeps_its_expiry(clock: MockClock) -> None:
+async def test_a_moved_event_keeps_its_expiry(clock):
     async with topic_broker(clock) as (_, client):
         expires_ms = START_MS + 2 * HOUR_MS
         await client.publish(expiring("a", expires_ms, START_MS + HOUR_MS))
@@ -150,7 +144,7 @@ async def test_a_moved_event_keeps_its_expiry(clock: MockClock) -> None:
         await client.ack(only)
 
 
-async def test_an_event_that_would_never_be_delivered_is_refused(clock: MockClock) -> None:
+async def test_an_event_that_would_never_be_delivered_is_refused(clock):
     async with topic_broker(clock) as (node, client):
         for at in (START_MS + 10, START_MS + 11):
             with pytest.raises(InvalidArgument, match="never be delivered"):
@@ -161,7 +155,7 @@ async def test_an_event_that_would_never_be_delivered_is_refused(clock: MockCloc
         assert (await client.get("ok")).state == ""
 
 
-async def test_a_publish_that_is_repeated_after_the_expiry_is_a_duplicate(clock: MockClock) -> None:
+async def test_a_publish_that_is_repeated_after_the_expiry_is_a_duplicate(clock):
     async with topic_broker(clock) as (node, client):
         row = expiring("a", START_MS + 10)
         assert row.due_ms == NOW
@@ -174,7 +168,7 @@ async def test_a_publish_that_is_repeated_after_the_expiry_is_a_duplicate(clock:
             await client.publish(row._replace(expires_ms=None))
 
 
-async def test_the_library_shows_when_an_event_expires(clock: MockClock) -> None:
+async def test_the_library_shows_when_an_event_expires(clock):
     async with topic_broker(clock) as (node, _), node.library() as db:
         await db.publish("t", b"x", message_id="a", after=60, expires_after=30)
         expected = START_MS + 90_000
@@ -188,7 +182,7 @@ async def test_the_library_shows_when_an_event_expires(clock: MockClock) -> None
             await delivery.ack()
 
 
-async def test_a_redriven_dead_letter_does_not_expire(clock: MockClock) -> None:
+async def test_a_redriven_dead_letter_does_not_expire(clock):
     async with topic_broker(clock, max_attempts=1) as (node, _), node.library() as db:
         await db.publish("t", b"x", expires_after=1)
         async with db.consume("t", group="g") as events:
@@ -200,9 +194,7 @@ async def test_a_redriven_dead_letter_does_not_expire(clock: MockClock) -> None:
             await again.ack()
 
 
-async def test_events_published_after_a_step_back_expire_by_the_wall_clock(
-    clock: MockClock,
-) -> None:
+async def test_events_published_after_a_step_back_expire_by_the_wall_clock(clock):
     async with topic_broker(clock) as (node, client):
         node.step_clock(2 * HOUR_MS)
         await client.publish(event("ahead"))

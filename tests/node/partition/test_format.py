@@ -103,26 +103,26 @@ def stored_views() -> KeyValue:
     return store
 
 
-def test_each_body_is_as_shown() -> None:
+def test_each_body_is_as_shown():
     written = [b"".join(draft.body) for draft in example_records()]
     assert [body.hex(" ") for body in examples()] == [body.hex(" ") for body in written]
 
 
-def test_each_header_is_as_shown() -> None:
+def test_each_header_is_as_shown():
     rows = [row(record) for record in example_log().scan()]
     assert [line for line in DOCUMENT.splitlines() if line in rows] == rows
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_each_kind_is_documented(kind: Kind) -> None:
+def test_each_kind_is_documented(kind):
     assert re.search(rf"^\| `{kind.name}` \| {kind.value} \|", DOCUMENT, re.MULTILINE)
 
 
-def test_no_kind_is_left_out_of_the_example() -> None:
+def test_no_kind_is_left_out_of_the_example():
     assert {draft.kind for draft in example_records()} == set(Kind)
 
 
-def test_the_views_hold_the_rows_that_are_listed() -> None:
+def test_the_views_hold_the_rows_that_are_listed():
     section = DOCUMENT.split("\n## Views\n")[1]
     prefixes = [
         key.encode() for key in re.findall(r"^\| `([a-z:]+)[^`]*` \|", section, re.MULTILINE)

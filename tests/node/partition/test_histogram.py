@@ -7,7 +7,6 @@ from itertools import pairwise
 from typing import cast
 
 import numpy as np
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,9 +25,7 @@ def counted(values: list[int]) -> list[int]:
 
 
 @given(batches=st.lists(VALUES, max_size=4), single=VALUES)
-def test_values_are_counted_at_the_first_bound_that_they_do_not_exceed(
-    batches: list[list[int]], single: list[int]
-) -> None:
+def test_values_are_counted_at_the_first_bound_that_they_do_not_exceed(batches, single):
     one, other = Histogram(BOUNDS), Histogram(BOUNDS)
     for batch in batches:
         one.add_many(np.array(batch, dtype=np.int64))
@@ -54,7 +51,7 @@ class SlowLog:
         return self.clock_s
 
 
-def test_a_slow_disk_is_reported_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_slow_disk_is_reported_once_a_minute(caplog):
     log, counters = SlowLog(), DiskCounters(sync_s=Histogram((1.0,)))
     monitor = DiskMonitor("orders/3", cast("Log", log), counters)
     logged = []
@@ -72,9 +69,7 @@ def test_a_slow_disk_is_reported_once_a_minute(caplog: pytest.LogCaptureFixture)
     ]
 
 
-def test_a_full_disk_is_reported_when_it_begins_and_when_it_ends(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_a_full_disk_is_reported_when_it_begins_and_when_it_ends(caplog):
     monitor = DiskMonitor("orders/3", cast("Log", SlowLog()), DiskCounters())
     with caplog.at_level(logging.INFO):
         monitor.stored()

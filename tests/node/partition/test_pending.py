@@ -7,15 +7,14 @@ from random import Random
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
+from tests.node.partition.support import HOUR_MS, change, restart
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import RawClient, event
 
-HOUR_MS = 3_600_000
 EVER = (-(2**63) + 1, 2**62 + 1)
 
 
@@ -35,12 +34,6 @@ async def rows(
             return found
 
 
-async def change(client: RawClient, message_id: str, due_ms: int | None = None) -> str:
-    reply = await client.call(m.Change, "t", 0, message_id.encode(), due_ms)
-    assert isinstance(reply, m.Changed)
-    return reply.outcome
-
-
 async def count(client: RawClient, start: int = EVER[0], end: int = EVER[1]) -> int:
     reply = await client.call(m.CountPending, "t", 0, start, end, None)
     assert isinstance(reply, m.Counted)
@@ -52,7 +45,7 @@ async def save_views(node: Broker) -> None:
     await node.wait(31_000)
 
 
-async def test_rows_come_in_due_order_from_memory_and_from_checkpoints(clock: MockClock) -> None:
+async def test_rows_come_in_due_order_from_memory_and_from_checkpoints(clock):
     async with topic_broker(clock) as (node, client):
         far = [event(f"e{n}", START_MS + n * HOUR_MS) for n in (40, 2, 7, 9000)]
         await client.publish(*far)
@@ -64,12 +57,11 @@ async def test_rows_come_in_due_order_from_memory_and_from_checkpoints(clock: Mo
         span = (START_MS + 2 * HOUR_MS, START_MS + 41 * HOUR_MS)
         assert await rows(client, *span) == inside
         assert await count(client, *span) == len(inside)
-        await node.restart()
-        await client.reconnect()
+        await restart(node, client)
         assert await rows(client) == expected
 
 
-async def test_a_key_filter_matches_only_the_exact_key(clock: MockClock) -> None:
+async def test_a_key_filter_matches_only_the_exact_key(clock):
     async with topic_broker(clock) as (_, client):
         keyed = [event(f"e{n}", START_MS + HOUR_MS + n, key=b"ab"[: n % 3]) for n in range(9)]
         await client.publish(*keyed)
@@ -77,20 +69,17 @@ async def test_a_key_filter_matches_only_the_exact_key(clock: MockClock) -> None
         assert [i for _, i in await rows(client, key=b"abc")] == []
 
 
-async def test_a_cancelled_event_never_fires_and_stays_cancelled(clock: MockClock) -> None:
+async def test_a_cancelled_event_never_fires_and_stays_cancelled(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("a", START_MS + HOUR_MS), event("b", START_MS + HOUR_MS))
         assert await change(client, "a") == "cancelled"
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         assert await change(client, "a") == "cancelled"
         assert (await client.get("a")).state == "cancelled"
         await save_views(node)
-        await node.restart()
-        await client.reconnect()
+        await restart(node, client)
         await client.subscribe()
         [only] = await client.events(1, within_ms=2 * HOUR_MS)
         assert only.message_id == "b"
@@ -99,7 +88,7 @@ async def test_a_cancelled_event_never_fires_and_stays_cancelled(clock: MockCloc
         assert (await client.get("a")).state == "cancelled"
 
 
-async def test_changing_a_fired_or_unknown_event_reports_its_state(clock: MockClock) -> None:
+async def test_changing_a_fired_or_unknown_event_reports_its_state(clock):
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         assert await change(client, "a") == "already_fired"
@@ -107,7 +96,7 @@ async def test_changing_a_fired_or_unknown_event_reports_its_state(clock: MockCl
         assert await change(client, "nobody") == "not_found"
 
 
-async def test_an_event_cancelled_at_the_instant_it_is_due_does_not_fire(clock: MockClock) -> None:
+async def test_an_event_cancelled_at_the_instant_it_is_due_does_not_fire(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         await client.publish(event("a", node.now_ms + 1000))
@@ -123,7 +112,7 @@ async def test_an_event_cancelled_at_the_instant_it_is_due_does_not_fire(clock: 
         assert await client.drain(HOUR_MS // 2) == []
 
 
-async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(clock: MockClock) -> None:
+async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         with node.threads.held("_write"):
@@ -143,7 +132,7 @@ async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(clock: Mo
         assert await client.drain(10 * HOUR_MS) == []
 
 
-async def test_a_moved_event_fires_at_its_new_time_only(clock: MockClock) -> None:
+async def test_a_moved_event_fires_at_its_new_time_only(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         base = START_MS + HOUR_MS
@@ -160,8 +149,7 @@ async def test_a_moved_event_fires_at_its_new_time_only(clock: MockClock) -> Non
         assert await rows(client) == expected
         await save_views(node)
         assert await rows(client) == expected
-        await node.restart()
-        await client.reconnect()
+        await restart(node, client)
         await client.subscribe()
         got = await client.events(3, within_ms=2 * HOUR_MS)
         assert [(d.schedule_ts, d.message_id) for d in got] == expected
@@ -170,9 +158,7 @@ async def test_a_moved_event_fires_at_its_new_time_only(clock: MockClock) -> Non
         assert await client.drain(HOUR_MS) == []
 
 
-async def test_a_row_keeps_its_neighbours_when_it_is_moved_within_its_slice(
-    clock: MockClock,
-) -> None:
+async def test_a_row_keeps_its_neighbours_when_it_is_moved_within_its_slice(clock):
     """Two checkpoints write the same slice; neither replaces the other's rows."""
     async with topic_broker(clock) as (node, client):
         base = START_MS + HOUR_MS
@@ -180,12 +166,11 @@ async def test_a_row_keeps_its_neighbours_when_it_is_moved_within_its_slice(
         await save_views(node)
         assert await change(client, "e0", base + 10) == "rescheduled"
         await save_views(node)
-        await node.restart()
-        await client.reconnect()
+        await restart(node, client)
         assert await rows(client) == [(base + 1, "e1"), (base + 2, "e2"), (base + 10, "e0")]
 
 
-async def test_cancel_where_cancels_the_range_and_a_dry_run_only_counts(clock: MockClock) -> None:
+async def test_cancel_where_cancels_the_range_and_a_dry_run_only_counts(clock):
     async with topic_broker(clock) as (_, client):
         base = START_MS + HOUR_MS
         await client.publish(*(event(f"e{n}", base + n) for n in range(10)))
@@ -202,9 +187,7 @@ async def test_cancel_where_cancels_the_range_and_a_dry_run_only_counts(clock: M
             assert await count(client) == left
 
 
-async def test_an_event_moved_out_of_the_range_during_a_bulk_cancel_stays_pending(
-    clock: MockClock,
-) -> None:
+async def test_an_event_moved_out_of_the_range_during_a_bulk_cancel_stays_pending(clock):
     async with topic_broker(clock) as (node, client):
         base = START_MS + HOUR_MS
         await client.publish(*(event(f"e{n}", base + n) for n in range(3)))
@@ -224,7 +207,7 @@ async def test_an_event_moved_out_of_the_range_during_a_bulk_cancel_stays_pendin
         assert await rows(client) == [(base + HOUR_MS, "e0")]
 
 
-async def test_get_shows_the_new_due_time_of_a_moved_event_after_it_fired(clock: MockClock) -> None:
+async def test_get_shows_the_new_due_time_of_a_moved_event_after_it_fired(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + HOUR_MS))
         await change(client, "a", START_MS + 1000)
@@ -233,15 +216,12 @@ async def test_get_shows_the_new_due_time_of_a_moved_event_after_it_fired(clock:
             reply = await client.get("a")
             assert (reply.state, EventBatch(reply.batch).due[0]) == ("fired", START_MS + 1000)
             await save_views(node)
-            await node.restart()
-            await client.reconnect()
+            await restart(node, client)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-async def test_pending_equals_published_minus_fired_and_cancelled(
-    clock: MockClock, seed: int
-) -> None:
+async def test_pending_equals_published_minus_fired_and_cancelled(clock, seed):
     """Check guarantee I13."""
     random = Random(seed)
     due: dict[str, int] = {}
@@ -274,7 +254,7 @@ async def test_pending_equals_published_minus_fired_and_cancelled(
         assert await count(client) == len(due)
 
 
-async def test_a_page_shows_when_each_event_was_published(clock: MockClock) -> None:
+async def test_a_page_shows_when_each_event_was_published(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("b", START_MS + 2 * HOUR_MS))
         await node.wait(5000)

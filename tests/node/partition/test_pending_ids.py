@@ -5,15 +5,14 @@ from __future__ import annotations
 from array import array
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
+from tests.node.partition.support import DAY_MS, HOW, restart
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import RawClient, event
 
-DAY_MS = 24 * 3_600_000
 DUE_MS = START_MS + 30 * DAY_MS
 
 pytestmark = pytest.mark.usefixtures("steady")
@@ -31,14 +30,7 @@ async def run_days(node: Broker, client: RawClient, days: int, how: str) -> None
         await client.reconnect()
         await client.publish(event(f"at {node.now_ms}"))
         await node.advance(31_000)
-    if how == "crash":
-        await node.crash()
-    else:
-        await node.stop()
-    if how == "views deleted":
-        node.views.discard()
-    await node.start()
-    await client.reconnect()
+    await restart(node, client, how)
 
 
 def duplicate(reply: m.Published) -> int | None:
@@ -46,10 +38,8 @@ def duplicate(reply: m.Published) -> int | None:
     return array("q", reply.offsets)[0] if any(reply.duplicates) else None
 
 
-@pytest.mark.parametrize("how", ["restart", "crash", "views deleted"])
-async def test_a_pending_event_is_cancelled_by_its_id_after_the_window(
-    clock: MockClock, how: str
-) -> None:
+@HOW
+async def test_a_pending_event_is_cancelled_by_its_id_after_the_window(clock, how):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("far", DUE_MS), event("moved", DUE_MS), event("soon", DUE_MS))
         await run_days(node, client, 20, how)
@@ -66,10 +56,10 @@ async def test_a_pending_event_is_cancelled_by_its_id_after_the_window(
         assert {b"moved", b"soon"} <= known_ids(node)
 
 
-@pytest.mark.parametrize("how", ["restart", "crash", "views deleted"])
+@HOW
 async def test_the_id_is_free_and_its_row_gone_when_the_event_has_fired_after_the_window(
-    clock: MockClock, how: str
-) -> None:
+    clock, how
+):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("far", DUE_MS))
         await run_days(node, client, 20, "restart")
@@ -86,9 +76,7 @@ async def test_the_id_is_free_and_its_row_gone_when_the_event_has_fired_after_th
         assert b"far" in known_ids(node)
 
 
-async def test_a_late_or_repeated_change_after_the_window_reports_the_final_state(
-    clock: MockClock,
-) -> None:
+async def test_a_late_or_repeated_change_after_the_window_reports_the_final_state(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("far", DUE_MS), event("called off", DUE_MS))
         await run_days(node, client, 20, "restart")
@@ -102,7 +90,7 @@ async def test_a_late_or_repeated_change_after_the_window_reports_the_final_stat
             assert reply.outcome == "already_fired"
 
 
-async def test_a_reused_id_does_not_expire_with_its_first_event(clock: MockClock) -> None:
+async def test_a_reused_id_does_not_expire_with_its_first_event(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("far", DUE_MS))
         await run_days(node, client, 20, "restart")
@@ -113,7 +101,7 @@ async def test_a_reused_id_does_not_expire_with_its_first_event(clock: MockClock
         assert duplicate(await client.publish(event("far", DUE_MS + DAY_MS))) == second
 
 
-async def test_a_window_shorter_than_a_checkpoint_leaves_no_rows_behind(clock: MockClock) -> None:
+async def test_a_window_shorter_than_a_checkpoint_leaves_no_rows_behind(clock):
     async with topic_broker(clock, topic={"dedup_window_ms": 1000}) as (node, client):
         for n in range(5):
             await client.publish(event(f"e{n}"))

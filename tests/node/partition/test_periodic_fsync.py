@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from trio.testing import MockClock
-
+from tests.node.partition.support import HOUR_MS
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import event
 
-HOUR_MS = 3_600_000
 INTERVAL_MS = 50
 CHECKPOINT_MS = 30_000
 
@@ -18,7 +16,7 @@ async def cut_power(node: Broker) -> None:
     node.disk.crash()
 
 
-async def test_a_clock_step_back_does_not_delay_the_sync(clock: MockClock) -> None:
+async def test_a_clock_step_back_does_not_delay_the_sync(clock):
     async with topic_broker(clock, fsync="periodic", fsync_interval_ms=INTERVAL_MS) as (
         node,
         client,
@@ -35,9 +33,7 @@ async def test_a_clock_step_back_does_not_delay_the_sync(clock: MockClock) -> No
         assert (await client.get("b")).state == "pending"
 
 
-async def test_a_lost_tail_is_not_corruption_after_switching_to_batch_fsync(
-    clock: MockClock,
-) -> None:
+async def test_a_lost_tail_is_not_corruption_after_switching_to_batch_fsync(clock):
     async with topic_broker(clock, fsync="periodic", fsync_interval_ms=INTERVAL_MS) as (
         node,
         client,

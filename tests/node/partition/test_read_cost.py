@@ -7,6 +7,7 @@ import pytest
 
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
+from tests.node.partition.support import restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 from tests.support.reads import Reads
@@ -37,12 +38,6 @@ def in_due_order(rows):
 
 def index_files(node):
     return [path for path in node.disk.files() if path.endswith(".events")]
-
-
-async def restart(node, client):
-    await node.stop()
-    await node.start()
-    await client.reconnect()
 
 
 @asynccontextmanager

@@ -8,16 +8,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.node.runtime import errors
 from chronosdb.testing.memory_disk import MemoryFile
 from chronosdb.wal import CorruptRecord, UnreadableRecord
 from chronosdb.wire.errors import ChronosError
+from tests.node.partition.support import HOUR_MS, restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
-
-HOUR_MS = 3_600_000
 
 
 @contextmanager
@@ -35,13 +33,11 @@ def no_reads(*, nbytes: int = 0) -> Iterator[None]:
         yield
 
 
-async def test_a_failed_read_returns_an_error_and_keeps_the_connection(clock: MockClock) -> None:
+async def test_a_failed_read_returns_an_error_and_keeps_the_connection(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + HOUR_MS))
         # Restart to empty the record cache.
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         with no_reads(), pytest.raises(ChronosError, match="reading the log failed") as raised:
             await client.get("a")
         assert (raised.value.code, raised.value.retryable) == ("internal", False)
@@ -49,9 +45,7 @@ async def test_a_failed_read_returns_an_error_and_keeps_the_connection(clock: Mo
         await client.publish(event("b", START_MS + HOUR_MS))
 
 
-async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(
-    clock: MockClock,
-) -> None:
+async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(clock):
     async with topic_broker(clock, topic={"max_attempts": 1}, record_cache_bytes=0) as (_, client):
         await client.publish(event("large", payload=bytes(200_000)))
         await client.publish(event("small"))
@@ -67,7 +61,7 @@ async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(
         assert (await client.next_event()).meta["message_id"] == "large"
 
 
-def test_a_client_can_tell_a_failed_read_from_corruption() -> None:
+def test_a_client_can_tell_a_failed_read_from_corruption():
     unreadable = errors.from_log_error(UnreadableRecord(84, "the disk cannot be read: I/O error"))
     corrupt = errors.from_log_error(CorruptRecord(84, "its checksum does not match its bytes"))
     assert str(unreadable).startswith("reading the log failed: no valid record at lsn 84")

@@ -42,9 +42,7 @@ def fired(start: int, size: int) -> Fired:
     )
 )
 @settings(max_examples=100, deadline=None)
-def test_the_oldest_record_is_evicted_first(
-    steps: list[tuple[Shelf, int, str, int]],
-) -> None:
+def test_the_oldest_record_is_evicted_first(steps):
     """Each record covers four of every five offsets, so that lookups also hit gaps."""
     cache = RecordCache(LIMIT_BYTES)
     #: The expected contents, oldest first.
@@ -65,7 +63,7 @@ def test_the_oldest_record_is_evicted_first(
             assert found == [expected] * 4 + [None]
 
 
-def test_the_limit_includes_the_object_overhead_of_small_records() -> None:
+def test_the_limit_includes_the_object_overhead_of_small_records():
     cached = CachedRecords(RecordCache(1 << 20), FIRST.log_id)
     tracemalloc.start()
     try:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.node.partition.views import state as states
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.wal import KeyValue, MemoryKV
+from tests.node.partition.support import restart
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.partition_log import FIRST, open_log
 from tests.support.raw_client import event
@@ -36,7 +36,7 @@ def snapshot(state: PartitionState, ids: list[str]) -> dict[str, object]:
     }
 
 
-async def test_events_that_came_due_during_downtime_are_delivered(clock: MockClock) -> None:
+async def test_events_that_came_due_during_downtime_are_delivered(clock):
     """Check guarantee I4."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("b", START_MS + 9000), event("a", START_MS + 5000))
@@ -51,7 +51,7 @@ async def test_events_that_came_due_during_downtime_are_delivered(clock: MockClo
         assert (later.message_id, later.arrived_ms) == ("later", START_MS + 60_000)
 
 
-async def test_events_that_fire_at_startup_belong_to_the_new_epoch(clock: MockClock) -> None:
+async def test_events_that_fire_at_startup_belong_to_the_new_epoch(clock):
     """A follower would reject a log whose epochs decrease."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 5000))
@@ -64,7 +64,7 @@ async def test_events_that_fire_at_startup_belong_to_the_new_epoch(clock: MockCl
         assert epochs == sorted(epochs)
 
 
-async def test_pending_events_survive_two_crashes_in_a_row(clock: MockClock) -> None:
+async def test_pending_events_survive_two_crashes_in_a_row(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 10_000))
         for _ in range(2):
@@ -75,7 +75,7 @@ async def test_pending_events_survive_two_crashes_in_a_row(clock: MockClock) -> 
         assert (await client.next_event()).arrived_ms == START_MS + 10_000
 
 
-async def test_twenty_restarts_lose_and_duplicate_nothing(clock: MockClock) -> None:
+async def test_twenty_restarts_lose_and_duplicate_nothing(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
         for i in range(20):
@@ -94,29 +94,25 @@ async def test_twenty_restarts_lose_and_duplicate_nothing(clock: MockClock) -> N
         assert [d.message_id for d in await client.events(20)] == [f"far {i}" for i in range(20)]
 
 
-async def test_a_settled_event_stays_settled_over_a_crash(clock: MockClock) -> None:
+async def test_a_settled_event_stays_settled_over_a_crash(clock):
     """Check guarantees I7 and I8."""
     async with topic_broker(clock) as (node, client):
         await client.publish(*(event(f"e{i}") for i in range(5)))
         await client.subscribe()
         got = await client.events(5)
         await client.ack(got[0], got[3])
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         assert [d.position for d in await client.drain(100)] == [1, 2, 4]
 
 
-async def test_attempts_are_counted_over_a_restart(clock: MockClock) -> None:
+async def test_attempts_are_counted_over_a_restart(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
         await client.nack(await client.next_event(), delay_ms=10_000)
         due_ms = node.now_ms + 10_000
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         again = await client.next_event()
         assert (again.attempt, again.arrived_ms) == (2, due_ms)
@@ -141,18 +137,18 @@ async def run_workload(node: Broker) -> list[str]:
 
 
 @pytest.mark.parametrize("stop", ["crash", "stop"])
-async def test_views_thrown_away_are_rebuilt_to_the_same_state(clock: MockClock, stop: str) -> None:
+async def test_views_thrown_away_are_rebuilt_to_the_same_state(clock, stop):
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, _):
         ids = await run_workload(node)
         await (node.stop() if stop == "stop" else node.crash(Random(1)))
         with_views = snapshot(recovered(node, node.views.store), ids)
         assert snapshot(recovered(node, MemoryKV()), ids) == with_views
-        assert with_views["pending"] == len(with_views["timers"])  # type: ignore[arg-type]
+        assert with_views["pending"] == len(with_views["timers"])
         assert with_views["timers"]
-        assert all(offset is not None for offset in with_views["ids"])  # type: ignore[attr-defined]
+        assert all(offset is not None for offset in with_views["ids"])
 
 
-async def test_checkpoints_during_a_rebuild_give_the_same_state(clock: MockClock) -> None:
+async def test_checkpoints_during_a_rebuild_give_the_same_state(clock):
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, _):
         ids = await run_workload(node)
         await node.crash(Random(1))
@@ -165,7 +161,7 @@ async def test_checkpoints_during_a_rebuild_give_the_same_state(clock: MockClock
         assert snapshot(recovered(node, views), ids) == with_views
 
 
-async def test_a_checkpoint_saves_the_work_of_reading_the_log(clock: MockClock) -> None:
+async def test_a_checkpoint_saves_the_work_of_reading_the_log(clock):
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, client):
         await client.publish(event("a", START_MS + 10**6))
         await node.advance(6000)
@@ -180,9 +176,7 @@ async def test_a_checkpoint_saves_the_work_of_reading_the_log(clock: MockClock) 
         assert state.saved_lsn == state.applied_lsn
 
 
-async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired(
-    clock: MockClock,
-) -> None:
+async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired(clock):
     """The timers have left the wheel, but their FIRE record is not durable yet."""
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, client):
         await client.publish(event("near", START_MS + 8000), event("far", START_MS + 10**9))
@@ -201,7 +195,7 @@ async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired
 
 
 @pytest.mark.parametrize("key", [b"timer:pending", b"group:g", b"meta"])
-async def test_corrupt_views_are_rebuilt(clock: MockClock, key: bytes) -> None:
+async def test_corrupt_views_are_rebuilt(clock, key):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("b", START_MS + 10_000))
         await client.subscribe()
@@ -218,9 +212,7 @@ async def test_corrupt_views_are_rebuilt(clock: MockClock, key: bytes) -> None:
         assert (await client.get("a")).state == "fired"
 
 
-async def test_views_of_another_layout_are_rebuilt(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_views_of_another_layout_are_rebuilt(clock, monkeypatch):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 10_000))
         await node.stop()

@@ -57,7 +57,7 @@ class Rows:
             raise ViewsUnavailable("No space left on device")
 
 
-def test_a_partition_can_be_removed_from_a_full_disk() -> None:
+def test_a_partition_can_be_removed_from_a_full_disk():
     disk = disk_with_a_log()
     disk.capacity = disk.used_bytes + 100
     remove_partition(disk, DATA, cast("KeyValue", Rows(disk)), MOVED)
@@ -65,7 +65,7 @@ def test_a_partition_can_be_removed_from_a_full_disk() -> None:
 
 
 @pytest.mark.parametrize("survives", ["all", "only what is synced", "any of it"])
-def test_a_power_cut_during_removal_leaves_all_or_nothing(survives: str) -> None:
+def test_a_power_cut_during_removal_leaves_all_or_nothing(survives):
     for n in count(1):
         disk, views = disk_with_a_log(), MemoryKV()
         disk.cut_power_at(n)

@@ -7,57 +7,29 @@ from typing import Any
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.stored.records import Kind
-from chronosdb.wal import Record
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound
+from tests.node.partition.support import (
+    DAY_MS,
+    HOUR_MS,
+    HOW,
+    NODE,
+    SHORT,
+    all_of,
+    carries,
+    change,
+    days,
+    first_offset,
+    restart_and_wait,
+    segments,
+)
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.partition_log import open_log
 from tests.support.raw_client import Delivery, RawClient, event
 
-HOUR_MS = 3_600_000
-DAY_MS = 24 * HOUR_MS
-#: Node settings: segments of a few events, and no idle timeout in practice.
-NODE: dict[str, Any] = {"segment_bytes": 16 * 1024, "idle_timeout_ms": 5000 * DAY_MS}
-#: Topic settings: a two-day dedup window and three days of retention.
-SHORT = {"dedup_window_ms": 2 * DAY_MS, "retention_ms": 3 * DAY_MS}
-
 pytestmark = pytest.mark.usefixtures("steady")
-
-
-def segments(node: Broker, partition: int = 0) -> int:
-    return len(open_log(node.disk, PartitionId("t", 1, partition)).segments())
-
-
-def first_offset(node: Broker) -> int:
-    return open_log(node.disk).segments()[0].start.offset
-
-
-def carries(node: Broker) -> list[Record]:
-    return [record for record in open_log(node.disk).scan() if record.kind == Kind.CARRY]
-
-
-async def days(node: Broker, client: RawClient, count: int, *, per_day: int = 4) -> None:
-    """Simulate `count` days of traffic: 2 KB events that are due immediately."""
-    for _ in range(count):
-        for n in range(per_day):
-            await client.publish(event(f"day {node.now_ms} {n}", None, b"x" * 2000))
-        await node.advance(DAY_MS - 1000)
-        await node.wait(1000)  # lets background tasks run
-        await client.reconnect()
-
-
-async def all_of(client: RawClient, group: str = "all") -> list[Delivery]:
-    """Receive, ack and return all events that are deliverable now."""
-    await client.subscribe(group)
-    found: list[Delivery] = []
-    while got := await client.drain(100):
-        await client.ack(*got)
-        found += got
-    return found
 
 
 async def fired(node: Broker, client: RawClient, due: dict[str, int]) -> list[Delivery]:
@@ -75,37 +47,20 @@ async def fired(node: Broker, client: RawClient, due: dict[str, int]) -> list[De
     return found
 
 
-async def restart(node: Broker, client: RawClient, how: str) -> None:
-    if how == "crash":
-        await node.crash()
-    else:
-        await node.stop()
-    if how == "views deleted":
-        node.views.discard()
-    await node.start()
-    await node.wait(1000)
-    await client.reconnect()
-
-
-HOW = pytest.mark.parametrize("how", ["restart", "crash", "views deleted"])
-
-
-async def test_without_a_limit_nothing_is_ever_deleted(clock: MockClock) -> None:
+async def test_without_a_limit_nothing_is_ever_deleted(clock):
     async with topic_broker(clock, **NODE) as (node, client):
         await days(node, client, 30)
         assert first_offset(node) == 0
 
 
-async def test_segments_older_than_retention_are_deleted(clock: MockClock) -> None:
+async def test_segments_older_than_retention_are_deleted(clock):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await days(node, client, 30)
         assert segments(node) <= 5
         assert 30 * 4 - 5 * 8 <= first_offset(node) <= 30 * 4 - 2 * 4
 
 
-async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_window(
-    clock: MockClock,
-) -> None:
+async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_window(clock):
     topic = {"dedup_window_ms": DAY_MS, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
         await days(node, client, 20)
@@ -117,9 +72,7 @@ async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_win
 
 
 @HOW
-async def test_pending_events_are_carried_and_fire_once_at_their_time(
-    clock: MockClock, how: str
-) -> None:
+async def test_pending_events_are_carried_and_fire_once_at_their_time(clock, how):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         due = {f"far {n}": START_MS + (41 + n) * DAY_MS for n in range(10)}
         rows = [event(name, at, name.encode(), key=b"k", meta={"n": 1}) for name, at in due.items()]
@@ -127,9 +80,9 @@ async def test_pending_events_are_carried_and_fire_once_at_their_time(
         await client.publish(*rows)
         await days(node, client, 20)
         assert first_offset(node) > 10
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         await days(node, client, 20)
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         await client.subscribe("late", start="latest")
         got = await fired(node, client, due)
         assert [d.offset for d in got] == list(range(10))
@@ -142,9 +95,7 @@ async def test_pending_events_are_carried_and_fire_once_at_their_time(
 
 
 @HOW
-async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(
-    clock: MockClock, how: str
-) -> None:
+async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(clock, how):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         far = START_MS + 100 * DAY_MS
         names = ["kept", "cancelled", "moved", "moved back", "moved early"]
@@ -152,46 +103,44 @@ async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(
         await change(client, "moved early", START_MS + 50 * DAY_MS)
         await change(client, "moved back", far + 20 * DAY_MS)
         await days(node, client, 20)
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         assert [(await client.get(name)).state for name in names] == ["pending"] * 5
         assert (await client.publish(event("kept", far))).first_offset == 0
         assert await change(client, "cancelled", None) == "cancelled"
         assert await change(client, "moved", START_MS + 60 * DAY_MS) == "rescheduled"
         assert await change(client, "moved back", far + 10 * DAY_MS) == "rescheduled"
         await days(node, client, 20)
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         await client.subscribe("late", start="latest")
         due = {"moved early": 50, "moved": 60, "kept": 100, "moved back": 110}
         await fired(node, client, {name: START_MS + at * DAY_MS for name, at in due.items()})
 
 
 @HOW
-async def test_a_slow_group_blocks_deletion_and_keeps_its_position_afterwards(
-    clock: MockClock, how: str
-) -> None:
+async def test_a_slow_group_blocks_deletion_and_keeps_its_position_afterwards(clock, how):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await days(node, client, 1)
         await client.subscribe("slow", credit=1)
         held = await client.next_event()
         await days(node, client, 20)
         assert first_offset(node) == 0
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         got = await all_of(client, "slow")
         assert [d.offset for d in got] == list(range(held.offset, 21 * 4))
         await days(node, client, 5)
         assert first_offset(node) > 40
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         assert [d.offset for d in await all_of(client, "slow")] == list(range(84, 104))
 
 
 @HOW
-async def test_earliest_means_the_oldest_retained_event(clock: MockClock, how: str) -> None:
+async def test_earliest_means_the_oldest_retained_event(clock, how):
     async with (
         topic_broker(clock, topic=SHORT, **NODE) as (node, client),
         node.library() as db,
     ):
         await days(node, client, 20)
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         # The first retained offset and the first retained position can be different events.
         start = first_offset(node)
         position = open_log(node.disk).segments()[0].start.position
@@ -210,9 +159,7 @@ async def test_earliest_means_the_oldest_retained_event(clock: MockClock, how: s
 
 
 @HOW
-async def test_events_that_fired_after_the_deleted_segments_are_carried(
-    clock: MockClock, how: str
-) -> None:
+async def test_events_that_fired_after_the_deleted_segments_are_carried(clock, how):
     async with (
         topic_broker(clock, topic=SHORT, **NODE) as (node, client),
         node.library(timeout_s=60) as db,
@@ -224,7 +171,7 @@ async def test_events_that_fired_after_the_deleted_segments_are_carried(
         )
         await change(client, "moved", START_MS + 19 * DAY_MS)
         await days(node, client, 20)
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         old = [d for d in await all_of(client) if d.offset < 3]
         assert [(d.message_id, d.payload) for d in old] == [("fired", b"f"), ("moved", b"m")]
         fired = [e async for e in db.replay("t", by="fired") if e.offset < 3]
@@ -238,9 +185,7 @@ async def test_events_that_fired_after_the_deleted_segments_are_carried(
 
 
 @HOW
-async def test_a_replay_by_due_time_that_lost_events_to_retention_fails(
-    clock: MockClock, how: str
-) -> None:
+async def test_a_replay_by_due_time_that_lost_events_to_retention_fails(clock, how):
     """The events were carried past the token's end LSN; a new replay finds them (I12)."""
     async with (
         topic_broker(clock, topic=SHORT, **NODE) as (node, client),
@@ -254,22 +199,20 @@ async def test_a_replay_by_due_time_that_lost_events_to_retention_fails(
         assert rest == list(range(1, 10))
         while first_offset(node) == 0:
             await days(node, client, 1)
-        await restart(node, client, how)
+        await restart_and_wait(node, client, how)
         with pytest.raises(NotFound, match="has been deleted"):
             await anext(db.replay("t", **options, token=token))
         assert [e.offset async for e in db.replay("t", **options)] == list(range(10))
 
 
-async def test_retries_and_attempts_survive_segment_deletion_and_a_rebuild(
-    clock: MockClock,
-) -> None:
+async def test_retries_and_attempts_survive_segment_deletion_and_a_rebuild(clock):
     async with topic_broker(clock, topic=SHORT, **NODE, max_attempts=1000) as (node, client):
         await days(node, client, 10)
         await all_of(client, "g")
         await client.publish(event("fails"))
         await client.nack(await client.next_event(), delay_ms=2 * DAY_MS)
         await days(node, client, 3)
-        await restart(node, client, "views deleted")
+        await restart_and_wait(node, client, "views deleted")
         await client.subscribe("g")
         got = await client.events(13)
         assert Counter(d.message_id == "fails" for d in got) == {False: 12, True: 1}
@@ -277,7 +220,7 @@ async def test_retries_and_attempts_survive_segment_deletion_and_a_rebuild(
         assert (late.attempt, late.offset) == (2, 40)
 
 
-async def test_retention_keeps_unhandled_dead_letters(clock: MockClock) -> None:
+async def test_retention_keeps_unhandled_dead_letters(clock):
     async with topic_broker(
         clock,
         dedup_window_ms=DAY_MS,
@@ -299,7 +242,7 @@ async def test_retention_keeps_unhandled_dead_letters(clock: MockClock) -> None:
         assert len(page.positions.cast("q")) == 20
 
 
-async def test_repeated_carrying_does_not_accumulate_copies(clock: MockClock) -> None:
+async def test_repeated_carrying_does_not_accumulate_copies(clock):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await client.publish(*(event(f"far {n}", START_MS + 1000 * DAY_MS) for n in range(100)))
         await days(node, client, 60)
@@ -308,7 +251,7 @@ async def test_repeated_carrying_does_not_accumulate_copies(clock: MockClock) ->
         assert 1 <= len(list(store.scan())) <= 8
 
 
-async def test_an_event_is_not_carried_once_its_fire_record_is_deleted(clock: MockClock) -> None:
+async def test_an_event_is_not_carried_once_its_fire_record_is_deleted(clock):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         for n in range(10):
             await client.publish(event(f"far {n}", node.now_ms + 6 * DAY_MS))
@@ -318,23 +261,15 @@ async def test_an_event_is_not_carried_once_its_fire_record_is_deleted(clock: Mo
         assert not carries(node)
 
 
-async def test_retention_shorter_than_the_dedup_window_is_refused(clock: MockClock) -> None:
+async def test_retention_shorter_than_the_dedup_window_is_refused(clock):
     async with topic_broker(clock) as (_, client):
         with pytest.raises(InvalidArgument, match=r"retention_ms is 1d.*dedup_window_ms, 7d.*too"):
             await client.create_topic("other", 1, retention_ms=DAY_MS)
         assert await client.create_topic("other", 1, retention_ms=0)
 
 
-async def change(client: RawClient, message_id: str, due_ms: int | None) -> str:
-    reply = await client.call(m.Change, "t", 0, message_id.encode(), due_ms)
-    assert isinstance(reply, m.Changed)
-    return reply.outcome
-
-
 @pytest.mark.parametrize("end", ["stop", "crash", "delete"])
-async def test_a_stop_crash_or_topic_deletion_can_interrupt_a_pass(
-    clock: MockClock, end: str
-) -> None:
+async def test_a_stop_crash_or_topic_deletion_can_interrupt_a_pass(clock, end):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client), trio.open_nursery() as n:
         names = {f"far {n}" for n in range(100)}
         await client.publish(*(event(name, START_MS + 90 * DAY_MS) for name in names))
@@ -364,9 +299,7 @@ async def test_a_stop_crash_or_topic_deletion_can_interrupt_a_pass(
         assert len(page.offsets.cast("q")) == 100
 
 
-async def test_a_group_created_during_a_pass_gets_every_retained_event(
-    clock: MockClock,
-) -> None:
+async def test_a_group_created_during_a_pass_gets_every_retained_event(clock):
     """A group created before the GROUPS record aborts the pass; a later one starts at the cut."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await days(node, client, 4, per_day=6)
@@ -391,9 +324,7 @@ async def test_a_group_created_during_a_pass_gets_every_retained_event(
         assert first.position == open_log(node.disk).segments()[0].start.position
 
 
-async def test_a_group_created_after_a_crash_in_a_pass_gets_every_retained_event(
-    clock: MockClock,
-) -> None:
+async def test_a_group_created_after_a_crash_in_a_pass_gets_every_retained_event(clock):
     """This includes events that an earlier pass carried and the interrupted pass did not."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         due = [START_MS + n * 3 * HOUR_MS for n in range(32, 96)]

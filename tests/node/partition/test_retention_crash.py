@@ -12,18 +12,16 @@ from random import Random
 from typing import Any
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.wal import Log, MemoryKV
-from chronosdb.wire import messages as m
+from tests.node.partition.support import HOUR_MS, change
 from tests.support.checking_client import node_may_die
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.partition_log import FIRST, open_log
 from tests.support.raw_client import RawClient, event
 
-HOUR_MS = 3_600_000
 TOPIC = {"dedup_window_ms": HOUR_MS, "retention_ms": 2 * HOUR_MS}
 NODE: dict[str, Any] = {"segment_bytes": 8 * 1024, "idle_timeout_ms": 1000 * HOUR_MS}
 FAR = 6
@@ -96,10 +94,6 @@ async def fill(node: Broker, client: RawClient) -> None:
     await client.nack(await client.next_event(), delay_ms=40 * HOUR_MS)
 
 
-async def change(client: RawClient, message_id: str, due_ms: int | None) -> None:
-    await client.call(m.Change, "t", 0, message_id.encode(), due_ms)
-
-
 async def run_retention(node: Broker, client: RawClient) -> None:
     """Advance until the first segments are deleted, changing events meanwhile."""
     with node_may_die():
@@ -127,9 +121,7 @@ def expect(snapshot: Snapshot) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("torn", [False, True], ids=["clean", "torn"])
-async def test_a_power_cut_at_any_disk_call_of_a_pass_loses_nothing(
-    clock: MockClock, torn: bool
-) -> None:
+async def test_a_power_cut_at_any_disk_call_of_a_pass_loses_nothing(clock, torn):
     starts = set()
     for n in count(1):
         async with broker(clock, seed=n, **NODE) as node:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views import dedup_expiry
-from tests.node.partition.test_retention import DAY_MS, HOUR_MS, NODE, SHORT, first_offset, segments
+from tests.node.partition.support import DAY_MS, HOUR_MS, NODE, SHORT, first_offset, segments
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.partition_log import open_log
 from tests.support.raw_client import event
@@ -15,9 +14,7 @@ from tests.support.raw_client import event
 pytestmark = pytest.mark.usefixtures("steady")
 
 
-async def test_a_stalled_partition_does_not_block_retention_of_others(
-    clock: MockClock,
-) -> None:
+async def test_a_stalled_partition_does_not_block_retention_of_others(clock):
     async with topic_broker(clock, partitions=2, topic=SHORT, **NODE) as (node, client):
         for partition in range(2):
             for n in range(20):
@@ -34,9 +31,7 @@ async def test_a_stalled_partition_does_not_block_retention_of_others(
         assert segments(node, 0) == 1
 
 
-async def test_pending_events_above_retention_bytes_are_not_carried_every_minute(
-    clock: MockClock,
-) -> None:
+async def test_pending_events_above_retention_bytes_are_not_carried_every_minute(clock):
     topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
         for n in range(30):
@@ -52,7 +47,7 @@ async def test_pending_events_above_retention_bytes_are_not_carried_every_minute
         assert (await client.get("far 0 0")).state == "pending"
 
 
-async def test_carried_events_are_deleted_soon_after_they_fire(clock: MockClock) -> None:
+async def test_carried_events_are_deleted_soon_after_they_fire(clock):
     topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
         for n in range(60):
@@ -65,9 +60,7 @@ async def test_carried_events_are_deleted_soon_after_they_fire(clock: MockClock)
         assert log.end_lsn - log.start_lsn < 40_000
 
 
-async def test_ids_expire_before_their_segments_are_deleted(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_ids_expire_before_their_segments_are_deleted(clock, monkeypatch):
     monkeypatch.setattr(dedup_expiry, "_BACKLOG", 0)
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         for n in range(40):

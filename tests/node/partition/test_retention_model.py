@@ -7,15 +7,14 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from trio.testing import MockClock
 
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits, may_delete
 from chronosdb.wal import Point, SegmentInfo
+from tests.node.partition.support import DAY_MS
 from tests.support.in_process import START_MS, broker
 from tests.support.partition_log import open_log
 from tests.support.raw_client import event
 
-DAY_MS = 24 * 3_600_000
 LEAP_MS = 5 * DAY_MS
 LEAPS = 73
 FAR = 1000
@@ -24,7 +23,7 @@ FAR = 1000
 @pytest.mark.slow
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("seed", [0])
-async def test_a_year_with_a_thousand_events_pending(clock: MockClock, seed: int) -> None:
+async def test_a_year_with_a_thousand_events_pending(clock, seed):
     """Each event fires once and on time, despite restarts, crashes and lost views."""
     rng = Random(seed)
     due = {f"far {n}": rng.randint(5, LEAPS) for n in range(FAR)}
@@ -85,9 +84,7 @@ def logs(draw: st.DrawFn) -> list[SegmentInfo]:
     st.builds(RetentionLimits, st.integers(0, 100), st.integers(0, 150)),
     st.tuples(st.integers(0, 300), st.integers(0, 300), st.integers(0, 300)),
 )
-def test_only_unneeded_segments_may_be_deleted(
-    segments: list[SegmentInfo], limits: RetentionLimits, at: tuple[int, int, int]
-) -> None:
+def test_only_unneeded_segments_may_be_deleted(segments, limits, at):
     now_ms, window_lsn, position = at
     gone = may_delete(segments, limits, now_ms, window_lsn=window_lsn, position=position)
     assert list(gone) == segments[: len(gone)]

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.wire.errors import Overloaded
-from tests.node.partition.test_retention import (
+from tests.node.partition.support import (
     DAY_MS,
     HOUR_MS,
     NODE,
@@ -14,7 +13,7 @@ from tests.node.partition.test_retention import (
     carries,
     days,
     first_offset,
-    restart,
+    restart_and_wait,
 )
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import RawClient, event
@@ -27,7 +26,7 @@ async def fill_up(client: RawClient) -> None:
         await client.publish(event(f"too much {n}", None, b"x" * 2000))
 
 
-async def test_a_full_disk_is_freed(clock: MockClock) -> None:
+async def test_a_full_disk_is_freed(clock):
     """Carrying may use the reserve, and needs no new checkpoint if the last one is recent enough."""
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=100_000, **NODE) as (
         node,
@@ -41,13 +40,11 @@ async def test_a_full_disk_is_freed(clock: MockClock) -> None:
         await node.advance(DAY_MS)
         await node.wait(1000)
         assert first_offset(node) > 0
-        await restart(node, client, "crash")
+        await restart_and_wait(node, client, "crash")
         assert (await client.get("far 3")).state == "pending"
 
 
-async def test_nothing_is_carried_until_the_disk_has_space_for_all_live_events(
-    clock: MockClock,
-) -> None:
+async def test_nothing_is_carried_until_the_disk_has_space_for_all_live_events(clock):
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=20_000, **NODE) as (
         node,
         client,
@@ -67,7 +64,7 @@ async def test_nothing_is_carried_until_the_disk_has_space_for_all_live_events(
         assert carries(node)
 
 
-async def test_a_pass_stops_when_the_disk_fills_up(clock: MockClock) -> None:
+async def test_a_pass_stops_when_the_disk_fills_up(clock):
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=20_000, **NODE) as (
         node,
         client,
@@ -82,7 +79,7 @@ async def test_a_pass_stops_when_the_disk_fills_up(clock: MockClock) -> None:
         assert not carries(node)
 
 
-async def test_an_event_larger_than_the_new_segment_size_blocks_deletion(clock: MockClock) -> None:
+async def test_an_event_larger_than_the_new_segment_size_blocks_deletion(clock):
     async with topic_broker(
         clock, topic=SHORT, segment_bytes=64 * 1024, idle_timeout_ms=1 << 40
     ) as (node, client):
@@ -90,7 +87,7 @@ async def test_an_event_larger_than_the_new_segment_size_blocks_deletion(clock: 
         await client.publish(event("large", START_MS + 90 * DAY_MS, b"x" * 20_000))
         await days(node, client, 2)
         node.settings["segment_bytes"] = 16 * 1024
-        await restart(node, client, "restart")
+        await restart_and_wait(node, client, "restart")
         await days(node, client, 10)
         assert first_offset(node) == 0
         assert not carries(node)

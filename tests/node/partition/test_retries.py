@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.wire import Row
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, LeaseLost, NotFound
+from tests.node.partition.support import restart
 from tests.support.in_process import Broker, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
 
 FAST: dict[str, int] = {"ack_timeout_ms": 5000, "backoff_ms": 0, "backoff_max_ms": 0}
 
 
-async def test_a_nack_with_a_delay_redelivers_after_exactly_that_delay(
-    clock: MockClock,
-) -> None:
+async def test_a_nack_with_a_delay_redelivers_after_exactly_that_delay(clock):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -30,7 +26,7 @@ async def test_a_nack_with_a_delay_redelivers_after_exactly_that_delay(
         assert (again.message_id, again.position, again.offset) == ("a", 0, 0)
 
 
-async def test_backoff_doubles_up_to_its_maximum_with_jitter(clock: MockClock) -> None:
+async def test_backoff_doubles_up_to_its_maximum_with_jitter(clock):
     settings = {"backoff_ms": 1000, "backoff_max_ms": 5000, "max_attempts": 100}
     async with topic_broker(clock, topic=settings) as (node, client):
         await client.publish(event("a"))
@@ -47,7 +43,7 @@ async def test_backoff_doubles_up_to_its_maximum_with_jitter(clock: MockClock) -
         assert len(parts) > 1
 
 
-async def test_an_unacked_event_goes_to_another_member_after_the_timeout(clock: MockClock) -> None:
+async def test_an_unacked_event_goes_to_another_member_after_the_timeout(clock):
     """Check guarantee I16."""
     async with topic_broker(clock, topic=FAST) as (node, silent):
         await silent.publish(event("a"))
@@ -64,7 +60,7 @@ async def test_an_unacked_event_goes_to_another_member_after_the_timeout(clock: 
             await silent.extend(lost, 1000)
 
 
-async def test_extending_a_lease_delays_redelivery(clock: MockClock) -> None:
+async def test_extending_a_lease_delays_redelivery(clock):
     async with topic_broker(clock, topic=FAST) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -77,9 +73,7 @@ async def test_extending_a_lease_delays_redelivery(clock: MockClock) -> None:
         assert again.arrived_ms == extended_ms + 6000
 
 
-async def test_a_late_ack_counts_while_the_event_is_leased_again_or_awaits_a_retry(
-    clock: MockClock,
-) -> None:
+async def test_a_late_ack_counts_while_the_event_is_leased_again_or_awaits_a_retry(clock):
     """Check guarantee I8."""
     async with topic_broker(clock, topic={**FAST, "backoff_ms": 0}) as (node, slow):
         await slow.publish(event("held"), event("waiting"))
@@ -94,7 +88,7 @@ async def test_a_late_ack_counts_while_the_event_is_leased_again_or_awaits_a_ret
         assert await slow.drain() == []
 
 
-async def test_acks_are_idempotent(clock: MockClock) -> None:
+async def test_acks_are_idempotent(clock):
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -105,7 +99,7 @@ async def test_acks_are_idempotent(clock: MockClock) -> None:
         await client.ack(got)
 
 
-async def test_a_member_that_leaves_releases_its_leases_at_once(clock: MockClock) -> None:
+async def test_a_member_that_leaves_releases_its_leases_at_once(clock):
     async with topic_broker(clock) as (node, first):
         await first.publish(event("a"))
         subscription = await first.subscribe()
@@ -121,7 +115,7 @@ async def test_a_member_that_leaves_releases_its_leases_at_once(clock: MockClock
         assert (await third.next_event(within_ms=10)).attempt == 3
 
 
-async def test_disconnects_do_not_count_towards_max_attempts(clock: MockClock) -> None:
+async def test_disconnects_do_not_count_towards_max_attempts(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 2}) as (node, client):
         await client.publish(event("a"))
         for _ in range(3):
@@ -132,9 +126,7 @@ async def test_disconnects_do_not_count_towards_max_attempts(clock: MockClock) -
         await client.subscribe()
         await client.nack(await client.next_event(), reason="first failure")
         assert (await client.next_event()).attempt == 5
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         last = await client.next_event()
         assert last.attempt == 5
@@ -143,9 +135,7 @@ async def test_disconnects_do_not_count_towards_max_attempts(clock: MockClock) -
         assert (await client.next_event()).meta["reason"] == "second failure"
 
 
-async def test_subscribing_creates_the_dead_letter_topic_of_an_existing_topic(
-    clock: MockClock,
-) -> None:
+async def test_subscribing_creates_the_dead_letter_topic_of_an_existing_topic(clock):
     async with topic_broker(clock, topic=FAST | {"max_attempts": 1}) as (node, client):
         dlq_reader = await node.connect()
         await dlq_reader.subscribe(topic="t.dlq")
@@ -171,9 +161,7 @@ async def nack_times(client: RawClient, attempts: int, reason: str) -> Delivery:
     return got
 
 
-async def test_an_event_that_used_up_its_attempts_goes_to_the_dead_letter_topic(
-    clock: MockClock,
-) -> None:
+async def test_an_event_that_used_up_its_attempts_goes_to_the_dead_letter_topic(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 3}) as (node, client):
         own = {"colour": "red", "reason": "mine"}
         await client.publish(event("a", 5, b"payload", key=b"k", meta=own))
@@ -198,7 +186,7 @@ async def test_an_event_that_used_up_its_attempts_goes_to_the_dead_letter_topic(
         assert await client.drain(200_000) == []
 
 
-async def test_dead_letters_are_batched_to_keep_up_on_a_slow_disk(clock: MockClock) -> None:
+async def test_dead_letters_are_batched_to_keep_up_on_a_slow_disk(clock):
     async with topic_broker(clock, topic=FAST | {"max_attempts": 1}) as (node, client):
         await client.publish(*(event(f"e{n}") for n in range(500)))
         await client.subscribe()
@@ -213,7 +201,7 @@ async def test_dead_letters_are_batched_to_keep_up_on_a_slow_disk(clock: MockClo
         assert [letter.meta["message_id"] for letter in letters] == [d.message_id for d in got]
 
 
-async def test_an_ack_timeout_uses_up_attempts_too(clock: MockClock) -> None:
+async def test_an_ack_timeout_uses_up_attempts_too(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 2}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -223,7 +211,7 @@ async def test_an_ack_timeout_uses_up_attempts_too(clock: MockClock) -> None:
         assert (await client.next_event()).meta["reason"] == "ack timeout"
 
 
-async def test_attempts_are_counted_per_group(clock: MockClock) -> None:
+async def test_attempts_are_counted_per_group(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (_, client):
         await client.publish(event("a"))
         await client.subscribe("g1")
@@ -249,9 +237,7 @@ async def crash_between_copy_and_settle(node: Broker, client: RawClient) -> None
     await client.reconnect()
 
 
-async def test_a_crash_between_copy_and_settle_leaves_exactly_one_dead_letter(
-    clock: MockClock,
-) -> None:
+async def test_a_crash_between_copy_and_settle_leaves_exactly_one_dead_letter(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -266,9 +252,7 @@ async def test_a_crash_between_copy_and_settle_leaves_exactly_one_dead_letter(
             ("a", "first reason"),
             ("b", "bad"),
         ]
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         assert await client.drain(1000) == []
 
@@ -284,9 +268,7 @@ async def test_a_crash_between_copy_and_settle_leaves_exactly_one_dead_letter(
     ],
     ids=["no msgpack", "no UTF-8", "too deep", "no map", "no names"],
 )
-async def test_undecodable_headers_are_preserved_in_the_dead_letter(
-    clock: MockClock, meta: bytes
-) -> None:
+async def test_undecodable_headers_are_preserved_in_the_dead_letter(clock, meta):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.publish(Row(b"a", 1, b"", meta, b"payload"))
         await client.subscribe()
@@ -295,7 +277,7 @@ async def test_undecodable_headers_are_preserved_in_the_dead_letter(
         assert (await client.next_event()).meta["undecodable"] == meta
 
 
-async def test_an_event_of_maximum_size_can_become_a_dead_letter(clock: MockClock) -> None:
+async def test_an_event_of_maximum_size_can_become_a_dead_letter(clock):
     settings = FAST | {"max_attempts": 1}
     async with topic_broker(clock, topic=settings, segment_bytes=1_000_000) as (node, client):
         await client.publish(event("large", payload=bytes(333_300)))
@@ -307,7 +289,7 @@ async def test_an_event_of_maximum_size_can_become_a_dead_letter(clock: MockCloc
         assert (await client.next_event()).meta["message_id"] == "large"
 
 
-async def test_a_dead_letter_is_retried_without_limit(clock: MockClock) -> None:
+async def test_a_dead_letter_is_retried_without_limit(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.create_topic("t.dlq", **FAST, max_attempts=1)
         await client.publish(event("a"))
@@ -326,9 +308,7 @@ async def test_a_dead_letter_is_retried_without_limit(clock: MockClock) -> None:
     [{"backoff_ms": 10**9}, {"ack_timeout_ms": 2**53 - 1}, {"max_attempts": 2**53 - 1}],
     ids=str,
 )
-async def test_impossible_retry_settings_are_refused_when_the_topic_is_created(
-    clock: MockClock, settings: dict[str, Any]
-) -> None:
+async def test_impossible_retry_settings_are_refused_when_the_topic_is_created(clock, settings):
     async with topic_broker(clock) as (_, client):
         with pytest.raises(InvalidArgument, match=next(iter(settings))):
             await client.create_topic("bad", **settings)

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.records import RetryRow, SettleReason
 from chronosdb.node.partition.views.state import Checkpoint, PartitionState
 from chronosdb.node.partition.views.timer_memory import TimerMemory
@@ -19,6 +18,7 @@ from chronosdb.sched import Retry
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import Draft, Log, LogOptions, MemoryKV
 from chronosdb.wire import EventBatch, encode_batch
+from tests.node.partition.support import columns, rows_of
 from tests.support.raw_client import event
 
 LOG_ID = b"a log of 16 byte"
@@ -300,15 +300,6 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         while (expired := self.state.timers.expire(2 * END_MS, 1 << 20)).size:
             rows += rows_of(expired)
         assert rows == sorted((due_ms, offset) for offset, due_ms in self.pending.items())
-
-
-def columns(rows: list[tuple[int, int]]) -> Due:
-    table = np.array(rows, dtype=np.int64).reshape(-1, 2)
-    return Due(table[:, 0].copy(), table[:, 1].copy())
-
-
-def rows_of(due: Due) -> list[tuple[int, int]]:
-    return list(zip(due.due_ms.tolist(), due.offsets.tolist(), strict=True))
 
 
 TestPartitionState = PartitionStateAgainstDictionaries.TestCase

@@ -14,7 +14,7 @@ OFFSET = st.integers(0, (1 << 63) - 1)
 
 
 @given(rows=st.lists(st.tuples(INT64, OFFSET), min_size=1))
-def test_timers_round_trip_in_order(rows: list[tuple[int, int]]) -> None:
+def test_timers_round_trip_in_order(rows):
     due = Due(*np.array(rows, dtype=np.int64).T.copy())
     row = timer_row.packed(due)
     again = timer_row.unpacked(row)
@@ -22,7 +22,7 @@ def test_timers_round_trip_in_order(rows: list[tuple[int, int]]) -> None:
     assert timer_row.count(row) == len(rows)
 
 
-def test_a_large_row_takes_six_bytes_per_timer() -> None:
+def test_a_large_row_takes_six_bytes_per_timer():
     offsets = np.arange(5_000_000_000, 5_000_100_000, dtype=np.int64)
     times = 1_900_000_000_000 + offsets % (1 << 14)
     assert len(timer_row.packed(Due(times, offsets))) < 6.01 * len(offsets)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import numpy as np
-import pytest
 
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -18,7 +17,7 @@ def listed(timers: Timers) -> list[int]:
     return [o for due in timers.between(NOW_MS, NOW_MS + 10**6) for o in due.offsets.tolist()]
 
 
-def test_a_running_checkpoint_shows_every_timer_once() -> None:
+def test_a_running_checkpoint_shows_every_timer_once():
     store = MemoryKV()
     timers = Timers(store, NOW_MS, TimerMemory())
     first = 0
@@ -33,7 +32,7 @@ def test_a_running_checkpoint_shows_every_timer_once() -> None:
         assert sorted(listed(timers)) == list(range(first))
 
 
-def test_a_second_checkpoint_at_the_same_lsn_hides_no_timers() -> None:
+def test_a_second_checkpoint_at_the_same_lsn_hides_no_timers():
     store = MemoryKV()
     timers = Timers(store, NOW_MS, TimerMemory())
     timers.publish(NOW_MS + np.arange(5, dtype=np.int64), 0)
@@ -66,13 +65,13 @@ def fired(timers: Timers) -> list[int]:
     return offsets
 
 
-def test_the_wheel_holds_no_more_than_its_share() -> None:
+def test_the_wheel_holds_no_more_than_its_share():
     _, timers = partly_loaded()
     assert 0 < len(timers.wheel) <= 64
     assert fired(timers) == list(range(1000))
 
 
-def test_the_wheel_holds_no_more_than_its_share_after_the_clock_was_ahead() -> None:
+def test_the_wheel_holds_no_more_than_its_share_after_the_clock_was_ahead():
     timers = Timers(MemoryKV(), NOW_MS, TimerMemory(64 * 16))
     assert not timers.expire(NOW_MS + 86_400_000, 10).size
     for first in range(0, 1000, 10):
@@ -83,7 +82,7 @@ def test_the_wheel_holds_no_more_than_its_share_after_the_clock_was_ahead() -> N
     assert fired(timers) == list(range(1000))
 
 
-def test_a_restart_loads_only_the_next_timers() -> None:
+def test_a_restart_loads_only_the_next_timers():
     store, _ = partly_loaded()
     timers = Timers(store, NOW_MS, TimerMemory(64 * 16))
     timers.load()
@@ -92,9 +91,7 @@ def test_a_restart_loads_only_the_next_timers() -> None:
     assert fired(timers) == list(range(1000))
 
 
-def test_overdue_cancelled_timers_are_skipped_during_recovery(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_overdue_cancelled_timers_are_skipped_during_recovery(monkeypatch):
     store, timers = partly_loaded()
     timers.cancel(np.arange(990, dtype=np.int64))
     store.write(timers.begin_checkpoint(200))
@@ -109,13 +106,13 @@ def test_overdue_cancelled_timers_are_skipped_during_recovery(
     assert reads.call_count <= 1
 
 
-def test_only_fully_loaded_intervals_are_counted() -> None:
+def test_only_fully_loaded_intervals_are_counted():
     """About 32 timers are loaded, which covers 20 seconds but not a minute."""
     _, timers = partly_loaded()
     assert timers.count_due([NOW_MS, NOW_MS + 20_000, NOW_MS + 60_000]) == [19]
 
 
-def test_a_checkpoint_of_an_empty_wheel_keeps_unloaded_timers() -> None:
+def test_a_checkpoint_of_an_empty_wheel_keeps_unloaded_timers():
     store, timers = partly_loaded()
     loaded = len(timers.wheel)
     timers.fire(timers.expire(NOW_MS + 1000 * loaded, loaded).offsets)

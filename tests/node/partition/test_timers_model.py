@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import numpy as np
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -14,6 +13,7 @@ from chronosdb.node.partition.views.slices import Portion
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.wal import MemoryKV
+from tests.node.partition.support import columns, rows_of
 
 START_MS = 1_900_000_000_000
 SLICE_MS = 1 << 14
@@ -215,15 +215,6 @@ def apply(timers: Timers, kind: str, due: Due) -> None:
         timers.cancel(due.offsets)
     else:
         timers.fire(due.offsets)
-
-
-def columns(rows: list[tuple[int, int]]) -> Due:
-    table = np.array(rows, dtype=np.int64).reshape(-1, 2)
-    return Due(table[:, 0].copy(), table[:, 1].copy())
-
-
-def rows_of(due: Due) -> list[tuple[int, int]]:
-    return list(zip(due.due_ms.tolist(), due.offsets.tolist(), strict=True))
 
 
 TestTimers = TimersAgainstADictionary.TestCase

@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.wire import messages as m
+from tests.node.partition.support import restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrences, owner
 
 
 @pytest.mark.parametrize("by", ["offset", "published", "fired"])
-async def test_a_replay_hides_events_that_are_not_committed(clock: MockClock, by: str) -> None:
+async def test_a_replay_hides_events_that_are_not_committed(clock, by):
     """Check guarantee I11."""
     async with topic_broker(clock) as (node, client), node.library() as db:
         await client.publish(event("committed"))
@@ -29,7 +29,7 @@ async def test_a_replay_hides_events_that_are_not_committed(clock: MockClock, by
         assert shown == ["committed", "written"]
 
 
-async def test_due_timers_and_overdue_publishes_fire_in_one_order(clock: MockClock) -> None:
+async def test_due_timers_and_overdue_publishes_fire_in_one_order(clock):
     """Check guarantee I6."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("due", START_MS + 1000), event("later", START_MS + 1500))
@@ -43,9 +43,7 @@ async def test_due_timers_and_overdue_publishes_fire_in_one_order(clock: MockClo
         assert [d.message_id for d in await client.events(3)] == ["due", "late", "later"]
 
 
-async def test_an_ack_queued_behind_a_group_reset_settles_nothing(
-    clock: MockClock,
-) -> None:
+async def test_an_ack_queued_behind_a_group_reset_settles_nothing(clock):
     """Check guarantee I8."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("b"))
@@ -59,31 +57,25 @@ async def test_an_ack_queued_behind_a_group_reset_settles_nothing(
             await client.drain(1)
         await operator.reply(1)
         await client.reply(ack)
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         await client.subscribe()
         assert [d.message_id for d in await client.events(2)] == ["a", "b"]
 
 
-async def test_an_ack_of_a_delivery_from_before_a_restart_counts(clock: MockClock) -> None:
+async def test_an_ack_of_a_delivery_from_before_a_restart_counts(clock):
     """Check guarantee I8."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("b"), event("c"))
         await client.subscribe(credit=3)
         old = await client.events(3)
-        await node.crash()
-        await node.start()
-        await client.reconnect()
+        await restart(node, client, "crash")
         again = await client.subscribe(credit=0)
         await client.ack(*(replace(delivery, subscription=again) for delivery in old[:2]))
         await client.post(m.Credit(again, 3))
         assert [d.message_id for d in await client.drain(1000)] == ["c"]
 
 
-async def test_an_occurrence_lost_in_a_power_cut_is_published_after_the_restart(
-    clock: MockClock,
-) -> None:
+async def test_an_occurrence_lost_in_a_power_cut_is_published_after_the_restart(clock):
     """Check guarantee I4."""
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS, end_ms=START_MS + 2 * MINUTE_MS)
@@ -94,9 +86,7 @@ async def test_an_occurrence_lost_in_a_power_cut_is_published_after_the_restart(
         assert occurrences(await one.receive_for(3 * MINUTE_MS)) == [START_MS + MINUTE_MS]
 
 
-async def test_a_late_ack_cancels_a_waiting_dead_letter(
-    clock: MockClock,
-) -> None:
+async def test_a_late_ack_cancels_a_waiting_dead_letter(clock):
     """Check guarantee I8."""
     async with topic_broker(clock, topic={"max_attempts": 1}) as (node, client):
         await client.publish(event("a", payload=bytes(1_200_000)))
@@ -111,7 +101,7 @@ async def test_a_late_ack_cancels_a_waiting_dead_letter(
         assert await client.drain(60_000) == []
 
 
-async def test_a_dead_letter_waits_for_space(clock: MockClock) -> None:
+async def test_a_dead_letter_waits_for_space(clock):
     """Check guarantee I4."""
     async with topic_broker(clock, topic={"max_attempts": 1}) as (node, client):
         await client.publish(event("a", payload=bytes(1_200_000)))

@@ -9,7 +9,7 @@ from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.wire import partition_for
 from tests.node.monitoring.test_metrics import samples
-from tests.node.partition.test_retention import restart
+from tests.node.partition.support import restart_and_wait
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 
@@ -60,7 +60,7 @@ async def test_first_deliveries_resume_when_retries_come_due(clock, crashes):
         await fail(client, 3, delay_ms=10_000)
         await client.publish(event("next"))
         for _ in range(crashes):
-            await restart(node, client, "crash")
+            await restart_and_wait(node, client, "crash")
             await client.subscribe()
         assert await client.drain(1000) == []
         assert await gauge(node, "groups_paused") == 1

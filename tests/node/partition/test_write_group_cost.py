@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from trio.testing import MockClock
 
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.wire import Row, encode_batch
@@ -53,8 +52,8 @@ async def cost_of_one_group(
 
 @pytest.mark.parametrize("what", ["cancelled", "repeated"])
 async def test_the_costs_of_a_bulk_request_and_many_publishes_add_rather_than_multiply(
-    clock: MockClock, costs: list[int], what: str
-) -> None:
+    clock, costs, what
+):
     async with topic_broker(clock) as (node, client):
 
         def publish(*rows: Row) -> m.Message:
