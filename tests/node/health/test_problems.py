@@ -13,7 +13,7 @@ from chronosdb.node.health.report import PROBLEMS_PER_KIND, bounded, problem_met
 from chronosdb.node.monitoring.prometheus import metrics_page
 from chronosdb.wire.problems import ProblemKind
 from tests.node.controller.test_operations import latecomer, state, until_healthy
-from tests.node.partition.test_retention import NODE, SHORT, all_of, days
+from tests.node.partition.support import NODE, SHORT, all_of, days
 from tests.support.in_cluster import cluster
 from tests.support.in_process import DATA_DIR, topic_broker
 from tests.support.raw_client import event

@@ -59,7 +59,7 @@ class Redrive:
             partition=partition,
             sent_ms=0,
             lease_ms=0,
-            sieve=ExpiryFilter(None),
+            expiry=ExpiryFilter(None),
         )
         [(frame, _, _)] = islice(frames, 1)
         behind = frame.positions.cast("q")[-1] + 1

@@ -430,7 +430,7 @@ class Dispatcher:
             if taken >= _TURN:
                 self.wake()
                 return True
-            sieve = ExpiryFilter(log_ms, now_ms)
+            expiry = ExpiryFilter(log_ms, now_ms)
             grants = group.queue.take(member.id, min(step, member.capacity()), end, now_ms)
             upto = sum(grant.stop - grant.start for grant in grants)
             if (loaded := group.reader.find(grants, end)) is None:
@@ -445,7 +445,7 @@ class Dispatcher:
                 sent_ms=now_ms,
                 lease_ms=group.queue.policy.ack_timeout_ms,
                 since_ms=group.saved.since_ms,
-                sieve=sieve,
+                expiry=expiry,
             )
             for frame, due_ms, handled in frames:
                 member.deliver(frame, len(due_ms))
@@ -454,12 +454,12 @@ class Dispatcher:
                     # Bound the bytes in flight to a client, however large the events are.
                     break
             else:
-                handled = sieve.done
+                handled = expiry.done
             if handled < upto:
                 group.queue.untake(grants, handled, now_ms)
                 upto = handled
             taken += upto + _SLICE_COST * len(loaded.slices)
-            if expired := [place for place in sieve.expired if place < upto]:
+            if expired := [place for place in expiry.expired if place < upto]:
                 self._expired(group, positions_of(grants)[expired].tolist())
         group.reader.release()
         return False

@@ -53,7 +53,7 @@ def deliveries(
     sent_ms: int,
     lease_ms: int,
     since_ms: int = 0,
-    sieve: ExpiryFilter,
+    expiry: ExpiryFilter,
 ) -> Iterator[Delivery]:
     """Lazily build delivery frames for the loaded events that have not expired."""
     positions = positions_of(grants)
@@ -62,7 +62,7 @@ def deliveries(
         np.array([g.attempt for g in grants], dtype=np.uint16),
         [g.stop - g.start for g in grants],
     )
-    for pieces in _frames(sieve.pieces(loaded.slices)):
+    for pieces in _frames(expiry.pieces(loaded.slices)):
         builder = BatchBuilder()
         for _, piece in pieces:
             builder.add(piece.stored.batch, piece.start, piece.stop)
