@@ -1,4 +1,4 @@
-"""The broker: which topics and groups there are, and the partitions of them that this node leads."""
+"""The broker: topics, groups, and access to the partitions that this node leads."""
 
 from __future__ import annotations
 
@@ -57,12 +57,11 @@ class Broker:
         self._partition_manager = partition_manager
         self._standalone = fanout.standalone
         self._defaults = opener.defaults
-        #: What this node has counted since it started.
+        #: Counters since this node started.
         self.node_counters = opener.node_counters
         self._nursery: trio.Nursery | None = None
-        #: Held while a topic is created or deleted, or partitions of it begin.
+        #: Held while a topic is created or deleted, or its partitions are opened.
         self._changing = KeyedLock[str]()
-        #: The way to partitions that may be led elsewhere.
         self.router = Router(self, fanout)
         self._dead_letters = DeadLetterPublisher(self, self.router)
         self._stopping = False
@@ -70,11 +69,11 @@ class Broker:
 
     @property
     def hooks(self) -> PartitionHooks:
-        """Who is told of what happens to partitions; to be set before `run`."""
+        """Callbacks for partition lifecycle events. Set them before `run`."""
         return self._partition_manager.hooks
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Serve this node's partitions until `stop`; started when they serve."""
+        """Serve this node's partitions until `stop`; report started once they are open."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             await nursery.start(self._partition_manager.run)
@@ -82,51 +81,50 @@ class Broker:
             task_status.started()
 
     def stop(self) -> None:
-        """Let every partition finish what is queued; `run` returns when all have."""
+        """Begin a graceful stop; `run` returns when every partition has drained its queue."""
         self._stopping = True
         self._dead_letters.stop()
         self._partition_manager.stop()
 
     def topics(self) -> list[TopicInfo]:
-        """All topics, by name."""
+        """Return all topics, sorted by name."""
         return [info for _, info in sorted(self._metadata.view.topics.items())]
 
     def topic(self, name: str) -> TopicInfo:
-        """One topic.
-
-        Raises:
-            NotFound: there is none of that name.
-        """
+        """Return a topic's metadata, or raise NotFound."""
         info = self._metadata.view.topics.get(name)
         if info is None:
             raise NotFound(f"there is no topic {name!r}; create it first (create_topic)")
         return info
 
-    async def lookup(self, look: Callable[[], T]) -> T:
-        """What `look` finds in the metadata, also if this node has not heard of it yet.
+    async def lookup(self, find: Callable[[], T]) -> T:
+        """Return `find()`; on NotFound, catch up with the Raft leader and try once more.
 
         Raises:
-            NotFound: there is none in the whole cluster.
+            NotFound: the object is not in the latest metadata either.
         """
         with suppress(NotFound):
-            return look()
+            return find()
         if not self._standalone:
             await self._metadata.read()
-        return look()
+        return find()
 
     def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
-        """A partition that this node leads; `expected_count` so many, 0: nobody counted.
+        """Return a partition led by this node.
+
+        `expected_count` is the partition count that the client routed with; 0 skips that check.
 
         Raises:
-            NotFound: no such topic or partition, or not so many: the details say how many there are.
-            NotLeader: another node leads it; the details say which.
-            Overloaded: nobody leads it yet.
+            NotFound: no such topic or partition, or a wrong count (the details give the right one).
+            NotLeader: another node leads the partition; the details give its address.
+            Overloaded: the partition has no leader yet.
         """
         info = self.topic(topic)
         if expected_count and expected_count != info.partitions:
-            # Whoever asks knows a topic of this name that was deleted since, and looks in the wrong place.
+            # The client routed with the count of a deleted topic of the same name.
             raise NotFound(
-                f"topic {topic!r} has {info.partitions} partitions, not {expected_count}; choose anew",
+                f"topic {topic!r} has {info.partitions} partitions, not {expected_count};"
+                " refresh its metadata and retry",
                 details={"partitions": info.partitions},
             )
         partition = self._partition_manager.leading(info, index)
@@ -134,24 +132,26 @@ class Broker:
             return partition
         if index < info.partitions:
             raise self._partition_manager.not_leader_error(info, index)
-        raise NotFound(f"topic {topic!r} has {info.partitions} partitions; {index} is none of them")
+        raise NotFound(
+            f"topic {topic!r} has {info.partitions} partitions; there is no partition {index}"
+        )
 
     def unopened(self, topic: str, index: int | None = None) -> Sequence[int]:
-        """Those partitions of a topic, or of this one, that have to `ensure_open` before they can be used."""
+        """Return the topic's partitions (or only `index`) that need `ensure_open` before use."""
         info = self._metadata.view.topics.get(topic)
         return () if info is None else self._partition_manager.unopened(info, index)
 
     async def ensure_open(self, topic: str, index: int | None = None) -> None:
-        """Open the partitions of a topic, or this one, if nobody has used them before.
+        """Open the topic's partitions (or only `index`) if this is their first use.
 
         Raises:
-            ChronosError: they cannot be opened now.
+            ChronosError: a partition cannot be opened now.
         """
         if self.unopened(topic, index):
-            await self.run_shielded(partial(self._begin, topic, index))
+            await self.run_shielded(partial(self._open_partitions, topic, index))
 
     def open_partitions(self) -> list[Partition]:
-        """The partitions that are led here, by topic in the order in which topics were made."""
+        """Return the partitions that this node leads, in order of topic creation."""
         return self._partition_manager.open_partitions()
 
     def leaders(self, info: TopicInfo) -> list[str]:
@@ -162,15 +162,15 @@ class Broker:
 
     @property
     def version(self) -> int:
-        """Of two answers about topics, the one with the larger version is the later; alone, 0."""
+        """The metadata version, by which clients order topic responses; 0 on a standalone node."""
         return 0 if self._standalone else self._metadata.view.version
 
     def led_partitions(self, topic: str) -> list[Partition]:
-        """Those partitions of a topic that this node leads.
+        """Return the partitions of a topic that this node leads.
 
         Raises:
             NotFound: no such topic.
-            Overloaded: this node is alone, and one of them is not open yet.
+            Overloaded: this node is standalone and a partition is not open yet.
         """
         info = self.topic(topic)
         found = (self._led(info, index) for index in range(info.partitions))
@@ -179,32 +179,32 @@ class Broker:
     async def create_topic(
         self, name: str, partitions: int, settings: Mapping[str, int]
     ) -> tuple[TopicInfo, bool]:
-        """Create a topic, or confirm an equal one; whether it is new.
+        """Create a topic unless an identical one exists; return it and whether it was created.
 
         Raises:
             Conflict: a topic of that name has other partitions or settings.
             InvalidArgument: a name, number or setting is not allowed.
-            Overloaded: too few nodes can take copies now.
+            Overloaded: too few nodes can host replicas now.
         """
         command = CreateTopic(name, partitions, settings)
         return await self.run_shielded(partial(self._create_topic, command))
 
     async def dead_letter_topic(self, name: str) -> TopicInfo:
-        """The dead-letter topic of this name, made where there is none yet.
+        """Return a dead-letter topic, creating it if necessary.
 
-        One that the user made, with other partitions or settings, will do. A new one is kept as safe as
-        the topic that its letters come from.
+        An existing topic is accepted with any partitions and settings. A new one inherits the
+        durability settings of its source topic.
         """
         try:
             return self.topic(name)
         except NotFound:
             source = self._metadata.view.topics.get(name.removesuffix(SUFFIX))
-            of_source = {} if source is None or self._standalone else source.settings
-            settings = {key: of_source[key] for key in DURABILITY if key in of_source}
-            # Not as a setting: with a node down it would be refused, and the letters with it.
-            copies = settings.pop("replication", 0)
+            inherited = {} if source is None or self._standalone else source.settings
+            settings = {key: inherited[key] for key in DURABILITY if key in inherited}
+            # Pass it as a default: an explicit setting would be rejected while a node is down.
+            replicas = settings.pop("replication", 0)
             command = CreateTopic(name, 1, settings)
-            info, _ = await self.run_shielded(partial(self._create_topic, command, copies))
+            info, _ = await self.run_shielded(partial(self._create_topic, command, replicas))
             if source is not None:  # It may have been updated meanwhile.
                 await self.run_shielded(partial(align_dead_letter_topic, self._metadata, source))
             return info
@@ -218,7 +218,8 @@ class Broker:
     ) -> TopicInfo:
         """Change a topic's settings; return once the reachable nodes know them.
 
-        `check_max_delay(topic, ms)` may refuse a new limit. Raises as `topic_updates.update_topic`.
+        `check_max_delay(topic, ms)` may reject a new limit. Raises the errors of
+        `topic_updates.update_topic`.
         """
 
         def validate(settings: Mapping[str, int]) -> None:
@@ -236,20 +237,20 @@ class Broker:
         return self.topic(name)
 
     async def delete_topic(self, info: TopicInfo) -> None:
-        """Delete this topic, and no later one of its name, with its groups and all its events.
+        """Delete a topic with its groups and events, but never a newer topic of the same name.
 
         Raises:
-            NotFound: it is deleted already.
+            NotFound: the topic is already deleted.
         """
         await self.run_shielded(partial(self._delete_topic, info))
 
     async def run_shielded(self, work: Callable[[], Awaitable[T]]) -> T:
-        """What `work` returns, done in a task of the broker's.
+        """Run `work` in a broker task, shielded from the caller's cancellation.
 
-        A client that goes away meanwhile must not leave it half done.
+        A client that disconnects must not leave an operation half done.
 
         Raises:
-            ChronosError: that of `work`.
+            ChronosError: raised by `work`.
             Overloaded: the node is starting or stopping.
         """
         if self._nursery is None or self._stopping:
@@ -262,10 +263,10 @@ class Broker:
         return outcome
 
     async def put_group(self, topic: str, group: str, mode: str) -> bool:
-        """Make sure that a group exists; whether this has made it.
+        """Create a group in the metadata unless it exists; return whether it was created.
 
         Raises:
-            Conflict: it exists with the other mode.
+            Conflict: the group exists with the other mode.
         """
         known = self._metadata.view.groups.get((topic, group))
         if known is not None and known.mode == mode:
@@ -276,35 +277,27 @@ class Broker:
         return result.created
 
     async def delete_group(self, topic: str, group: str) -> None:
-        """Let the metadata forget a group.
-
-        Raises:
-            NotFound: there is no such group.
-        """
+        """Remove a group from the metadata; raise NotFound if it does not exist."""
         await self._metadata.change(DeleteGroup(topic, group))
 
     def groups(self, topic: str) -> list[GroupInfo]:
-        """The groups of a topic, by name; raises NotFound when there is no such topic."""
+        """Return a topic's groups sorted by name; raise NotFound if there is no such topic."""
         self.topic(topic)
         return [g for (of, _), g in sorted(self._metadata.view.groups.items()) if of == topic]
 
     def group(self, topic: str, name: str) -> GroupInfo:
-        """One group.
-
-        Raises:
-            NotFound: no such topic, or no such group of it.
-        """
+        """Return a group's metadata; raise NotFound if there is no such topic or group."""
         info = self._metadata.view.groups.get((self.topic(topic).name, name))
         if info is None:
             raise NotFound(f"topic {topic!r} has no group {name!r}")
         return info
 
     def retry_policy(self, topic: str) -> RetryPolicy:
-        """How deliveries of a topic are retried."""
+        """Return the retry policy for a topic's deliveries."""
         return policy_for(self._defaults.retry, topic, self.topic(topic).settings)
 
     def max_delay_ms(self, topic: str) -> int:
-        """How far ahead a topic's events may be due; 0: no limit. Raises NotFound."""
+        """Return how far ahead a topic's events may be due (0: no limit), or raise NotFound."""
         return options_for(self._defaults.commit, self.topic(topic).settings).max_delay_ms
 
     def _led(self, info: TopicInfo, index: int) -> Partition | None:
@@ -313,8 +306,10 @@ class Broker:
             raise self._partition_manager.not_leader_error(info, index)
         return partition
 
-    async def _create_topic(self, command: CreateTopic, copies: int = 0) -> tuple[TopicInfo, bool]:
-        """`copies` is how many it should have if its settings do not say; 0: this node's default."""
+    async def _create_topic(
+        self, command: CreateTopic, replicas: int = 0
+    ) -> tuple[TopicInfo, bool]:
+        """Create a topic. `replicas` applies if its settings name none (0: the node's default)."""
         check_topic(command, self._defaults)
         async with self._changing.exclusive(command.name):
             if self._standalone:
@@ -323,7 +318,7 @@ class Broker:
                 view = await self._metadata.read()
                 if exists_as_requested(command, view):
                     return self.topic(command.name), False
-                command = with_replication(command, view, copies or self._defaults.replication)
+                command = with_replication(command, view, replicas or self._defaults.replication)
             result = await self._metadata.change(command)
             info = self.topic(command.name)
             await self._partition_manager.created(info)
@@ -331,7 +326,7 @@ class Broker:
             logger.info("topic %s was created", info.name)
         return info, result.created
 
-    async def _begin(self, topic: str, index: int | None) -> None:
+    async def _open_partitions(self, topic: str, index: int | None) -> None:
         async with self._changing.exclusive(topic):
             await self._partition_manager.ensure_open(
                 self.topic(topic), self.unopened(topic, index)

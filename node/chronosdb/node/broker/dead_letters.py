@@ -1,12 +1,12 @@
-"""The dead-letter office: moves what used up its attempts to the topic `<topic>.dlq`.
+"""Moves events that exhausted their delivery attempts to the topic `<topic>.dlq`.
 
-First the copy is on disk there, then the original is settled here: a crash in between repeats the
-copy, and its id, made from the group's life and the position, makes the repetition a duplicate. An
-event therefore is never in neither place.
+The copy is made durable before the original is settled, so an event is never lost. A crash in
+between repeats the copy, which is deduplicated: its id derives from the group's incarnation and the
+event's position.
 
-Letters wait in *lanes*, one per source partition, group and target partition, each with its own task:
-an unreachable target delays only its own letters. Their memory is charged to the group, whose dispatcher
-pauses it at a limit.
+Letters wait in *lanes*: queues with their own task, one per source partition, group and target
+partition. An unreachable target therefore delays only its own letters. Their memory is charged to
+the group, which the dispatcher pauses at a limit.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.runtime import errors as faults
+from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.raft import TopicInfo
@@ -41,17 +41,16 @@ logger = logging.getLogger(__name__)
 
 _RETRY_S: Final = 1.0
 
-#: So many letters share an fsync: a handler that refuses everything makes more than fsyncs a second.
-_TOGETHER: Final = 256
-#: Fewer if they are large.
+#: Letters per publish. A handler that rejects everything outpaces one fsync per letter.
+_BATCH_LETTERS: Final = 256
 _BATCH_BYTES: Final = 256 * 1024
 
 
 class Topics(Protocol):
-    """What the office needs of the broker."""
+    """The part of the broker that the dead-letter publisher needs."""
 
     async def dead_letter_topic(self, name: str) -> TopicInfo:
-        """The dead-letter topic of this name, made where there is none yet."""
+        """Return a dead-letter topic, creating it if necessary."""
         ...
 
 
@@ -67,9 +66,9 @@ class _Route(NamedTuple):
 class _Lane:
     route: _Route
     #: Shared by all lanes to one target, so that an unreachable one ties up a single request.
-    turn: trio.Lock
+    lock: trio.Lock
     letters: DeadLetterQueue = field(default_factory=DeadLetterQueue)
-    batch_size: int = _TOGETHER
+    batch_size: int = _BATCH_LETTERS
     charged_bytes: int = 0
 
     def charge(self) -> None:
@@ -80,7 +79,7 @@ class _Lane:
 
 
 class DeadLetterPublisher:
-    """Copies dead letters until each is where it belongs."""
+    """Publishes dead letters to their dead-letter topics, retrying until they are stored."""
 
     def __init__(self, topics: Topics, router: Router) -> None:
         self._topics = topics
@@ -88,21 +87,23 @@ class DeadLetterPublisher:
         #: Invariant: each has a task, or is in `_unstarted`.
         self._lanes: dict[_Route, _Lane] = {}
         self._unstarted: deque[_Lane] = deque()
-        self._turns: WeakValueDictionary[tuple[str, int | None], trio.Lock] = WeakValueDictionary()
+        self._target_locks: WeakValueDictionary[tuple[str, int | None], trio.Lock] = (
+            WeakValueDictionary()
+        )
         self._wake = Signal()
         self._stopping = False
 
     def post(self, partition: Partition, letters: Sequence[DeadLetter]) -> None:
-        """Take over letters of one group; they are settled when they have arrived."""
+        """Queue one group's dead letters; each is settled once its copy is stored."""
         self._enqueue(_Route(partition, letters[0].group, letters[0].since_ms, None), letters)
 
     def stop(self) -> None:
-        """Let `run` return; what is left is found again after a restart."""
+        """Make `run` return. The events of queued letters are redelivered after a restart."""
         self._stopping = True
         self._wake.set()
 
     async def run(self) -> None:
-        """Deliver until stopped."""
+        """Publish queued letters until stopped."""
         async with trio.open_nursery() as nursery:
             while not self._stopping:
                 while self._unstarted:
@@ -113,8 +114,8 @@ class DeadLetterPublisher:
     def _enqueue(self, route: _Route, letters: Sequence[DeadLetter]) -> None:
         lane = self._lanes.get(route)
         if lane is None:
-            turn = self._turns.setdefault((route.source.id.topic, route.target), trio.Lock())
-            lane = self._lanes[route] = _Lane(route, turn)
+            lock = self._target_locks.setdefault((route.source.id.topic, route.target), trio.Lock())
+            lane = self._lanes[route] = _Lane(route, lock)
             self._unstarted.append(lane)
             self._wake.set()
         lane.letters.extend(letters)
@@ -125,24 +126,28 @@ class DeadLetterPublisher:
         source = lane.route.source
         while lane.letters and not source.stopping:
             try:
-                async with lane.turn:
-                    arrived = await self._send_batch(lane)
-                if arrived:
-                    await await_callback(partial(source.dispatcher.dead_lettered, arrived))
-                for letter in arrived:
+                async with lane.lock:
+                    stored = await self._send_batch(lane)
+                if stored:
+                    await await_callback(partial(source.dispatcher.dead_lettered, stored))
+                for letter in stored:
                     _log(source, letter, source.id.topic + SUFFIX)
             except ChronosError as error:
                 if not source.stopping:
-                    logger.warning("dead letters of %s wait: %s", source.id.topic, error)
+                    logger.warning(
+                        "cannot publish dead letters of topic %s, will retry: %s",
+                        source.id.topic,
+                        error,
+                    )
                     await trio.sleep(_RETRY_S)
             lane.charge()
         del self._lanes[lane.route]
 
     async def _send_batch(self, lane: _Lane) -> list[DeadLetter]:
-        """Publish the next letters of a lane, and return those that have arrived.
+        """Publish the next letters of a lane and return those that were stored.
 
         Raises:
-            ChronosError: none has arrived; they stay in the lane.
+            ChronosError: the publish failed; the letters stay in the lane.
         """
         source, _, _, target = lane.route
         if source.stopping:  # Its topic may be deleted: do not create a dead-letter topic for it.
@@ -157,9 +162,8 @@ class DeadLetterPublisher:
                 topic.name, target, EventBatch(encode_batch([*batch.values()]))
             )
         except ChronosError as error:
-            if (
-                error.retryable
-            ):  # Probe with one letter: requests that time out pile up at the target.
+            if error.retryable:
+                # Probe with one letter: requests that time out pile up at the target.
                 lane.batch_size = 1
                 lane.letters.put_back(letters)
                 raise
@@ -171,11 +175,11 @@ class DeadLetterPublisher:
             if not isinstance(error, Conflict):
                 lane.letters.extend(letters)
                 raise
-        lane.batch_size = min(2 * lane.batch_size, _TOGETHER)
+        lane.batch_size = min(2 * lane.batch_size, _BATCH_LETTERS)
         return letters
 
     async def _take_batch(self, lane: _Lane, partitions: int) -> dict[DeadLetter, Row]:
-        """Take the next letters: return those for this lane's target, and move the others to theirs.
+        """Return the next letters for this lane's target; move the others to their own lanes.
 
         Raises:
             ChronosError: the first event cannot be read; its letter is now the last of the lane.
@@ -215,7 +219,7 @@ def _log(source: Partition, letter: DeadLetter, name: str) -> None:
 
 
 async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row | None]:
-    """What the first of these say in the dead-letter topic; None for one that was acked since.
+    """Build the dead-letter rows for a prefix of `letters`, with None for events acked since.
 
     Raises:
         ChronosError: the first event cannot be read.
@@ -228,7 +232,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     try:
         due, pages = await source.events.at_positions(runs, _BATCH_BYTES)
     except WalError as error:  # In a cluster, repair makes a later attempt succeed.
-        raise faults.from_log_error(error) from None
+        raise errors.from_log_error(error) from None
     events = ((page.batch, i) for page in pages for i in range(page.batch.count))
     found = zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False)
     return [
@@ -240,7 +244,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
 def _copy(
     source: Partition, letter: DeadLetter, event: tuple[EventBatch, int], offset: int, due_ms: int
 ) -> Row:
-    """Return an event as it goes to the dead-letter topic: same key and payload, more headers."""
+    """Build an event's dead-letter row: the same key and payload, with extra headers."""
     batch, index = event
     facts = Facts(
         reason=letter.reason,
@@ -263,11 +267,11 @@ def _copy(
 
 
 def _id(source: Partition, letter: DeadLetter) -> bytes:
-    place = (
+    origin = (
         source.id.topic_id,
         source.id.partition,
         letter.group,
         letter.since_ms,
         letter.position,
     )
-    return b"dlq-" + hashlib.blake2b(repr(place).encode(), digest_size=16).hexdigest().encode()
+    return b"dlq-" + hashlib.blake2b(repr(origin).encode(), digest_size=16).hexdigest().encode()

@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 
 class LiveSettings:
-    """Follows the metadata. Calls `on_retention` when it has given a partition retention limits."""
+    """Watches topic settings. Calls `on_retention` after giving a partition retention limits."""
 
     def __init__(
         self, metadata: Metadata, defaults: PartitionDefaults, on_retention: Callable[[], None]
@@ -27,7 +27,7 @@ class LiveSettings:
         self._applied: dict[Partition, Settings | None] = {}
 
     def add(self, partition: Partition) -> None:
-        """Track a partition that starts serving. Its topic may have changed while it was opened."""
+        """Track a newly led partition and apply its settings, which may have just changed."""
         self._applied[partition] = None
         self._apply(partition)
 
@@ -36,7 +36,7 @@ class LiveSettings:
         self._applied.pop(partition, None)
 
     async def run(self) -> None:
-        """Apply every change until cancelled."""
+        """Apply setting changes until cancelled."""
         seen = None
         while True:
             changed, topics = self._metadata.changed, self._metadata.view.topics

@@ -1,4 +1,4 @@
-"""Partitions of this node on disk: opened with their topic's settings over the node's, and removed."""
+"""Opening and removal of this node's partitions on disk."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from chronosdb.wal.layout import DataDir
 
 @dataclass(frozen=True, slots=True)
 class PartitionDefaults:
-    """The node's defaults for its partitions; a topic's settings go over them."""
+    """The node's default partition settings, which a topic's settings override."""
 
     log: LogOptions
     commit: CommitOptions
@@ -33,12 +33,12 @@ class PartitionDefaults:
     retention: RetentionLimits
     cache_bytes: int
     timer_bytes: int
-    #: Copies of a topic that does not say how many; 0: as many as a cluster should have.
+    #: Default replication factor; 0 derives it from the cluster size.
     replication: int = 0
 
 
 class PartitionOpener:
-    """Where partitions are, what they are opened with, and how they are deleted."""
+    """Locates, configures and deletes the partitions in a data directory."""
 
     def __init__(
         self, env: Environment, data_dir: DataDir, views: KeyValue, defaults: PartitionDefaults
@@ -50,11 +50,11 @@ class PartitionOpener:
         self._timer_memory = TimerMemory(defaults.timer_bytes)
         self.node_counters = NodeCounters()
         self.defaults = defaults
-        #: Told of deliveries that used up their attempts. Set before the first `open`.
+        #: Called with deliveries that exhausted their attempts. Set before opening a partition.
         self.on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
 
     def opening(self, identity: PartitionId, info: TopicInfo) -> OpenPartition:
-        """What it takes to open a partition, or a copy of one."""
+        """Return the parameters for opening a partition or replica."""
         self._timer_memory.join(identity.directory)
         return OpenPartition(
             env=self._env,
@@ -76,20 +76,22 @@ class PartitionOpener:
         plan.retention = retention_for(self.defaults.retention, info.name, info.settings)
 
     def check_capacity(self) -> None:
-        """See that a partition can begin. Blocks.
+        """Check that the disk has space for a new partition. Blocks.
 
         Raises:
-            DiskFull: its first record would wait for room, and with it whoever wants to use it.
+            DiskFull: the first write would stall, and so would the request that opens it.
         """
         log = self.defaults.log
         free = self._env.disk.free_bytes(self._data_dir.partitions)
         if free < log.disk_floor_bytes + log.allocate_min_bytes:
-            raise DiskFull(f"{free} bytes are free, too few for a new partition: free some")
+            raise DiskFull(
+                f"only {free} bytes are free, too few for a new partition; free disk space"
+            )
 
     def used(self, cluster: ClusterView) -> list[tuple[TopicInfo, int]]:
-        """The partitions of which there is anything here. Blocks: call it in a thread.
+        """Return the partitions that have a log or views on disk. Blocks.
 
-        That may be views alone: then the log is lost, as who opens it will find out.
+        Views without a log mean that the log is lost; opening the partition reports that.
         """
         folders = set(self._env.disk.listdir(self._data_dir.partitions))
         every = (
@@ -112,5 +114,5 @@ class PartitionOpener:
         self.node_counters.leave(identity)
 
     def remove_orphans(self, cluster: ClusterView, node_id: str | None = None) -> None:
-        """Delete what a crash left of partitions that are nobody's, or are not `node_id`'s. Blocks."""
+        """Delete leftover partitions that no topic has, or that `node_id` does not host. Blocks."""
         remove_orphans(self._env.disk, self._data_dir, self._views, cluster, node_id)

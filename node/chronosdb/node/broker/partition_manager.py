@@ -1,4 +1,4 @@
-"""What the broker wants of whoever holds this node's partitions, and what it is told by it."""
+"""The interface between the broker and the component that hosts this node's partitions."""
 
 from __future__ import annotations
 
@@ -16,60 +16,60 @@ from chronosdb.wire.errors import ChronosError
 
 @dataclass(slots=True)
 class PartitionHooks:
-    """Who is told of what happens to partitions. Set before `PartitionManager.run`."""
+    """Callbacks for partition lifecycle events. Set them before `PartitionManager.run`."""
 
     #: A partition was opened here; it commits nothing before this returns.
     on_opened: Callable[[Partition], Awaitable[None]] = no_hook
-    #: A partition is led here from now on.
+    #: This node became the partition's leader.
     on_led: Callable[[Partition], None] = lambda _partition: None
-    #: A partition is not led here any more; its files may be another node's concern now.
+    #: This node stopped leading the partition; its files may no longer be available.
     on_deposed: Callable[[Partition], None] = lambda _partition: None
-    #: Of these topics partitions are led by others than before, or can be reached elsewhere.
+    #: The partition leaders of these topics, or their addresses, have changed.
     on_leaders_changed: Callable[[frozenset[str]], None] = lambda _topics: None
 
 
 class PartitionManager(Protocol):
-    """The partitions that this node holds."""
+    """The partitions hosted on this node."""
 
     hooks: PartitionHooks
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Hold them until `stop`; started when what this node has is open."""
+        """Host partitions until `stop`; report started once the existing ones are open."""
         ...
 
     def stop(self) -> None:
-        """Let every partition finish what is queued; `run` returns when all have."""
+        """Begin a graceful stop; `run` returns when every partition has drained its queue."""
         ...
 
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
-        """The partition, if it is led here and serves."""
+        """Return the partition if this node leads it and it is serving."""
         ...
 
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
-        """What to tell who asks for a partition that is not led here."""
+        """Return the error for a request to a partition that this node does not lead."""
         ...
 
     def open_partitions(self) -> list[Partition]:
-        """Those that are led here, by topic in the order in which topics were made."""
+        """Return the partitions that this node leads, in order of topic creation."""
         ...
 
     def leaders(self, info: TopicInfo) -> list[str]:
-        """Where clients reach the leader of each partition.
+        """Return the client address of each partition's leader.
 
-        Empty: of a node alone, here; in a cluster, nobody leads it.
+        An empty address means this node if it is standalone, and no leader in a cluster.
         """
         ...
 
     def addresses(self) -> list[str]:
-        """Where clients reach the nodes of the cluster; nothing if there is only this one."""
+        """Return the client addresses of all cluster nodes; empty on a standalone node."""
         ...
 
     def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
-        """Those of a topic's partitions, or of this one, that are to be opened with their first use."""
+        """Return the topic's partitions (or only `index`) that will open on first use."""
         ...
 
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
-        """Open partitions that are `unopened`; return when they serve.
+        """Open the given unopened partitions and wait until they serve.
 
         Raises:
             Overloaded: the node is starting or stopping.
@@ -77,13 +77,13 @@ class PartitionManager(Protocol):
         ...
 
     async def created(self, info: TopicInfo) -> None:
-        """A topic was made: return when all its partitions can be used.
+        """Wait until all partitions of a newly created topic are usable.
 
         Raises:
-            Overloaded: that takes too long.
+            Overloaded: the wait timed out.
         """
         ...
 
     async def deleted(self, info: TopicInfo) -> None:
-        """A topic was deleted: return when nothing of it is left here."""
+        """Wait until a deleted topic's partitions are removed from this node."""
         ...

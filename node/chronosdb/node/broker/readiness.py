@@ -1,6 +1,7 @@
-"""Waiting until a topic's partitions are served, on whatever nodes: each leader is asked, and waits.
+"""Waiting until every partition of a new topic is served by its leader.
 
-Whoever made a topic wants to publish next. That the metadata name a leader does not mean that it serves.
+A client usually publishes right after creating a topic, but a leader named in the metadata may not
+have opened the partition yet.
 """
 
 from __future__ import annotations
@@ -22,26 +23,26 @@ from chronosdb.wire.unreadable import UNREADABLE
 logger = logging.getLogger(__name__)
 
 _METHOD: Final = "serving"
-_PATIENCE_S: Final = 8.0
-#: How long a leader that was asked waits, before it says what it does not serve.
-_ANSWER_S: Final = 2.0
-_LOOK_S: Final = 0.02
-_AGAIN_S: Final = 0.05
+_TIMEOUT_S: Final = 8.0
+#: How long a leader waits for its partitions to serve before it responds "no".
+_LEADER_WAIT_S: Final = 2.0
+_POLL_S: Final = 0.02
+_RETRY_S: Final = 0.05
 _INDICES_MAX: Final = 1024
 
 
-class _Question(msgspec.Struct, frozen=True, array_like=True):
+class _Request(msgspec.Struct, frozen=True, array_like=True):
     topic_id: int
     partitions: Annotated[list[int], Meta(max_length=_INDICES_MAX)]
 
 
-_QUESTIONS: Final = msgspec.msgpack.Decoder(_Question)
+_DECODER: Final = msgspec.msgpack.Decoder(_Request)
 _YES: Final = b"\xc3"
 _NO: Final = b"\xc2"
 
 
 class LeaderReadiness:
-    """Asks leaders whether they serve, and answers for this node."""
+    """Asks leaders whether they serve their partitions, and responds to such requests."""
 
     def __init__(
         self,
@@ -55,24 +56,26 @@ class LeaderReadiness:
         self._calls = calls
         #: Whether a partition, by topic id and index, is led here and serves.
         self._serves = serves
-        calls.serve(_METHOD, self._answer)
+        calls.serve(_METHOD, self._respond)
 
-    async def everywhere(self, topic: str) -> None:
-        """Return when every partition of the topic is served by its leader.
+    async def wait(self, topic: str) -> None:
+        """Wait until every partition of the topic is served by its leader.
 
         Raises:
-            Overloaded: that takes too long.
-            NotFound: it was deleted meanwhile.
+            Overloaded: the wait timed out.
+            NotFound: the topic was deleted meanwhile.
         """
-        with trio.move_on_after(_PATIENCE_S):
+        with trio.move_on_after(_TIMEOUT_S):
             while waiting := await self._not_served(topic):
-                logger.debug("topic %s: not served yet are %s", topic, waiting)
-                await trio.sleep(_AGAIN_S)
+                logger.debug("topic %s: partitions %s are not served yet", topic, waiting)
+                await trio.sleep(_RETRY_S)
             return
-        raise Overloaded(f"topic {topic!r} exists, but not all of it has a leader yet; try again")
+        raise Overloaded(
+            f"topic {topic!r} exists, but some partitions have no leader yet; try again"
+        )
 
     async def _not_served(self, topic: str) -> list[int]:
-        """The partitions whose leader did not say that it serves them, if they have one."""
+        """Return the partitions that no leader confirmed as serving."""
         info = self._metadata.view.topics.get(topic)
         if info is None:
             raise NotFound(f"topic {topic!r} was deleted")
@@ -82,33 +85,33 @@ class LeaderReadiness:
         missing = led.pop(NO_LEADER, [])
         async with trio.open_nursery() as nursery:
             for leader, indices in led.items():
-                nursery.start_soon(self._ask, leader, info, indices, missing)
+                nursery.start_soon(self._check_leader, leader, info, indices, missing)
         return missing
 
-    async def _ask(
+    async def _check_leader(
         self, leader: str, info: TopicInfo, indices: list[int], missing: list[int]
     ) -> None:
-        """Add to `missing` what the leader does not serve, or does not answer for."""
-        question = msgspec.msgpack.encode(_Question(info.id, indices))
+        """Add `indices` to `missing` unless the leader confirms that it serves them all."""
+        request = msgspec.msgpack.encode(_Request(info.id, indices))
         if leader == self._node_id:
-            answer = await self._answer(leader, question)
+            response = await self._respond(leader, request)
         else:
             try:
-                answer = await self._calls.request(leader, _METHOD, question)
+                response = await self._calls.request(leader, _METHOD, request)
             except RpcFailed as error:
-                logger.debug("whether %s serves: %s", leader, error)
-                answer = _NO
-        if answer != _YES:
+                logger.debug("readiness request to node %s failed: %s", leader, error)
+                response = _NO
+        if response != _YES:
             missing.extend(indices)
 
-    async def _answer(self, _peer: str, body: bytes) -> bytes:
+    async def _respond(self, _peer: str, body: bytes) -> bytes:
         try:
-            question = _QUESTIONS.decode(body)
+            request = _DECODER.decode(body)
         except UNREADABLE:
             return _NO
-        with trio.move_on_after(_ANSWER_S):
-            while not all(self._serves(question.topic_id, p) for p in question.partitions):  # noqa: ASYNC110
-                # What has to happen for it is done by several parts; it takes milliseconds.
-                await trio.sleep(_LOOK_S)
+        with trio.move_on_after(_LEADER_WAIT_S):
+            while not all(self._serves(request.topic_id, p) for p in request.partitions):  # noqa: ASYNC110
+                # Poll: readiness depends on several components and takes only milliseconds.
+                await trio.sleep(_POLL_S)
             return _YES
         return _NO

@@ -1,7 +1,7 @@
-"""A node in a cluster holds what the metadata say, and leads of it what they say, while it may.
+"""Reconciles a cluster node's replicas with the metadata.
 
-One task follows the metadata and notes what is wanted of each partition; a partition that is not as it
-is wanted gets a task until it is. The files of a partition that moved away go last.
+One task watches the metadata and records each partition's desired state. A partition whose actual
+state differs gets its own task until they match. A reassigned replica's files are deleted last.
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
 
 logger = logging.getLogger(__name__)
 
-_OPENED_AT_ONCE: Final = 4
+_CONCURRENT_OPENS: Final = 4
 
 
-class _Seat:
-    """One partition, as it is wanted here and as it is."""
+class _ReplicaState:
+    """The desired and actual state of one replica on this node."""
 
     def __init__(self, identity: PartitionId) -> None:
         self.identity = identity
-        #: The topic, as long as this node is to hold the partition.
-        self.wanted: TopicInfo | None = None
-        #: Invariant: changes only in the seat's own task.
+        #: The topic, while the metadata assigns this node a replica.
+        self.desired: TopicInfo | None = None
+        #: Whether the replica is open. Invariant: only its reconciliation task changes this.
         self.held = False
-        #: A task of its own is changing that.
+        #: Whether that task is running.
         self.busy = False
         #: Shared with the replica, once it is being opened.
         self.plan: OpenPartition | None = None
 
     @property
-    def is_settled(self) -> bool:
-        """Whether it is as it is wanted."""
-        return not self.busy and self.held == (self.wanted is not None)
+    def is_reconciled(self) -> bool:
+        """Whether the actual state matches the desired state."""
+        return not self.busy and self.held == (self.desired is not None)
 
 
 class ReplicatedPartitions(PartitionManager):
-    """Implements `PartitionManager`."""
+    """Opens, updates and drops replicas as the cluster metadata assigns them."""
 
     def __init__(
         self,
@@ -68,28 +68,28 @@ class ReplicatedPartitions(PartitionManager):
         calls: RpcEndpoint,
     ) -> None:
         self.hooks = PartitionHooks()
-        #: How often this node began to lead a partition.
+        #: How many times this node became a partition leader.
         self.leaderships = 0
         self._env = env
         self._node_id = node_id
         self._metadata = metadata
         self._opener = opener
         self._replica_manager = replica_manager
-        self._serving = LeaderReadiness(node_id, metadata, calls, self._serves)
-        #: By topic id and index. Invariant: everything that is held is in here.
-        self._seats: dict[tuple[int, int], _Seat] = {}
-        #: The topics that were looked at last, by id, and the nodes' addresses then.
+        self._readiness = LeaderReadiness(node_id, metadata, calls, self._serves)
+        #: By topic id and index. Invariant: includes every open replica.
+        self._states: dict[tuple[int, int], _ReplicaState] = {}
+        #: Topics by id, and node addresses, as of the last reconciliation.
         self._topics: dict[int, TopicInfo] = {}
         self._addresses: dict[str, str] = {}
-        self._opening = trio.CapacityLimiter(_OPENED_AT_ONCE)
+        self._opening = trio.CapacityLimiter(_CONCURRENT_OPENS)
         self._nursery: trio.Nursery | None = None
-        #: Raised whenever a seat is settled.
-        self._settled = trio.Event()
+        #: Set and replaced whenever a replica has been reconciled.
+        self._reconciled = trio.Event()
         self._stopping = trio.Event()
 
     @override
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Started when all copies are open, whoever leads them."""
+        """Host replicas until `stop`; report started once all assigned replicas are open."""
         replica_manager = self._replica_manager
         replica_manager.on_opened, replica_manager.on_deposed = (
             self.hooks.on_opened,
@@ -100,11 +100,11 @@ class ReplicatedPartitions(PartitionManager):
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._follow)
-            await self._all_settled()
-            logger.info("copies of %d partitions are open", len(self._seats))
+            await self._wait_reconciled()
+            logger.info("replicas of %d partitions are open", len(self._states))
             task_status.started()
             await self._stopping.wait()
-            await self._at_rest()
+            await self._wait_idle()
             await self._replica_manager.stop()
             nursery.cancel_scope.cancel()
 
@@ -114,12 +114,12 @@ class ReplicatedPartitions(PartitionManager):
 
     @override
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
-        seat = self._seats.get((info.id, index))
-        return None if seat is None else self._replica_manager.leading(seat.identity)
+        state = self._states.get((info.id, index))
+        return None if state is None else self._replica_manager.leading(state.identity)
 
     def _serves(self, topic_id: int, index: int) -> bool:
-        seat = self._seats.get((topic_id, index))
-        return seat is not None and self._replica_manager.leading(seat.identity) is not None
+        state = self._states.get((topic_id, index))
+        return state is not None and self._replica_manager.leading(state.identity) is not None
 
     @override
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
@@ -135,7 +135,8 @@ class ReplicatedPartitions(PartitionManager):
     @override
     def open_partitions(self) -> list[Partition]:
         led = (
-            self._replica_manager.leading(self._seats[key].identity) for key in sorted(self._seats)
+            self._replica_manager.leading(self._states[key].identity)
+            for key in sorted(self._states)
         )
         return [partition for partition in led if partition is not None]
 
@@ -150,7 +151,7 @@ class ReplicatedPartitions(PartitionManager):
 
     @override
     def unopened(self, _info: TopicInfo, _index: int | None = None, /) -> Sequence[int]:
-        """All of them are opened at once, for other nodes have copies of them."""
+        """Return no partitions: replicas open eagerly, because other nodes depend on them."""
         return ()
 
     @override
@@ -159,12 +160,12 @@ class ReplicatedPartitions(PartitionManager):
 
     @override
     async def created(self, info: TopicInfo) -> None:
-        await self._serving.everywhere(info.name)
+        await self._readiness.wait(info.name)
 
     @override
     async def deleted(self, info: TopicInfo) -> None:
-        """What other nodes have goes as they hear of it."""
-        await self._all_settled(info.id)
+        """Wait for the local replicas only; other nodes drop theirs when they see the deletion."""
+        await self._wait_reconciled(info.id)
 
     def _address(self, node: str) -> str:
         known = self._metadata.view.nodes.get(node)
@@ -177,112 +178,112 @@ class ReplicatedPartitions(PartitionManager):
     async def _follow(self) -> None:
         while True:
             changed = self._metadata.changed
-            self._look()
+            self._reconcile()
             await changed.wait()
 
-    async def _all_settled(self, topic_id: int | None = None) -> None:
-        """Wait until every partition, or every one of a topic, is as the metadata want it now."""
-        self._look()
+    async def _wait_reconciled(self, topic_id: int | None = None) -> None:
+        """Wait until all local replicas, or those of one topic, match the current metadata."""
+        self._reconcile()
         while any(
-            not seat.is_settled
-            for (of, _), seat in self._seats.items()
+            not state.is_reconciled
+            for (of, _), state in self._states.items()
             if topic_id is None or of == topic_id
         ):
-            await self._settled.wait()
+            await self._reconciled.wait()
 
-    async def _at_rest(self) -> None:
-        """Wait until nothing is being opened or dropped: who stops the copies must have them all."""
-        while any(seat.busy for seat in self._seats.values()):
-            await self._settled.wait()
+    async def _wait_idle(self) -> None:
+        """Wait until no replica is being opened or dropped, so that shutdown misses none."""
+        while any(state.busy for state in self._states.values()):
+            await self._reconciled.wait()
 
-    def _look(self) -> None:
-        """See what the metadata want now, begin to bring it about, and tell whose leaders changed."""
+    def _reconcile(self) -> None:
+        """Start reconciling replicas with the metadata, and report topics whose leaders changed."""
         if self._stopping.is_set():
             return
         view = self._metadata.view
         topics = {info.id: info for info in view.topics.values()}
         addresses = {name: node.address for name, node in view.nodes.items()}
         moved = addresses != self._addresses
-        led_anew = set()
+        leaders_changed = set()
         for info in topics.values():
             before = self._topics.get(info.id)
             if before is not info:
-                self._want(info, before)
+                self._reconcile_topic(info, before)
             if moved or before is None or _leadership(before) != _leadership(info):
-                led_anew.add(info.name)
-        for seat in [seat for (of, _), seat in self._seats.items() if of not in topics]:
-            seat.wanted = None
-            self._act(seat)
+                leaders_changed.add(info.name)
+        for state in [state for (of, _), state in self._states.items() if of not in topics]:
+            state.desired = None
+            self._reconcile_replica(state)
         self._topics, self._addresses = topics, addresses
-        if led_anew:
-            self.hooks.on_leaders_changed(frozenset(led_anew))
+        if leaders_changed:
+            self.hooks.on_leaders_changed(frozenset(leaders_changed))
 
-    def _want(self, info: TopicInfo, before: TopicInfo | None) -> None:
-        """Note which partitions of a topic are to be held here, and how; act where that is new.
+    def _reconcile_topic(self, info: TopicInfo, before: TopicInfo | None) -> None:
+        """Record the desired state of a topic's replicas, and reconcile those that changed.
 
-        Each change of the metadata is of a few partitions: the others must not be woken for it.
+        A metadata change usually affects few partitions; the others must not be woken.
         """
         for index in range(info.partitions):
             key = info.id, index
             held = has_replica(info, index, self._node_id)
-            if held and key not in self._seats:
-                self._seats[key] = _Seat(PartitionId(info.name, info.id, index))
-            if key in self._seats:
-                seat = self._seats[key]
-                seat.wanted = info if held else None
-                if seat.plan is not None and (
+            if held and key not in self._states:
+                self._states[key] = _ReplicaState(PartitionId(info.name, info.id, index))
+            if key in self._states:
+                state = self._states[key]
+                state.desired = info if held else None
+                if state.plan is not None and (
                     before is None or before.settings is not info.settings
                 ):
-                    self._opener.reconfigure(seat.plan, info)
+                    self._opener.reconfigure(state.plan, info)
                 if before is None or _is_changed(before, info, index):
-                    self._act(seat)
+                    self._reconcile_replica(state)
 
-    def _act(self, seat: _Seat) -> None:
-        """Bring a seat to where it is wanted; one that is busy looks again by itself."""
+    def _reconcile_replica(self, state: _ReplicaState) -> None:
+        """Start reconciling one replica. A busy one rechecks its desired state when it finishes."""
         assert self._nursery is not None
-        if seat.busy:
+        if state.busy:
             return
-        if seat.held and seat.wanted is not None:
+        if state.held and state.desired is not None:
             self._replica_manager.assign(
-                seat.identity, assignment_of(seat.wanted, seat.identity.partition)
+                state.identity, assignment_of(state.desired, state.identity.partition)
             )
-        elif not seat.is_settled:
-            seat.busy = True
-            self._nursery.start_soon(self._settle, seat)
+        elif not state.is_reconciled:
+            state.busy = True
+            self._nursery.start_soon(self._open_or_drop, state)
 
-    async def _settle(self, seat: _Seat) -> None:
-        while seat.held != (seat.wanted is not None) and not self._stopping.is_set():
-            if seat.held:
-                await self._replica_manager.drop(seat.identity)
-                await self._opener.remove(seat.identity)
-                seat.held = False
+    async def _open_or_drop(self, state: _ReplicaState) -> None:
+        while state.held != (state.desired is not None) and not self._stopping.is_set():
+            if state.held:
+                await self._replica_manager.drop(state.identity)
+                await self._opener.remove(state.identity)
+                state.held = False
             else:
                 async with self._opening:
-                    await self._hold(seat)
-        seat.busy = False
-        if seat.held == (seat.wanted is None):
-            logger.debug("%s is left as it is: the node stops", seat.identity)
-        elif seat.wanted is None:
-            del self._seats[seat.identity.topic_id, seat.identity.partition]
-        else:  # it may have changed since it was held
+                    await self._open(state)
+        state.busy = False
+        if state.held == (state.desired is None):
+            logger.debug("not reconciling partition %s: the node is stopping", state.identity)
+        elif state.desired is None:
+            del self._states[state.identity.topic_id, state.identity.partition]
+        else:  # The assignment may have changed while the replica was opening.
             self._replica_manager.assign(
-                seat.identity, assignment_of(seat.wanted, seat.identity.partition)
+                state.identity, assignment_of(state.desired, state.identity.partition)
             )
-        self._settled.set()
-        self._settled = trio.Event()
+        self._reconciled.set()
+        self._reconciled = trio.Event()
 
-    async def _hold(self, seat: _Seat) -> None:
-        info = seat.wanted
+    async def _open(self, state: _ReplicaState) -> None:
+        info = state.desired
         if info is None or self._stopping.is_set():
-            return  # it had to wait for its turn, and is not wanted any more
-        assignment = assignment_of(info, seat.identity.partition)
-        seat.plan = self._opener.opening(seat.identity, info)
-        await self._replica_manager.hold(seat.identity, assignment, seat.plan)
-        seat.held = True
+            return  # The replica became unnecessary while it waited for the limiter.
+        assignment = assignment_of(info, state.identity.partition)
+        state.plan = self._opener.opening(state.identity, info)
+        await self._replica_manager.hold(state.identity, assignment, state.plan)
+        state.held = True
 
 
 def assignment_of(info: TopicInfo, partition: int) -> Assignment:
-    """What the metadata say of one partition."""
+    """Return a partition's leader, epoch and replica sets from the topic's metadata."""
     return Assignment(
         info.leaders[partition],
         info.epochs[partition],
@@ -295,7 +296,7 @@ def assignment_of(info: TopicInfo, partition: int) -> Assignment:
 
 
 def _is_changed(before: TopicInfo, info: TopicInfo, partition: int) -> bool:
-    """Whether the metadata say anything else of a partition than they did."""
+    """Return whether a partition's assignment or settings differ between two topic versions."""
     return (
         before.versions[partition] != info.versions[partition]
         or before.target(partition) != info.target(partition)

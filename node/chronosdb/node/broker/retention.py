@@ -1,7 +1,8 @@
-"""Retention: looks now and then whether a partition's oldest segments may go, one partition at a time.
+"""Periodic retention checks, one partition at a time.
 
-How they go is told in `partition/trimming/trimmer.py`. Where nobody asked for it, nothing ever looks. A partition
-that lacks replicas commits nothing, and its pass waits for them, perhaps for weeks: the others go on.
+`partition/trimming/trimmer.py` deletes the segments. Partitions without retention limits are never
+checked. A partition that lacks replicas cannot commit, so its pass may stall indefinitely; the
+others continue after a timeout.
 """
 
 from __future__ import annotations
@@ -15,16 +16,16 @@ from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
 
-#: Segments wait after their time for at most about this share of it, within these bounds.
-_SHARE: Final = 100
+#: The check interval is the shortest retention time divided by this, within the bounds below.
+_CHECKS_PER_PERIOD: Final = 100
 _INTERVAL_MIN_MS: Final = 60_000
 _INTERVAL_MAX_MS: Final = 3_600_000
-#: So long the next partition waits for a pass to end.
-_PATIENCE_S: Final = 10.0
+#: How long one partition's pass may delay the next partition's.
+_PASS_WAIT_S: Final = 10.0
 
 
 class Retention:
-    """Deletes what a node need not keep any longer."""
+    """Deletes log segments that have exceeded their topic's retention limits."""
 
     def __init__(self, env: Environment, broker: Broker) -> None:
         self._env = env
@@ -32,33 +33,33 @@ class Retention:
         self._wake = Signal()
 
     async def run(self) -> None:
-        """Look, for ever."""
+        """Check retention periodically until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 limited = self._limited()
                 for trimmer in limited:
                     if not trimmer.passing.locked():
                         ended = trio.Event()
-                        nursery.start_soon(self._look_at, trimmer, ended)
-                        with trio.move_on_after(_PATIENCE_S):
+                        nursery.start_soon(self._trim, trimmer, ended)
+                        with trio.move_on_after(_PASS_WAIT_S):
                             await ended.wait()
-                again_ms = self._env.clock.now_ms() + _interval_ms(limited) if limited else None
-                await self._env.clock.wait(self._wake, again_ms)
+                next_ms = self._env.clock.now_ms() + _interval_ms(limited) if limited else None
+                await self._env.clock.wait(self._wake, next_ms)
 
     def wake(self) -> None:
-        """There may be a partition with limits that there was not before."""
+        """Check now, because a partition may have new retention limits."""
         self._wake.set()
 
-    async def _look_at(self, trimmer: LogTrimmer, ended: trio.Event) -> None:
+    async def _trim(self, trimmer: LogTrimmer, ended: trio.Event) -> None:
         await trimmer.run(self._env.clock.credible_ms())
         ended.set()
 
     def _limited(self) -> list[LogTrimmer]:
-        """Of the partitions that do not keep everything for ever."""
-        all_of_them = (partition.trimmer for partition in self._broker.open_partitions())
-        return [trimmer for trimmer in all_of_them if trimmer.limits]
+        """Return the trimmers of the partitions that have retention limits."""
+        trimmers = (partition.trimmer for partition in self._broker.open_partitions())
+        return [trimmer for trimmer in trimmers if trimmer.limits]
 
 
 def _interval_ms(limited: list[LogTrimmer]) -> int:
     shortest = min(trimmer.min_age_ms for trimmer in limited)
-    return min(max(shortest // _SHARE, _INTERVAL_MIN_MS), _INTERVAL_MAX_MS)
+    return min(max(shortest // _CHECKS_PER_PERIOD, _INTERVAL_MIN_MS), _INTERVAL_MAX_MS)

@@ -1,7 +1,7 @@
-"""A node alone holds every partition there is, and leads it.
+"""The partitions of a standalone node, which hosts and leads all of them.
 
-One that was never used is nothing but a name in the metadata. It gets its log, its tasks and its memory
-with its first use: so ten thousand topics cost what those of them cost that are used.
+An unused partition exists only in the metadata. It gets its log, tasks and memory on first use, so
+ten thousand idle topics cost almost nothing.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from chronosdb.wire.errors import ChronosError, Overloaded
 
 logger = logging.getLogger(__name__)
 
-_OPENED_AT_ONCE: Final = 4
+_CONCURRENT_OPENS: Final = 4
 
 
 class StandalonePartitions(PartitionManager):
-    """Implements `PartitionManager`."""
+    """Hosts every partition, opening each on first use."""
 
     def __init__(
         self, env: Environment, node_id: str, metadata: Metadata, opener: PartitionOpener
@@ -39,13 +39,13 @@ class StandalonePartitions(PartitionManager):
         self._metadata = metadata
         self._opener = opener
         self._partitions: dict[tuple[int, int], Partition] = {}
-        self._opening = trio.CapacityLimiter(_OPENED_AT_ONCE)
+        self._opening = trio.CapacityLimiter(_CONCURRENT_OPENS)
         self._nursery: trio.Nursery | None = None
         self._stopping = trio.Event()
 
     @override
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Started when all partitions are open that were ever used."""
+        """Host partitions until `stop`; report started once all previously used ones are open."""
         view = self._metadata.view
         await self._env.threads.run(self._opener.remove_orphans, view)
         used = await self._env.threads.run(self._opener.used, view)
@@ -75,7 +75,6 @@ class StandalonePartitions(PartitionManager):
 
     @override
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
-        """There is nowhere else."""
         return Overloaded(f"partition {index} of topic {info.name!r} is not open yet; try again")
 
     @override
@@ -84,7 +83,6 @@ class StandalonePartitions(PartitionManager):
 
     @override
     def leaders(self, info: TopicInfo) -> list[str]:
-        """Whoever asks is at the right place."""
         return [""] * info.partitions
 
     @override
@@ -108,20 +106,20 @@ class StandalonePartitions(PartitionManager):
 
     @override
     async def created(self, info: TopicInfo) -> None:
-        """They begin with their first use."""
+        """Do nothing: partitions open on first use."""
 
     @override
     async def deleted(self, info: TopicInfo) -> None:
         for index in range(info.partitions):
             partition = self._partitions.pop((info.id, index), None)
-            if partition is not None:  # else nobody used it
+            if partition is not None:  # None if it was never used.
                 self.hooks.on_deposed(partition)
                 partition.stop()
                 await partition.closed.wait()
                 await self._opener.remove(partition.id)
 
     async def _serve(self, info: TopicInfo, index: int, task_status: trio.TaskStatus[None]) -> None:
-        """Open a partition and serve it until it is stopped; started when it serves."""
+        """Open a partition and run it until it is stopped; report started once it serves."""
         identity = PartitionId(info.name, info.id, index)
         async with self._opening:
             partition = await self._env.threads.run(self._opener.opening(identity, info).open)

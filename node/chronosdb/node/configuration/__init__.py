@@ -1,1 +1,1 @@
-"""What can be set about a node, and where a setting may come from."""
+"""Node settings: their declaration, sources and validation."""

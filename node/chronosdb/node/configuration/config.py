@@ -50,11 +50,11 @@ __all__ = ["Address", "Config", "ConfigError", "load_config", "node_command", "r
 ReadFile = Callable[[str], bytes]
 
 
-#: The first voters of a cluster: more make no cluster safer, and every commit slower.
+#: Limit on a cluster's initial voters; more would only slow down commits.
 _VOTERS_MAX: Final = 7
-#: Heartbeats that may be lost before a lease ends.
+#: A node lease must span at least this many heartbeat intervals.
 _BEATS_PER_LEASE: Final = 2
-#: What nodes of a cluster on several machines are told.
+#: Settings that apply only to a cluster of several machines.
 _NOT_FOR_WORKERS: Final = (
     "node_id",
     "initial_cluster",
@@ -70,71 +70,71 @@ _NOT_FOR_WORKERS: Final = (
 class Config:
     """Every setting of one node. Durations are milliseconds, sizes are bytes.
 
-    Invariant: combinations that cannot work are refused on construction (see `config.py`).
-
     Raises:
         ConfigError: the settings contradict each other.
     """
 
     data_dir: str = setting(
-        "./chronos-data", PATH, "Where the node keeps everything. One node, one directory."
+        "./chronos-data", PATH, "Directory for all of the node's data. Each node needs its own."
     )
     listen: Address = setting(
-        "127.0.0.1:9000", ADDRESS, "Where clients connect. Port 0: any free port."
+        "127.0.0.1:9000", ADDRESS, "Address for client connections. Port 0: any free port."
     )
     http: Address | None = setting(
-        "127.0.0.1:8080", ADDRESS_OR_OFF, "Where /health, /ready and /metrics answer, or off."
+        "127.0.0.1:8080", ADDRESS_OR_OFF, "Address for /health, /ready and /metrics, or off."
     )
     insecure_i_know: bool = setting(
         "false",
         BOOLEAN,
-        "Listen beyond this machine although there is no authentication and no encryption yet: "
-        "whoever reaches the port may read, publish and cancel everything.",
+        "Allow listening on non-loopback addresses. There is no authentication or encryption yet: "
+        "anyone who reaches the port can read, publish and cancel any event.",
     )
     node_id: str = setting(
-        "", NAME_OR_NOTHING, "This node's name. Empty: made at the first start and kept."
+        "", NAME_OR_NOTHING, "This node's name. Empty: generated at the first start and kept."
     )
     log_level: Literal["debug", "info", "warning", "error"] = setting(
-        "info", choice("debug", "info", "warning", "error"), "The least that is worth a log line."
+        "info", choice("debug", "info", "warning", "error"), "Lowest severity to log."
     )
     log_format: Literal["text", "json"] = setting(
-        "text", choice("text", "json"), "Log lines for people, or one JSON object a line."
+        "text", choice("text", "json"), "Log as plain text, or as one JSON object per line."
     )
 
     fsync: Literal["batch", "every_event", "periodic"] = setting(
         "batch",
         choice("batch", "every_event", "periodic"),
-        "When the log is forced to disk. batch: before every ack, one fsync for all that waits. "
-        "every_event: before every ack, one fsync for each request. periodic: every fsync_interval; "
-        "a power cut may lose what was acked since the last.",
+        "When to flush the log to disk. batch: before acking, with one fsync for all waiting "
+        "requests. every_event: before acking, with one fsync per request. periodic: every "
+        "fsync_interval; a power failure can lose events acked since the last fsync.",
     )
     fsync_interval_ms: int = setting(
         "50ms",
         DURATION,
-        "How long acked events may wait for their fsync when fsync is periodic.",
+        "Time between fsyncs when fsync is periodic.",
         low="1ms",
         high="1m",
     )
     segment_bytes: int = setting(
         "512MB",
         SIZE,
-        "Size at which a log file is sealed and the next one begins. A third of it is the most that "
-        "one batch of events may have.",
+        "Size at which a log segment is sealed and a new one is started. A batch of events may be "
+        "at most a third of this size.",
         low="1MB",
         high="64GiB",
     )
     disk_reserve_bytes: int = setting(
         "32MiB",
         SIZE,
-        "Disk space that publishing leaves free, so that what is stored can still fire and be acked.",
+        "Free disk space below which publishes are rejected, so that stored events can still fire "
+        "and be acked.",
         key="disk_reserve",
         high="1TiB",
     )
     scrub_rate_bytes: int = setting(
         "4MiB",
         SIZE,
-        "The most that the background scrub reads per second. It finds corrupt records, repairs them "
-        "from replicas, and checks that every pending event has a timer. 0B: no scrub.",
+        "Maximum bytes per second read by the background scrub, which finds corrupt records, "
+        "repairs them from replicas, and checks that every pending event has a timer. 0B: no "
+        "scrub.",
         key="scrub_rate",
         high="1GiB",
     )
@@ -149,72 +149,73 @@ class Config:
     dedup_window_ms: int = setting(
         "7d",
         DURATION,
-        "How long a message id is remembered: a second publish of it stores nothing. That of a "
-        "pending event is remembered until the event is over.",
+        "How long message ids are remembered, so that a repeated publish is not stored again. The "
+        "id of a pending event is remembered at least until it fires or is cancelled.",
         low="1s",
         high="3660d",
     )
     max_delay_ms: int = setting(
         "0s",
         DURATION,
-        "How far ahead an event may be due; one that is due later is refused. 0s: no limit.",
+        "Reject events that are due further in the future than this. 0s: no limit.",
         high="36600d",
     )
     max_pending: int = setting(
         "0",
         INTEGER,
-        "Events that may be pending in a partition; beyond it publishers have to wait. 0: no limit.",
+        "Maximum pending events per partition; publishers must wait at the limit. 0: no limit.",
     )
     retention_ms: int = setting(
         "0s",
         DURATION,
-        "How long what is over and done with is kept at least; then it may go, a whole segment at a "
-        "time. Pending events always stay. Not shorter than dedup_window. 0s: for ever.",
+        "Minimum time to keep finished events before their log segment may be deleted. Pending "
+        "events are always kept. Must be at least dedup_window. 0s: keep forever.",
         high="36600d",
     )
     retention_bytes: int = setting(
         "0B",
         SIZE,
-        "How large a partition's log may grow before its oldest segments go, if nothing needs them: "
-        "what lies inside the dedup window always stays. 0B: without bound.",
+        "Log size per partition above which the oldest segments are deleted, unless they are still "
+        "needed or within the dedup window. 0B: no limit.",
         high="1024TiB",
     )
     ack_timeout_ms: int = setting(
         "30s",
         DURATION,
-        "How long a consumer may take over an event before it goes to another.",
+        "Time a consumer has to ack an event before it is redelivered.",
         low="10ms",
         high="12h",
     )
     max_attempts: int = setting(
         "5",
         INTEGER,
-        "Failed deliveries of an event before it goes to <topic>.dlq.",
+        "Number of failed deliveries after which an event moves to <topic>.dlq.",
         low="1",
         high="65535",
     )
     backoff_ms: int = setting(
-        "1s", DURATION, "Wait before the second attempt; doubles after each.", high="1d"
+        "1s", DURATION, "Delay before the first redelivery; doubles with each attempt.", high="1d"
     )
     backoff_max_ms: int = setting(
-        "60s", DURATION, "The longest wait between two attempts.", high="366d"
+        "60s", DURATION, "Maximum delay between delivery attempts.", high="366d"
     )
     max_waiting_deliveries: int = setting(
         "2000000",
         INTEGER,
-        "Failed deliveries that may wait per group and partition; then first deliveries pause.",
+        "Maximum deliveries awaiting a retry, per group and partition. At the limit, delivery of "
+        "new events pauses.",
         low="1",
     )
 
     checkpoint_bytes: int = setting(
         "16MiB",
         SIZE,
-        "Log written between two checkpoints of the views: what a restart has to read again.",
+        "Log bytes written between checkpoints, which bounds how much a restart must replay.",
         low="64KiB",
         high="64GiB",
     )
     checkpoint_interval_ms: int = setting(
-        "30s", DURATION, "The longest time between two checkpoints.", low="100ms", high="1d"
+        "30s", DURATION, "Maximum time between checkpoints.", low="100ms", high="1d"
     )
     record_cache_bytes: int = setting(
         "64MiB",
@@ -226,8 +227,8 @@ class Config:
     memory_budget_bytes: int = setting(
         "64MiB",
         SIZE,
-        "Memory for timers that are due soonest, 16 bytes each, shared evenly by the partitions of "
-        "this node. All others wait in the view store. What is due in one millisecond is not divided.",
+        "Memory for the timers due soonest (16 bytes each), split evenly among this node's "
+        "partitions. Later timers stay on disk. Timers due in the same millisecond load together.",
         key="memory_budget",
         low="64B",
         high="1TiB",
@@ -235,7 +236,7 @@ class Config:
     views_write_buffer_bytes: int = setting(
         "8MiB",
         SIZE,
-        "Memory that each LevelDB store fills before it writes a file.",
+        "Size of each LevelDB store's in-memory write buffer.",
         key="views_write_buffer",
         low="64KiB",
         high="4GiB",
@@ -244,151 +245,157 @@ class Config:
     max_connections: int = setting(
         "10000",
         INTEGER,
-        "Client connections at one time; more are refused.",
+        "Maximum concurrent client connections; further ones are refused.",
         low="1",
         high="1000000",
     )
     max_inflight_bytes: int = setting(
         "64MiB",
         SIZE,
-        "Requests that one connection may have waiting; beyond it the node stops reading from it.",
+        "Maximum bytes of outstanding requests per connection; at the limit the node stops reading "
+        "from that connection.",
         low=f"{MAX_FRAME_BYTES}B",
         high="64GiB",
     )
     handshake_timeout_ms: int = setting(
-        "5s", DURATION, "How long a new connection may take to say hello.", low="10ms", high="1h"
+        "5s",
+        DURATION,
+        "Time a new connection has to complete the handshake.",
+        low="10ms",
+        high="1h",
     )
     idle_timeout_ms: int = setting(
         "60s",
         DURATION,
-        "Silence after which a connection is closed. Clients ping every 10s.",
+        "Close a connection that is idle for this long. Clients ping every 10s.",
         low="1s",
         high="1d",
     )
     shutdown_timeout_ms: int = setting(
-        "8s", DURATION, "How long a stop waits for requests in flight.", high="1h"
+        "8s", DURATION, "How long a shutdown waits for requests in flight.", high="1h"
     )
 
     workers: int = setting(
         "1",
         INTEGER,
-        "Processes that share the work, best one for each core: partitions are spread over them. For "
-        "a machine by itself, not for a node of a cluster.",
+        "Number of worker processes to spread partitions over, ideally one per core. For a single "
+        "machine only, not for a cluster node.",
         low="1",
         high="64",
     )
     workers_port: int = setting(
         "9100",
         INTEGER,
-        "Worker 1 is where listen says; worker 2 is reached by clients at this port plus 2, and so "
-        "on. 0: any free port.",
+        "Base client port for workers: worker 1 uses listen, and each further worker N uses this "
+        "port plus N. 0: any free ports.",
         high="65471",
     )
 
     advertise: Address | None = setting(
         "",
         ADDRESS_OR_NOTHING,
-        "Where clients reach this node, if not where it listens: other nodes send them there.",
+        "Address at which clients reach this node, if different from listen. Other nodes redirect "
+        "clients to it.",
     )
     initial_cluster: Nodes = setting(
         "",
         NODES,
-        "The nodes that a new cluster begins with and where their peers reach them, the same on all "
-        "of them, such as n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. For the first start "
-        "of a new data directory. Empty, and join too: a node alone.",
+        "Names and peer addresses of a new cluster's nodes, identical on all of them, such as "
+        "n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. Used at the first start of a data "
+        "directory. If this and join are empty, the node is standalone.",
     )
     join: Nodes = setting(
         "",
         NODES,
-        "Nodes of a cluster that admitted this one (chronos cluster add). For the first start of a "
-        "new data directory.",
+        "Names and peer addresses of nodes in the cluster to join, after `chronos cluster add`. "
+        "Used at the first start of a data directory.",
     )
     cluster_name: str = setting(
         "",
         NAME_OR_NOTHING,
-        "The cluster's name, the same on all nodes: those of different clusters refuse each other. "
-        "Empty: made of initial_cluster.",
+        "The cluster's name, identical on all nodes; nodes reject peers from other clusters. "
+        "Empty: derived from initial_cluster.",
     )
     cluster_secret_file: str = setting(
         "",
         PATH_OR_NOTHING,
-        "A file with the secret by which nodes know each other: 16 random bytes or more, the same on "
-        "all nodes. Needed when peer_listen can be reached from other machines.",
+        "File with the secret that authenticates nodes to each other: at least 16 random bytes, "
+        "identical on all nodes. Required unless peer_listen is a loopback address.",
     )
     peer_listen: Address = setting(
-        "127.0.0.1:9001", ADDRESS, "Where other nodes connect. Not used by a node alone."
+        "127.0.0.1:9001", ADDRESS, "Address for connections from other nodes. Unused if standalone."
     )
     peer_advertise: Address | None = setting(
-        "", ADDRESS_OR_NOTHING, "Where other nodes reach this one, if not where it listens."
+        "", ADDRESS_OR_NOTHING, "Address at which peers reach this node, if not peer_listen."
     )
     rack: str = setting(
         "",
         NAME_OR_NOTHING,
-        "What this node shares power and network with: copies of a partition are spread over racks.",
+        "This node's rack or failure domain. A partition's replicas are spread across racks.",
     )
     replication: int = setting(
         "0",
         INTEGER,
-        "Copies of each partition of a new topic that does not say how many. 0: 3 in a cluster, or "
-        "one on each node if there are fewer.",
+        "Default number of replicas per partition for new topics. 0: one per node, up to 3.",
         high="7",
     )
     voters: int = setting(
         "0",
         INTEGER,
-        "How many nodes may vote on the metadata. 0: three, or five of five or more. Below three, no "
-        "voter may be lost.",
+        "Maximum number of Raft voters. 0: three, or five in a cluster of five or more nodes. With "
+        "fewer than three, the cluster cannot tolerate the loss of a voter.",
         high="7",
     )
     lease_ms: int = setting(
         "1s",
         DURATION,
-        "How long a node may lead partitions after its last heartbeat; after half as much again "
-        "others lead them. The same on all nodes.",
+        "How long a node may lead partitions after its last heartbeat. They fail over after 1.5 "
+        "times this duration. Must be identical on all nodes.",
         low="500ms",
         high="1m",
     )
     heartbeat_interval_ms: int = setting(
         "250ms",
         DURATION,
-        "How often a node lets the cluster's controller hear from it.",
+        "Time between a node's heartbeats to the cluster controller.",
         low="20ms",
         high="10s",
     )
     replica_lag_max_ms: int = setting(
         "5s",
         DURATION,
-        "How long a copy may be behind its leader before the leader goes on without it.",
+        "How long a replica may lag behind its leader before it is removed from the in-sync set.",
         low="100ms",
         high="1h",
     )
     catch_up_bytes: int = setting(
         "64MiB",
         SIZE,
-        "Bytes a second that a leader sends to copies which are far behind or new, all together. "
-        "0B: without bound.",
+        "Maximum total bytes per second that a leader sends to new or lagging replicas. 0B: no "
+        "limit.",
         key="catch_up_rate",
         high="64GiB",
     )
     max_clock_skew_ms: int = setting(
         "1s",
         DURATION,
-        "How far a node's clock may be from the others'; beyond it the node leads nothing.",
+        "Maximum clock difference from the other nodes; a node that exceeds it leads no "
+        "partitions.",
         low="10ms",
         high="1h",
     )
     finalize_upgrade_after_ms: int = setting(
         "1d",
         DURATION,
-        "How long all nodes of a cluster run a new version before its new formats are enabled, which "
-        "rules out a rollback. A standalone node and workers enable them at start. 0s: on any node, "
-        "wait for `chronos cluster upgrade finalize`.",
+        "How long all cluster nodes must run a new version before its new formats are enabled, "
+        "which rules out a rollback. Standalone nodes and workers enable them at startup. 0s: "
+        "always wait for `chronos cluster upgrade finalize`.",
         high="365d",
     )
 
     @property
     def in_cluster(self) -> bool:
-        """Whether it asks for a cluster; a data directory may have been set up for one before."""
+        """Whether the settings name a cluster. The data directory may belong to one regardless."""
         return bool(self.initial_cluster or self.join)
 
     def __post_init__(self) -> None:
@@ -401,12 +408,12 @@ SETTINGS: Final = settings_of(Config)
 
 
 def load_config(argv: Sequence[str], environ: Mapping[str, str], read_file: ReadFile) -> Config:
-    """The configuration that these arguments and variables ask for.
+    """Load the configuration from command-line arguments, the environment and a TOML file.
 
     `read_file` reads the file that `--config` or `CHRONOS_CONFIG` names; it may raise OSError.
 
     Raises:
-        ConfigError: something is unknown, unreadable, out of bounds or contradictory.
+        ConfigError: a setting is unknown, malformed, out of range or contradicts another.
     """
     parser = click.Command("chronos-node", params=_options(), add_help_option=False)
     try:
@@ -418,7 +425,7 @@ def load_config(argv: Sequence[str], environ: Mapping[str, str], read_file: Read
 
 
 def node_command(run: Callable[[Config], object]) -> click.Command:
-    """The `chronos-node` command: calls `run` with the configuration; `--print-config` shows it."""
+    """Build the `chronos-node` command, which calls `run` with the loaded configuration."""
 
     def start(*, print_config: bool, **params: Any) -> None:
         try:
@@ -435,14 +442,14 @@ def node_command(run: Callable[[Config], object]) -> click.Command:
             run(config)
 
     show = click.Option(
-        ["--print-config"], is_flag=True, help="Print the configuration in force as TOML, and stop."
+        ["--print-config"], is_flag=True, help="Print the effective configuration as TOML and exit."
     )
     command = click.Command("chronos-node", callback=start, params=[*_options(), show], help=_HELP)
     return click.version_option(package_name="chronosdb")(command)
 
 
 def render_config(config: Config, sources: Mapping[str, str] | None = None) -> str:
-    """`config` as a commented TOML file; `sources` says of keys where their value came from."""
+    """Render `config` as commented TOML. `sources` maps keys to the origin of their values."""
     origin = sources or {}
     paragraphs = [_HEADER]
     for one in SETTINGS:
@@ -454,15 +461,15 @@ def render_config(config: Config, sources: Mapping[str, str] | None = None) -> s
 
 _HELP: Final = f"""Run a ChronosDB node.
 
-Every setting is a flag, a variable ({PREFIX}ACK_TIMEOUT) and a key of the TOML file (ack_timeout);
-a flag wins over a variable, a variable over the file. Durations end in ms, s, m, h or d; sizes in
-B, KB, MB, GB (thousands) or KiB, MiB, GiB (1024).
+Every setting is a flag, an environment variable ({PREFIX}ACK_TIMEOUT) and a TOML key (ack_timeout).
+Flags override variables, and variables override the file. Durations end in ms, s, m, h or d; sizes
+in B, KB, MB, GB (powers of 1000) or KiB, MiB, GiB (powers of 1024).
 """
 
 _HEADER: Final = f"""\
-# A ChronosDB node. Every key is also a flag (--ack-timeout 30s), which wins over a variable
-# ({PREFIX}ACK_TIMEOUT=30s), which wins over this file. Durations end in ms, s, m, h or d; sizes in
-# B, KB, MB, GB (thousands) or KiB, MiB, GiB (1024).
+# ChronosDB node settings. Flags (--ack-timeout 30s) override environment variables
+# ({PREFIX}ACK_TIMEOUT=30s), which override this file. Durations end in ms, s, m, h or d; sizes in
+# B, KB, MB, GB (powers of 1000) or KiB, MiB, GiB (powers of 1024).
 """
 
 
@@ -498,17 +505,17 @@ def _comment(text: str) -> str:
 
 
 def contradictions(config: Config) -> Iterator[str]:
-    """What is wrong with the settings as a whole; nothing if they can be used."""
-    yield from _of_addresses(config)
-    yield from _of_times(config)
-    yield from _of_membership(config)
+    """Yield an error message for each invalid combination of settings."""
+    yield from _address_problems(config)
+    yield from _duration_problems(config)
+    yield from _membership_problems(config)
     if config.workers > 1:
-        yield from _of_workers(config)
+        yield from _worker_problems(config)
     if config.in_cluster:
-        yield from _of_reachability(config)
+        yield from _reachability_problems(config)
 
 
-def _of_addresses(config: Config) -> Iterator[str]:
+def _address_problems(config: Config) -> Iterator[str]:
     exposed = [a for a in (config.listen, config.http) if a is not None and not a.is_loopback]
     if exposed and not config.insecure_i_know:
         yield (
@@ -520,11 +527,11 @@ def _of_addresses(config: Config) -> Iterator[str]:
         yield f"listen and http are both {config.listen}; give http another port, or off"
 
 
-def _of_times(config: Config) -> Iterator[str]:
+def _duration_problems(config: Config) -> Iterator[str]:
     if 0 < config.retention_ms < config.dedup_window_ms:
         yield (
             f"retention ({format_duration(config.retention_ms)}) is shorter than dedup_window "
-            f"({format_duration(config.dedup_window_ms)}), for which events are needed; raise "
+            f"({format_duration(config.dedup_window_ms)}), but deduplication needs the events; raise "
             "retention, or shorten dedup_window too"
         )
     for smaller, larger in (("backoff", "backoff_max"), ("handshake_timeout", "idle_timeout")):
@@ -542,19 +549,17 @@ def _of_times(config: Config) -> Iterator[str]:
         )
 
 
-def _of_membership(config: Config) -> Iterator[str]:
+def _membership_problems(config: Config) -> Iterator[str]:
     first = dict(config.initial_cluster)
     if first and config.join:
-        yield (
-            "initial_cluster begins a cluster, join enters one that exists: a node has one of them"
-        )
+        yield ("set either initial_cluster (to create a cluster) or join (to enter one), not both")
     for key in ("initial_cluster", "join"):
         if getattr(config, key) and not config.node_id:
             yield f"a node with {key} needs a name: set node_id"
     if first and config.node_id and config.node_id not in first:
         yield (
             f"initial_cluster has no node {config.node_id!r} (node_id), only {', '.join(first)};"
-            " a node that comes later has join instead"
+            " to add a node to an existing cluster, use join instead"
         )
     if len(first) > _VOTERS_MAX:
         yield (
@@ -568,27 +573,27 @@ def _of_membership(config: Config) -> Iterator[str]:
         )
 
 
-def _of_workers(config: Config) -> Iterator[str]:
-    foreign = [key for key in _NOT_FOR_WORKERS if getattr(config, key)]
+def _worker_problems(config: Config) -> Iterator[str]:
+    unsupported = [key for key in _NOT_FOR_WORKERS if getattr(config, key)]
     if config.replication > 1:
-        foreign.append("replication")
-    if foreign:
+        unsupported.append("replication")
+    if unsupported:
         yield (
-            f"workers are a machine by itself, with one copy of everything: {', '.join(foreign)}"
-            " cannot be set with them; leave it out, or run one process on each of several machines"
+            f"{', '.join(foreign)} cannot be set with workers, which run on one machine without"
+            " replication; remove the setting, or run one node on each of several machines"
         )
     if not config.peer_listen.is_loopback or not config.peer_listen.port:
         yield (
-            f"peer_listen {config.peer_listen}: workers speak to each other on this machine, on"
+            f"peer_listen {config.peer_listen}: workers connect to each other over loopback, on"
             " consecutive ports; set it to the first of them, such as 127.0.0.1:9001"
         )
     if config.listen.is_wildcard and config.advertise is None:
         yield (
-            f"listen {config.listen} is no address that clients can dial, and workers have to tell"
-            " them where each is; set advertise to one that is"
+            f"listen {config.listen} is not an address that clients can connect to, and workers"
+            " redirect clients to each other; set advertise to a reachable address"
         )
     if config.advertise is not None and not config.workers_port:
-        yield "workers on any free port cannot be advertised: set workers_port"
+        yield "advertise needs fixed worker ports: set workers_port to a nonzero port"
     owners: dict[int, str] = {}
     for name, port in _fixed_ports(config):
         if owners.setdefault(port, name) != name:
@@ -598,28 +603,28 @@ def _of_workers(config: Config) -> Iterator[str]:
             )
 
 
-def _of_reachability(config: Config) -> Iterator[str]:
+def _reachability_problems(config: Config) -> Iterator[str]:
     for listen, advertise in (("listen", "advertise"), ("peer_listen", "peer_advertise")):
         address = getattr(config, listen)
         if address.is_wildcard and getattr(config, advertise) is None:
             yield (
-                f"{listen} {address} is no address that others can dial; set {advertise} to one"
-                " that is"
+                f"{listen} {address} is not a connectable address; set {advertise} to this node's"
+                " reachable address"
             )
     for key in ("advertise", "peer_advertise"):
         address = getattr(config, key)
         if address is not None and (address.is_wildcard or not address.port):
-            yield f"{key} {address} is no address that others can dial"
+            yield f"{key} {address} is not a connectable address; give a specific host and port"
     if not config.peer_listen.is_loopback and not config.cluster_secret_file:
         yield (
-            f"peer_listen {config.peer_listen} can be reached from other machines: whoever does could"
-            " join and change everything; set cluster_secret_file, the same on all nodes (`openssl"
+            f"peer_listen {config.peer_listen} can be reached from other machines: anyone could"
+            " join the cluster; set cluster_secret_file, the same on all nodes (`openssl"
             " rand -hex 32` makes a secret), or listen on 127.0.0.1"
         )
 
 
 def _fixed_ports(config: Config) -> Iterator[tuple[str, int]]:
-    """Every port that the system may not choose, and whose it is."""
+    """Return the purpose and number of every explicitly configured port."""
     named = [("http", 0 if config.http is None else config.http.port)]
     for number in range(FIRST_WORKER, FIRST_WORKER + config.workers):
         port = client_port(config.listen.port, config.workers_port, number)

@@ -1,4 +1,4 @@
-"""The cluster secret, and when there must be one."""
+"""Validation of the cluster secret."""
 
 from __future__ import annotations
 
@@ -13,17 +13,13 @@ _TOO_SHORT: Final = (
     " `openssl rand -hex 32`, the same for all nodes"
 )
 _WHY: Final = (
-    "whoever reaches that port could join and change everything; set the same secret on all nodes,"
+    "anyone who reaches that port could join the cluster; set the same secret on all nodes,"
     " or listen on 127.0.0.1"
 )
 
 
 def check_secret(host: str, secret: bytes) -> None:
-    """Refuse to listen for peers in a way that anyone could pass for one.
-
-    Raises:
-        ConfigError: beyond this machine there must be a secret, and not a short one.
-    """
+    """Raise ConfigError if the secret is too short, or is missing for a non-loopback `host`."""
     if secret and len(secret) < _SECRET_BYTES_MIN:
         raise ConfigError([_TOO_SHORT])
     if not secret and not (host in _LOOPBACK or host.startswith("127.")):

@@ -1,4 +1,4 @@
-"""The ways a setting's value is written, each read from text and shown as text again."""
+"""The value types of settings, each with a parser and a formatter."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from chronosdb.wire.units import (
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One way of writing values.
+    """A setting's value type.
 
-    `read` turns text into the value or raises ValueError with what is allowed; `show` is its
-    inverse. `toml` is the type the value has in a file.
+    `read` parses text or raises ValueError stating what is allowed; `show` is its inverse. `toml`
+    is the value's type in a TOML file.
     """
 
     metavar: str
@@ -33,14 +33,14 @@ class Kind:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where to listen. Port 0 lets the system choose."""
+    """A host and port. Port 0 lets the system choose a free port."""
 
     host: str
     port: int
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it stands for every address of this machine, which nobody can dial."""
+        """Whether the host is 0.0.0.0 or ::, which can be bound but not connected to."""
         try:
             return ip_address(self.host).is_unspecified
         except ValueError:
@@ -48,7 +48,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it."""
+        """Whether the address is reachable only from this machine."""
         try:
             return ip_address(self.host).is_loopback
         except ValueError:
@@ -58,12 +58,12 @@ class Address:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-#: Other nodes by name, and where their peers reach them.
+#: Node names with their peer addresses.
 Nodes = tuple[tuple[str, Address], ...]
 
 
 def choice(*words: str) -> Kind:
-    """One of these words."""
+    """Return a value type that accepts exactly one of `words`."""
 
     def read(text: str) -> str:
         if text not in words:
@@ -85,12 +85,12 @@ def _read_path_or_nothing(text: str) -> str:
 
 def _read_name_or_nothing(text: str) -> str:
     if text and not re.match(NAME_PATTERN, text):
-        raise ValueError(f'"{text}" is not a name: letters, digits, ".", "_" and "-"')
+        raise ValueError(f'"{text}" is not a name: use only letters, digits, ".", "_" and "-"')
     return text
 
 
 def _read_integer(text: str) -> int:
-    # `int` alone would also take "1_0", digits of other scripts, and megabytes of them.
+    # `int` would also accept "1_0", non-ASCII digits and numbers of any length.
     if not (text.isascii() and text.isdigit() and len(text) <= 18):
         raise ValueError(f'"{text}" is not a whole number, such as 5')
     return int(text)
@@ -121,16 +121,16 @@ def _read_address(text: str) -> Address:
         bare.encode("idna")
     except UnicodeError:
         raise ValueError(
-            f'"{bare}" is no host: each part between dots must have 1 to 63 characters'
+            f'"{bare}" is not a valid host: each part between dots must have 1 to 63 characters'
         ) from None
     return Address(bare, int(port))
 
 
 def read_dialled(text: str) -> Address:
-    """The address at which others reach a node; raises ValueError with what is wrong."""
+    """Parse an address to connect to; raise ValueError if it is malformed, wildcard or port 0."""
     address = _read_address(text)
     if address.is_wildcard or not address.port:
-        raise ValueError(f'nobody can dial "{text}": give the address at which others reach it')
+        raise ValueError(f'"{text}" is not a connectable address: give a specific host and port')
     return address
 
 
@@ -151,7 +151,7 @@ def _show_address_or_nothing(address: Address | None) -> str:
 
 
 def read_nodes(text: str) -> Nodes:
-    """The nodes of "n1=host1:9001,n2=host2:9001"; raises ValueError with what is wrong."""
+    """Parse a node list such as "n1=host1:9001,n2=host2:9001", or raise ValueError."""
     nodes: dict[str, Address] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, equals, address = part.partition("=")
@@ -164,7 +164,7 @@ def read_nodes(text: str) -> Nodes:
 
 
 def show_nodes(nodes: Nodes) -> str:
-    """Inverse of `read_nodes`."""
+    """Format a node list in the syntax that `read_nodes` parses."""
     return ",".join(f"{name}={address}" for name, address in nodes)
 
 

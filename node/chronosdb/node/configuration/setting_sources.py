@@ -1,4 +1,4 @@
-"""Where settings are given: flags, `CHRONOS_…` variables, a TOML file. Each becomes a `Layer`."""
+"""The sources of settings: flags, `CHRONOS_*` variables and a TOML file, each read as a `Layer`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from chronosdb.node.configuration.settings import ConfigError, Given, Layer, Set
 
 PREFIX: Final = "CHRONOS_"
 
-#: Read by `chronos`, not by the node; the two share a shell.
+#: Variables that are not node settings; the `chronos` CLI may share the node's shell.
 COMMAND_VARIABLES: Final = frozenset(
     {"CHRONOS_CONFIG", "CHRONOS_SERVER", "CHRONOS_TIMEOUT", "CHRONOS_JSON"}
 )
-#: Kubernetes describes a service named chronos… to every pod by variables of these shapes.
+#: Variables that Kubernetes injects into every pod for services named chronos*.
 _INJECTED: Final = re.compile(r"CHRONOS_(\w+_)?(PORT(_\d+_\w+)?|SERVICE_(HOST|PORT)(_\w+)?)")
 
 MAX_FILE_BYTES: Final = 1024 * 1024
@@ -25,12 +25,12 @@ _DEPTH_MAX: Final = 16
 
 
 def flag_options(settings: Iterable[Setting]) -> list[click.Option]:
-    """One command-line option for each setting. Its value stays text: `Setting.read` judges it."""
+    """Build one command-line option per setting. Values stay text for `Setting.read` to parse."""
     return [_option(one) for one in settings]
 
 
 def flag_layer(settings: Iterable[Setting], params: Mapping[str, Any]) -> Layer:
-    """What click parsed with `flag_options`."""
+    """Return the settings that were given as command-line flags."""
     return {
         one.key: Given(params[one.field], one.flag)
         for one in settings
@@ -39,11 +39,11 @@ def flag_layer(settings: Iterable[Setting], params: Mapping[str, Any]) -> Layer:
 
 
 def variable_layer(settings: Sequence[Setting], environ: Mapping[str, str]) -> Layer:
-    """The variables that begin with `CHRONOS_`.
+    """Return the settings that were given as `CHRONOS_*` environment variables.
 
     Raises:
-        ConfigError: one of them is not a setting's. A misspelt CHRONOS_DATA_DIR that was ignored
-            would put the data in another place.
+        ConfigError: a variable is unknown. Ignoring a misspelt CHRONOS_DATA_DIR would put the data
+            in the wrong place.
     """
     known = {one.variable(PREFIX): one.key for one in settings}
     ours = [
@@ -51,17 +51,17 @@ def variable_layer(settings: Sequence[Setting], environ: Mapping[str, str]) -> L
         for name in sorted(environ)
         if name.startswith(PREFIX) and not _is_foreign(name, environ[name], known)
     ]
-    strangers = [name for name in ours if name not in known]
-    if strangers:
-        raise ConfigError([unknown_name(name, "the environment", known) for name in strangers])
+    unknown = [name for name in ours if name not in known]
+    if unknown:
+        raise ConfigError([unknown_name(name, "the environment", known) for name in unknown])
     return {known[name]: Given(environ[name], name) for name in ours}
 
 
 def file_layer(settings: Sequence[Setting], content: bytes, path: str) -> Layer:
-    """The keys of a TOML file. A table is a prefix: `[ack]` with `timeout` is `ack_timeout`.
+    """Return the settings in a TOML file. Tables are prefixes: `[ack] timeout` is `ack_timeout`.
 
     Raises:
-        ConfigError: not TOML, or it holds keys that are unknown or given twice.
+        ConfigError: the file is not valid TOML, or has unknown or duplicate keys.
     """
     known = {one.key for one in settings}
     layer: dict[str, Given] = {}
@@ -89,7 +89,7 @@ def _option(one: Setting) -> click.Option:
 def _is_foreign(name: str, value: str, known: Container[str]) -> bool:
     if name in COMMAND_VARIABLES:
         return True
-    # Of a service chronos-workers it says CHRONOS_WORKERS_PORT=tcp://10.0.0.1:80, which no setting is.
+    # For a service named chronos-workers, Kubernetes sets CHRONOS_WORKERS_PORT=tcp://10.0.0.1:80.
     return _INJECTED.fullmatch(name) is not None and (name not in known or "://" in value)
 
 
@@ -98,10 +98,7 @@ def _parse(content: bytes, path: str) -> dict[str, Any]:
         raise ConfigError([f"{path} is {len(content)} bytes; at most {MAX_FILE_BYTES} are read"])
     try:
         return tomllib.loads(content.decode())
-    except (
-        ValueError,
-        RecursionError,
-    ) as error:  # a number of too many digits is a mere ValueError
+    except (ValueError, RecursionError) as error:  # An overlong number is a plain ValueError.
         raise ConfigError([f"{path} is not TOML: {error}"]) from None
 
 
@@ -110,7 +107,7 @@ def _flatten(
 ) -> Iterator[tuple[str, str, Any]]:
     for name, raw in table.items():
         path = (*prefix, name)
-        # No setting is so deep: what is below is part of an unknown key.
+        # No setting nests this deep, so anything deeper is reported as an unknown key.
         if isinstance(raw, dict) and len(path) < _DEPTH_MAX:
             yield from _flatten(raw, path)
         else:

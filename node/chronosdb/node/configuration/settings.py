@@ -1,8 +1,8 @@
-"""Settings declared once: a frozen dataclass whose fields say how they are written and bounded.
+"""Declarative settings: each field of a frozen dataclass states its type, range and help text.
 
-From that one declaration come the flag (`--ack-timeout`), the variable (`CHRONOS_ACK_TIMEOUT`), the
-TOML key (`ack_timeout`), the help text and the printed file. A value is text until its `Kind` has
-read it, so all three sources accept the same words and refuse with the same ones.
+One declaration yields the flag (`--ack-timeout`), the variable (`CHRONOS_ACK_TIMEOUT`), the TOML
+key (`ack_timeout`) and the printed file. All sources go through the same `Kind` parser, so they
+accept the same syntax and produce the same errors.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _METADATA: Final = "chronosdb.setting"
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used. `problems` holds one sentence for each thing to mend."""
+    """The configuration is invalid. `problems` holds one message per error."""
 
     def __init__(self, problems: Sequence[str]) -> None:
         assert problems
@@ -29,7 +29,7 @@ class ConfigError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """A value as somebody wrote it, and where: "--ack-timeout", "CHRONOS_ACK_TIMEOUT", "node.toml"."""
+    """An unparsed value and its source, such as "--ack-timeout" or "node.toml"."""
 
     raw: Any
     source: str
@@ -40,7 +40,7 @@ Layer = Mapping[str, Given]
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting: the field it fills, what it is called, what it may be."""
+    """One setting's names, help text, type, default and allowed range."""
 
     field: str
     key: str
@@ -52,28 +52,28 @@ class Setting:
 
     @property
     def flag(self) -> str:
-        """The command line's name for it."""
+        """The setting's command-line flag."""
         return "--" + self.key.replace("_", "-")
 
     def variable(self, prefix: str) -> str:
-        """The environment's name for it."""
+        """Return the name of the setting's environment variable."""
         return prefix + self.key.upper()
 
     def read(self, raw: Any) -> Any:
-        """The value that was written as `raw`: text, or what TOML made of it.
+        """Parse and range-check `raw`, which is text or a TOML value.
 
         Raises:
-            ValueError: it cannot be read, or is out of bounds; the message says what is allowed.
+            ValueError: the value is malformed or out of range; the message says what is allowed.
         """
         value = self.kind.read(self._text(raw))
         if self.low is not None and value < self.low:
-            raise ValueError(f'"{raw}" is too small; the least is {self.kind.show(self.low)}')
+            raise ValueError(f'"{raw}" is too small; the minimum is {self.kind.show(self.low)}')
         if self.high is not None and value > self.high:
-            raise ValueError(f'"{raw}" is too large; the most is {self.kind.show(self.high)}')
+            raise ValueError(f'"{raw}" is too large; the maximum is {self.kind.show(self.high)}')
         return value
 
     def toml(self, value: Any) -> str:
-        """`value` as a file has it."""
+        """Format `value` as a TOML literal."""
         shown = self.kind.show(value)
         return _quoted(shown) if self.kind.toml is str else shown
 
@@ -88,10 +88,10 @@ class Setting:
 def setting(
     default: str, kind: Kind, about: str, *, low: str = "", high: str = "", key: str = ""
 ) -> Any:
-    """Declare a dataclass field as a setting; `low` and `high` are the least and most it may be.
+    """Declare a dataclass field as a setting, with optional inclusive bounds `low` and `high`.
 
-    All three are written as a user would write them. The key is the field's name without `_ms`,
-    since a duration always carries its unit, unless `key` is another.
+    The default and bounds use the same syntax as user input. `key` defaults to the field name
+    without `_ms`, because durations always carry a unit.
     """
     value = kind.read(default)
     declared = {
@@ -105,19 +105,19 @@ def setting(
 
 
 def settings_of(config: type) -> tuple[Setting, ...]:
-    """The settings that the dataclass `config` declares, in order."""
+    """Return the settings that the dataclass `config` declares, in order."""
     return tuple(map(_setting_of, dataclasses.fields(config)))
 
 
 def resolve(
     settings: Iterable[Setting], layers: Sequence[Layer]
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """The values by field name, and by key the source of each that was given by somebody.
+    """Return all values by field name, and the sources of explicitly set values by key.
 
-    The first layer that has a key decides.
+    The first layer that contains a key wins.
 
     Raises:
-        ConfigError: values cannot be read; each is named.
+        ConfigError: one or more values are invalid; all are listed.
     """
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
@@ -138,7 +138,7 @@ def resolve(
 
 
 def unknown_name(name: str, source: str, known: Iterable[str]) -> str:
-    """The sentence about a name that is no setting's, with the one that was probably meant."""
+    """Return the error message for an unknown setting, suggesting the closest known name."""
     close = difflib.get_close_matches(name, list(known), n=1)
     hint = f'did you mean "{close[0]}"?' if close else "chronos-node --help lists every setting"
     return f'unknown setting "{name}" (from {source}); {hint}'
@@ -151,6 +151,6 @@ def _setting_of(field: dataclasses.Field[Any]) -> Setting:
 
 
 def _quoted(text: str) -> str:
-    """A TOML basic string; whatever is not printable ASCII is escaped."""
+    """Quote text as a TOML basic string, escaping everything but printable ASCII."""
     plain = text.replace("\\", "\\\\").replace('"', '\\"')
     return '"' + "".join(c if " " <= c <= "~" else f"\\U{ord(c):08x}" for c in plain) + '"'

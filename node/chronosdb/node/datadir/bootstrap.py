@@ -1,7 +1,8 @@
-"""What a data directory is for life: a node alone, one of a cluster's first voters, or one that joined.
+"""Initialization of a data directory as a standalone node, initial voter or joining node.
 
-The first start decides, by the settings; later starts find the charter and the stamp, and settings that
-say something else are refused. A node alone may become the first voter of a cluster that grows.
+The settings at the first start decide the role. Later starts read the bootstrap record and the
+identity file, and reject settings that contradict them. A standalone node may later become the sole
+initial voter of a new cluster.
 """
 
 from __future__ import annotations
@@ -27,39 +28,37 @@ _RESTORED: Final = ".restored-"
 
 
 def bootstrap_record_path(data_dir: DataDir) -> str:
-    """Where the charter of a node in a cluster lies."""
+    """Return the path of a cluster node's bootstrap record."""
     return join(data_dir.raft, "charter")
 
 
 def bootstrap(
     env: Environment, data_dir: DataDir, config: Config
 ) -> tuple[Identity, BootstrapRecord | None]:
-    """Who this node is, and its charter if it is not alone. Writes both at the first start.
+    """Load or create the node's identity and its bootstrap record (None if standalone).
 
     Raises:
-        ConfigError: the settings contradict what the directory was set up as, or it is another node's,
-            another cluster's or another format's.
+        ConfigError: the settings contradict the directory's role, node or cluster, or its format is
+            unsupported.
     """
     path = bootstrap_record_path(data_dir)
-    bootstrap_record = read_bootstrap_record(env.disk, path)
-    if bootstrap_record is None and config.in_cluster:
-        # Before the stamp: a crash in between must not leave what looks like a node alone.
-        bootstrap_record = _first_start(env, data_dir, config)
-    if bootstrap_record is None:
+    record = read_bootstrap_record(env.disk, path)
+    if record is None and config.in_cluster:
+        # Write this before the identity, or a crash in between would leave a standalone node.
+        record = _first_start(env, data_dir, config)
+    if record is None:
         return load_or_create(env, data_dir, config.node_id, config.cluster_name), None
-    problems = list(_contradictions(config, bootstrap_record, path))
+    problems = list(_contradictions(config, record, path))
     if problems:
         raise ConfigError(problems)
-    return load_or_create(
-        env, data_dir, bootstrap_record.node_id, bootstrap_record.cluster_id
-    ), bootstrap_record
+    return load_or_create(env, data_dir, record.node_id, record.cluster_id), record
 
 
 def read_secret(env: Environment, config: Config) -> bytes:
-    """The cluster secret, without the white space around it; empty if there is none.
+    """Read the cluster secret, stripped of white space; return b"" if none is configured.
 
     Raises:
-        ConfigError: it cannot be read, is too short, or is needed and not there.
+        ConfigError: the secret is unreadable, too short, or required but missing.
     """
     secret = b""
     if config.cluster_secret_file:
@@ -76,7 +75,7 @@ def read_secret(env: Environment, config: Config) -> bytes:
 
 
 def cluster_id(config: Config) -> str:
-    """The id of the cluster that these settings begin: equal on all nodes with equal settings."""
+    """Return the id for a new cluster; nodes with the same settings derive the same id."""
     if config.cluster_name:
         return config.cluster_name
     nodes = show_nodes(tuple(sorted(config.initial_cluster)))
@@ -84,14 +83,14 @@ def cluster_id(config: Config) -> str:
 
 
 def restored_cluster_id(cluster_name: str, digest: str) -> str:
-    """Return the id of a restored cluster. Its nodes accept `cluster_name` in their settings, too."""
+    """Return the id of a restored cluster, whose nodes also accept the original `cluster_name`."""
     suffix = _RESTORED + digest[:12]
     name = cluster_name.partition(_RESTORED)[0] or "cluster"
     return name[: _NAME_CHARS_MAX - len(suffix)] + suffix
 
 
 def check_name(cluster: str) -> None:
-    """Raises ConfigError when a cluster cannot begin with this name."""
+    """Raise ConfigError if the name is too long for a new cluster."""
     if len(cluster) > _NAME_CHARS_MAX:
         raise ConfigError(
             [f"cluster_name has {len(cluster)} characters; {_NAME_CHARS_MAX} at most"]
@@ -118,50 +117,48 @@ def _first_start(env: Environment, data_dir: DataDir, config: Config) -> Bootstr
 
 
 def _check_growth(config: Config, known: Identity, data_dir: DataDir) -> None:
-    """A node that was alone has data: it can only be the one voter that a cluster begins with."""
+    """Require a formerly standalone node, which has data, to be the sole initial voter."""
     if [name for name, _ in config.initial_cluster] != [known.node_id]:
         problem = (
-            f"{data_dir.path} was set up for a node alone, {known.node_id}. To make a cluster of it,"
-            " start it with node_id and initial_cluster of this one node"
+            f"{data_dir.path} was set up for standalone node {known.node_id}. To turn it into a"
+            " cluster, start it with that node_id and an initial_cluster of only this node"
             f" ({known.node_id}=HOST:PORT), then add the others with `chronos cluster add`; for a"
             " new node choose a new data_dir"
         )
         raise ConfigError([problem])
     if config.cluster_name not in {"", known.cluster_id}:
         problem = (
-            f"{data_dir.path} belongs to cluster {known.cluster_id!r}, and keeps that name: leave"
-            f" out cluster_name {config.cluster_name!r}, or set it to that"
+            f"{data_dir.path} belongs to cluster {known.cluster_id!r}, which cannot be renamed:"
+            f" remove cluster_name {config.cluster_name!r}, or set it to the existing name"
         )
         raise ConfigError([problem])
 
 
 def peer_addresses(nodes: Nodes, me: str) -> dict[str, str]:
-    """Where these nodes are, by name, but for this one."""
+    """Return the addresses of all `nodes` except `me`, by name."""
     return {name: str(address) for name, address in nodes if name != me}
 
 
-def _contradictions(config: Config, bootstrap_record: BootstrapRecord, path: str) -> Iterator[str]:
-    """What the settings say against a charter. What they leave out is not against it."""
-    if config.node_id not in {"", bootstrap_record.node_id}:
+def _contradictions(config: Config, record: BootstrapRecord, path: str) -> Iterator[str]:
+    """Yield an error for each explicit setting that contradicts the bootstrap record."""
+    if config.node_id not in {"", record.node_id}:
         yield (
-            f"{path} is of node {bootstrap_record.node_id!r}, not of {config.node_id!r} (node_id): use its"
+            f"{path} belongs to node {record.node_id!r}, not {config.node_id!r} (node_id): use its"
             " name, or another data_dir"
         )
-    restored = restored_cluster_id(
-        config.cluster_name, bootstrap_record.cluster_id.partition(_RESTORED)[2]
-    )
-    if config.cluster_name and bootstrap_record.cluster_id not in {config.cluster_name, restored}:
+    restored = restored_cluster_id(config.cluster_name, record.cluster_id.partition(_RESTORED)[2])
+    if config.cluster_name and record.cluster_id not in {config.cluster_name, restored}:
         yield (
-            f"{path} is of cluster {bootstrap_record.cluster_id!r}, not of {config.cluster_name!r}"
+            f"{path} belongs to cluster {record.cluster_id!r}, not {config.cluster_name!r}"
             " (cluster_name): use its name, or another data_dir"
         )
     first = {name for name, _ in config.initial_cluster}
-    if first and bootstrap_record.joins:
-        yield f"{path} is of a node that joined a cluster: leave out initial_cluster"
-    elif first and first != {bootstrap_record.node_id, *bootstrap_record.peers}:
-        founders = ", ".join(sorted({bootstrap_record.node_id, *bootstrap_record.peers}))
+    if first and record.joins:
+        yield f"{path} belongs to a node that joined a cluster: leave out initial_cluster"
+    elif first and first != {record.node_id, *record.peers}:
+        founders = ", ".join(sorted({record.node_id, *record.peers}))
         yield (
-            f"{path} is of a cluster that began with {founders}, not with"
+            f"{path} belongs to a cluster that began with {founders}, not with"
             f" {', '.join(sorted(first))} (initial_cluster): nodes are added and removed with"
-            " `chronos cluster`; leave initial_cluster as it was, or out"
+            " `chronos cluster`; restore or remove initial_cluster"
         )

@@ -1,7 +1,7 @@
-"""What a node was told when it was set up: its cluster, its name, and who the first voters are.
+"""The bootstrap record: a cluster node's name, cluster and initial peers.
 
-Written once, by `init` on each of the first voters or by `join` on a node that comes later; after
-that the log goes before it. A directory without one is a cluster of one.
+It is written once, at the node's first start in a cluster; afterwards the Raft log takes
+precedence. A directory without one belongs to a standalone node.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from chronosdb.node.runtime.random_source import RandomSource
 from chronosdb.wal import Disk
 
 _FORMAT: Final = 1
-_BIRTH_BITS: Final = 128
+_DIRECTORY_ID_BITS: Final = 128
 
 
 class BootstrapRecord(msgspec.Struct, frozen=True):
-    """Invariant: whoever has the file with this `birth` has never lost the directory."""
+    """The contents of the bootstrap record, stored in the file `charter`."""
 
     format: int
     cluster_id: str
     node_id: str
-    #: Names this data directory; made by chance when it was set up.
+    #: The random directory id. Invariant: a node with the same id has never lost its directory.
     birth: str
-    #: Where this node's peers reach it.
+    #: This node's peer address.
     address: str
-    #: The other nodes it begins with, and where they are.
+    #: The other initial nodes and their peer addresses.
     peers: dict[str, str]
-    #: Whether it begins without a vote, behind a cluster that exists.
+    #: Whether the node starts as a non-voter in an existing cluster.
     joins: bool
 
 
@@ -50,29 +50,23 @@ def write_bootstrap_record(
     peers: Mapping[str, str],
     joins: bool,
 ) -> BootstrapRecord:
-    """Set a new directory up.
+    """Write the bootstrap record of a new cluster node, with a fresh directory id.
 
     Raises:
-        ConfigError: it was set up before, or the node has itself or nobody for a peer.
+        ConfigError: a record exists, the node is its own peer, or it joins without peers.
     """
     if disk.exists(path):
         raise ConfigError([f"{path} exists: this node was set up before"])
     if node_id in peers:
         raise ConfigError([f"node {node_id} cannot be its own peer"])
     if joins and not peers:
-        raise ConfigError(["a node that joins needs the address of a node that is there"])
+        raise ConfigError(["a joining node needs the address of an existing node: set join"])
     birth = f"{random.getrandbits(_BIRTH_BITS):032x}"
-    bootstrap_record = BootstrapRecord(
-        _FORMAT, cluster_id, node_id, birth, address, dict(peers), joins
-    )
-    disk.write_file_atomic(path, msgspec.json.encode(bootstrap_record))
-    return bootstrap_record
+    record = BootstrapRecord(_FORMAT, cluster_id, node_id, birth, address, dict(peers), joins)
+    disk.write_file_atomic(path, msgspec.json.encode(record))
+    return record
 
 
 def read_bootstrap_record(disk: Disk, path: str) -> BootstrapRecord | None:
-    """The charter, or None if the node is alone.
-
-    Raises:
-        ConfigError: the file cannot be read.
-    """
+    """Return the bootstrap record, or None if standalone; raise ConfigError if it is unreadable."""
     return read_json_file(disk, path, _DECODER, _FORMAT)

@@ -1,4 +1,4 @@
-"""The stamp of a data directory: which cluster and which node it belongs to."""
+"""The identity file, which names the cluster and node that a data directory belongs to."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal.layout import DataDir
 
-#: At feature level 0. Each level adds one, so a version refuses a directory of a level it does not know.
+#: The format at feature level 0. Each level adds one, so older versions refuse the directory.
 _FORMAT: Final = 1
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Written when the directory is first used, and again when the feature level rises."""
+    """A data directory's owner. Written on first use and whenever the feature level rises."""
 
     format: int
     cluster_id: str
@@ -34,10 +34,10 @@ _DECODER: Final = msgspec.json.Decoder(Identity)
 def load_or_create(
     env: Environment, data_dir: DataDir, node_id: str, cluster_id: str = ""
 ) -> Identity:
-    """The stamp of `data_dir`; a new one is made for a new directory. Empty ids: any.
+    """Load the identity of `data_dir`, creating it if necessary. An empty id matches any.
 
     Raises:
-        ConfigError: it is another node's or another cluster's; or as `read_identity`.
+        ConfigError: the file is unreadable, or names another node or cluster.
     """
     identity = read_identity(env, data_dir)
     if identity is None:
@@ -48,13 +48,13 @@ def load_or_create(
         )
         env.disk.write_file_atomic(data_dir.identity, msgspec.json.encode(identity))
         return identity
-    for what, asked, found in (
+    for kind, expected, found in (
         ("node", node_id, identity.node_id),
         ("cluster", cluster_id, identity.cluster_id),
     ):
-        if asked not in {"", found}:
+        if expected not in {"", found}:
             problem = (
-                f"{data_dir.path} belongs to {what} {found!r}, not to {asked!r};"
+                f"{data_dir.path} belongs to {kind} {found!r}, not to {expected!r};"
                 " use its name or another directory"
             )
             raise ConfigError([problem])
@@ -62,7 +62,7 @@ def load_or_create(
 
 
 def read_identity(env: Environment, data_dir: DataDir) -> Identity | None:
-    """The stamp of `data_dir`; None: it is new. Raises as `read_json_file`."""
+    """Return the identity of `data_dir` (None if it is new); raise ConfigError if unreadable."""
     return read_json_file(env.disk, data_dir.identity, _DECODER, _FORMAT + env.supported_level)
 
 

@@ -1,4 +1,4 @@
-"""Small JSON files in which a node keeps what it was set up with and has promised: one way to read them."""
+"""Reading of the small, versioned JSON files in a data directory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.wal import Disk
 
 
 class HasFormat(Protocol):
-    """What such a file holds."""
+    """File contents that carry a format version."""
 
     @property
     def format(self) -> int:
@@ -22,10 +22,10 @@ F = TypeVar("F", bound=HasFormat)
 
 
 def read_json_file(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], known: int) -> F | None:
-    """What the file holds; None if there is none.
+    """Decode a versioned JSON file, or return None if it does not exist.
 
     Raises:
-        ConfigError: it cannot be read, or its format is not between 1 and `known`.
+        ConfigError: the file is malformed, or its format is not between 1 and `known`.
     """
     if not disk.exists(path):
         return None

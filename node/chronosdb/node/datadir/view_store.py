@@ -1,7 +1,7 @@
-"""Opens the node's view store, and discards it after any sign of damage.
+"""Opens the node's view store, and discards it after any sign of corruption.
 
-Views can always be computed from the logs, so all damage is handled alike: the node stops and leaves
-a marker file, and the next start begins with an empty store.
+Views can always be rebuilt from the logs, so all corruption is handled alike: the node stops and
+leaves a marker file, and the next start begins with an empty store.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
     """Open the store; it is empty if it was missing, is unreadable, or failed in the last run.
 
     Raises:
-        ViewsDamaged: the store reported damage, and the block was cancelled.
+        ViewsCorrupt: the store reported corruption, and the block was cancelled.
     """
     marker = data_dir.views + _MARKER_SUFFIX
     crash_report = join(data_dir.path, _CRASH_REPORT)
@@ -48,17 +48,17 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
         with (
             env.record_crashes(crash_report),
             closing(env.open_views(data_dir.views, write_buffer_bytes)) as views,
-            _fail_on_damage(views),
+            _fail_on_corruption(views),
         ):
             yield views
     except BaseException as error:
-        if _is_views_damage(error):
+        if _is_views_corruption(error):
             env.disk.write_file_atomic(marker, b"")
         raise
 
 
 @contextmanager
-def _fail_on_damage(views: KeyValue) -> Iterator[None]:
+def _fail_on_corruption(views: KeyValue) -> Iterator[None]:
     """Cancel the block and raise, even if a request handler caught the store's error."""
     errors: list[ViewsCorrupt] = []
     token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
@@ -81,7 +81,7 @@ def _read_crash_report(disk: Disk, path: str) -> str:
     return ""
 
 
-def _is_views_damage(error: BaseException) -> bool:
+def _is_views_corruption(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
-        return any(map(_is_views_damage, error.exceptions))
+        return any(map(_is_views_corruption, error.exceptions))
     return isinstance(error, ViewsCorrupt)

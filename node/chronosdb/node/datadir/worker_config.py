@@ -1,4 +1,4 @@
-"""What each worker is told (pure): settings of an ordinary node, in a cluster on one machine."""
+"""The configuration of each worker: an ordinary node in a single-machine cluster (no I/O)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from chronosdb.node.configuration.worker_addresses import (
 )
 from chronosdb.node.datadir.worker_identity import directory_of, secret_path
 
-#: While worker 1 starts again nobody renews a lease, and nobody could take anything over: every
-#: partition is on one worker alone. So leases outlast its absence.
+#: No node lease is renewed while worker 1 restarts. Partitions have one replica and cannot fail
+#: over anyway, so leases are long enough to outlast the restart.
 _LEASE_MS: Final = 30_000
 _LOOPBACK_ANY: Final = Address("127.0.0.1", 0)
 
@@ -24,9 +24,9 @@ _LOOPBACK_ANY: Final = Address("127.0.0.1", 0)
 def config_of(
     config: Config, number: int, *, cluster_id: str, listen: Address | None = None
 ) -> Config:
-    """The settings of one worker; `listen` is where it listened before, if it did."""
+    """Return one worker's settings. `listen` is its previous address, if it is restarting."""
     first: Nodes = ((worker_name(FIRST_WORKER), peer_address(config.peer_listen, FIRST_WORKER)),)
-    # Not its host: that of the settings may be a name for several addresses, of which this is one.
+    # Reuse only the port: the configured host may resolve to several addresses.
     port = (
         client_port(config.listen.port, config.workers_port, number)
         if listen is None
@@ -46,14 +46,14 @@ def config_of(
         join=() if number == FIRST_WORKER else first,
         peer_listen=peer_address(config.peer_listen, number),
         replication=1,
-        # The others follow the metadata, so that their ends keep nobody from changing them.
+        # Only worker 1 votes, so a crash of another worker never blocks metadata changes.
         voters=1,
         lease_ms=max(config.lease_ms, _LEASE_MS),
     )
 
 
 def arguments(config: Config) -> list[str]:
-    """The flags that give a node this configuration."""
+    """Return the command-line flags that reproduce this configuration."""
     words = []
     for one in SETTINGS:
         value = getattr(config, one.field)
@@ -64,7 +64,7 @@ def arguments(config: Config) -> list[str]:
 
 
 def _advertised(config: Config, number: int) -> Address | None:
-    """Elsewhere too, each worker is at a port of its own."""
+    """Return a worker's advertised address: the configured host with the worker's own port."""
     if config.advertise is None or number == FIRST_WORKER:
         return config.advertise
     return replace(

@@ -1,4 +1,4 @@
-"""What a data directory of workers is, and when it may not be opened as what the settings ask for."""
+"""The identity file of a data directory shared by workers, and its startup checks."""
 
 from __future__ import annotations
 
@@ -21,106 +21,105 @@ _SECRET_BITS: Final = 256
 
 
 class WorkersIdentity(msgspec.Struct, frozen=True):
-    """Written before the first worker has its directory; again when workers came or went."""
+    """The workers' shared identity. Written before any worker starts and when the count changes."""
 
     format: int
     cluster_id: str
-    #: How many were in service when it was written.
+    #: The number of workers in service.
     workers: int
-    #: Where worker 1 is reached by its peers, for life: the others were told so.
+    #: Worker 1's peer address. It cannot change, because the other workers have recorded it.
     peers: str
 
 
-_STAMPS: Final = msgspec.json.Decoder(WorkersIdentity)
+_DECODER: Final = msgspec.json.Decoder(WorkersIdentity)
 
 
 def directory_of(data_dir: str, number: int) -> str:
-    """What is one worker's alone."""
+    """Return the data directory of one worker."""
     return join(data_dir, worker_name(number))
 
 
 def secret_path(data_dir: str) -> str:
-    """The secret by which these workers know each other, and no one else."""
+    """Return the path of the secret with which the workers authenticate each other."""
     return join(data_dir, "secret")
 
 
 def has_workers_identity(disk: Disk, data_dir: str) -> bool:
-    """Whether this directory was set up for workers."""
+    """Return whether this data directory was set up for workers."""
     return disk.exists(_path(data_dir))
 
 
 def is_worker(disk: Disk, data_dir: str) -> bool:
-    """Whether this is one worker's directory. Any other may lie beside something that is called as a stamp is."""
+    """Return whether a directory has a worker's name and its parent was set up for workers."""
     return worker_number(data_dir.rpartition("/")[2]) is not None and has_workers_identity(
         disk, parent(data_dir)
     )
 
 
 def load_or_create_workers(env: Environment, config: Config) -> WorkersIdentity:
-    """The stamp of the data directory; a new directory is given one, and a secret.
+    """Load the workers' identity, creating it and the secret in a new directory.
 
     Raises:
-        ConfigError: it is not for workers, for other ones, or for more of them.
+        ConfigError: the directory is for a single process, another peer address, or more workers.
     """
     data_dir = config.data_dir
     if not has_workers_identity(env.disk, data_dir):
         if env.disk.exists(DataDir(data_dir).identity):
             problem = (
-                f"{data_dir} was set up for one process, and keeps what it has in another way than"
-                f" workers do: start it without workers, or give {config.workers} workers a new"
-                " data_dir"
+                f"{data_dir} was set up for one process, and workers use a different layout:"
+                f" start it without workers, or give {config.workers} workers a new data_dir"
             )
             raise ConfigError([problem])
-        _make(env, config)
-    stamp = _read(env.disk, data_dir)
-    if stamp.peers != str(config.peer_listen):
+        _create(env, config)
+    identity = _read(env.disk, data_dir)
+    if identity.peers != str(config.peer_listen):
         problem = (
-            f"the workers of {data_dir} were told that worker 1 is at {stamp.peers} for its peers,"
-            f" not at {config.peer_listen}: set peer_listen to the former"
+            f"the workers in {data_dir} were set up with peer address {identity.peers},"
+            f" not {config.peer_listen}: set peer_listen to {identity.peers}"
         )
         raise ConfigError([problem])
-    _check_number(env.disk, config)
-    return stamp
+    _check_worker_count(env.disk, config)
+    return identity
 
 
-def write_worker_count(disk: Disk, data_dir: str, stamp: WorkersIdentity, workers: int) -> None:
-    """Note how many workers are in service now."""
-    stamp = msgspec.structs.replace(stamp, workers=workers)
-    disk.write_file_atomic(_path(data_dir), msgspec.json.encode(stamp))
+def write_worker_count(disk: Disk, data_dir: str, identity: WorkersIdentity, workers: int) -> None:
+    """Record the number of workers now in service."""
+    identity = msgspec.structs.replace(identity, workers=workers)
+    disk.write_file_atomic(_path(data_dir), msgspec.json.encode(identity))
 
 
 def retired(disk: Disk, config: Config) -> list[int]:
-    """The workers that have a directory and are not asked for any more."""
+    """Return the numbers of workers that have a directory but exceed the configured count."""
     numbers = map(worker_number, disk.listdir(config.data_dir))
     return sorted(n for n in numbers if n is not None and n > config.workers)
 
 
-def _make(env: Environment, config: Config) -> None:
-    # Here already: the stamp would keep a name with which no worker starts.
+def _create(env: Environment, config: Config) -> None:
+    # Check first, or the identity file would keep a name that no worker accepts.
     check_name(config.cluster_name)
     secret = f"{env.random.getrandbits(_SECRET_BITS):064x}".encode()
     env.disk.write_file_atomic(secret_path(config.data_dir), secret)
     cluster_id = config.cluster_name or f"{env.random.getrandbits(_CLUSTER_BITS):016x}"
-    stamp = WorkersIdentity(_FORMAT, cluster_id, config.workers, str(config.peer_listen))
-    env.disk.write_file_atomic(_path(config.data_dir), msgspec.json.encode(stamp))
+    identity = WorkersIdentity(_FORMAT, cluster_id, config.workers, str(config.peer_listen))
+    env.disk.write_file_atomic(_path(config.data_dir), msgspec.json.encode(identity))
 
 
 def _read(disk: Disk, data_dir: str) -> WorkersIdentity:
-    stamp = read_json_file(disk, _path(data_dir), _STAMPS, _FORMAT)
-    assert stamp is not None
-    return stamp
+    identity = read_json_file(disk, _path(data_dir), _DECODER, _FORMAT)
+    assert identity is not None
+    return identity
 
 
-def _check_number(disk: Disk, config: Config) -> None:
-    """Nobody would serve what a worker holds that is not started."""
+def _check_worker_count(disk: Disk, config: Config) -> None:
+    """Reject a worker count that would leave stored partitions unserved."""
     left = [n for n in retired(disk, config) if _holds_partitions(disk, config.data_dir, n)]
     if left:
         names = ", ".join(map(worker_name, left))
         problem = (
-            f"{names} of {config.data_dir} would not be started with {config.workers} workers, and"
-            f" what is there would not be served: start {max(left)} workers (workers ="
-            f" {max(left)}). To have fewer, say `chronos cluster drain NAME` of each that is to go,"
-            " wait until `chronos cluster status` shows no copies there, stop, and start again"
+            f"{names} of {config.data_dir} would not be started with {config.workers} workers,"
+            f" leaving partitions unserved: start {max(left)} workers (workers = {max(left)})."
+            " To scale down, run `chronos cluster drain NAME` for each surplus worker, wait until"
+            " `chronos cluster status` shows no replicas on it, then restart with fewer workers"
         )
         raise ConfigError([problem])
 

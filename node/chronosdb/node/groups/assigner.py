@@ -1,9 +1,8 @@
-"""Gives the partitions of ordered groups to members, on the node that leads the metadata.
+"""Assignment of ordered groups' partitions to their members, run by the Raft leader.
 
-Every node reports the members attached to it; the assignment is one command of the metadata for each
-group whose members have changed. Nobody assigns before all nodes have reported, or had the time to: whoever
-begins to lead would else take partitions from members that it has not heard of yet. While nobody
-leads, assignments stay as they are.
+Every node reports its attached members, and each changed group costs one metadata command. A new
+Raft leader assigns nothing until all nodes have reported or timed out; otherwise it would take
+partitions from members it has not seen yet. Without a Raft leader, assignments do not change.
 """
 
 from __future__ import annotations
@@ -34,75 +33,79 @@ from chronosdb.wire.unreadable import UNREADABLE
 
 logger = logging.getLogger(__name__)
 
-#: Changes of members gather for so long: a hundred members that come at once cost a few commands.
-_GATHER_S: Final = 0.1
-#: Silence, and patience that has run out, are noticed within so long.
-_LOOK_S: Final = 0.5
-#: Commands on their way at one time.
-_AT_ONCE: Final = 16
-#: The names of members in one command; the rest is for a number for each partition.
+#: Membership changes are batched for this long, so a burst of joins costs only a few commands.
+_BATCH_S: Final = 0.1
+#: Interval between checks for expired reports and grace periods.
+_POLL_S: Final = 0.5
+_CONCURRENT_COMMANDS: Final = 16
+#: Space for member names in one command; the remainder holds one owner index per partition.
 _NAMES_BYTES: Final = COMMAND_BYTES_MAX - 4 * 1024
 
-#: All that the assignment of a group follows from.
-_Facts = tuple[frozenset[str], GroupInfo, tuple[str, ...], tuple[tuple[str, frozenset[str]], ...]]
+#: The inputs that determine a group's assignment.
+_Inputs = tuple[frozenset[str], GroupInfo, tuple[str, ...], tuple[tuple[str, frozenset[str]], ...]]
 
 
 class Assigner:
-    """Assigns while `acts()`: while this node leads the metadata, and has a lease."""
+    """Assigns partitions while `is_active()`: this node is the Raft leader and has a node lease."""
 
-    def __init__(self, metadata: Metadata, calls: RpcEndpoint, acts: Callable[[], bool]) -> None:
+    def __init__(
+        self, metadata: Metadata, calls: RpcEndpoint, is_active: Callable[[], bool]
+    ) -> None:
         self._metadata = metadata
-        self._acts = acts
-        self._register = MemberRegistry()
-        #: Since when this node acts; None: it does not.
+        self._is_active = is_active
+        self._registry = MemberRegistry()
+        #: When this node became active; None while inactive.
         self._since_s: float | None = None
-        #: By group, what its present assignment was found right for.
-        self._right: dict[GroupKey, _Facts] = {}
-        self._commands = trio.CapacityLimiter(_AT_ONCE)
+        #: Per group, the inputs for which the current assignment was last verified.
+        self._verified: dict[GroupKey, _Inputs] = {}
+        self._commands = trio.CapacityLimiter(_CONCURRENT_COMMANDS)
         self._wake = Signal()
         calls.serve(METHOD, self._serve)
 
     def take(self, node: str, report: Report) -> ReportStatus:
-        """A node's members, as it says."""
-        if not self._acts():
-            return ReportStatus.NOT_MINE
-        reception = self._register.take(node, report, trio.current_time())
-        if self._register.changed:
+        """Record a node's report of its attached members."""
+        if not self._is_active():
+            return ReportStatus.NOT_LEADER
+        status = self._registry.take(node, report, trio.current_time())
+        if self._registry.changed:
             self._wake.set()
-        return reception
+        return status
 
     async def run(self) -> None:
-        """Assign, for ever."""
+        """Keep assignments up to date until cancelled."""
         while True:
-            with trio.move_on_after(_LOOK_S):
+            with trio.move_on_after(_POLL_S):
                 await self._wake.wait()
-            if not self._acts():
+            if not self._is_active():
                 self._since_s = None
-                self._register = MemberRegistry()
-                self._right.clear()
+                self._registry = MemberRegistry()
+                self._verified.clear()
                 continue
             try:
-                await self._look()
+                await self._rebalance()
             except ChronosError as error:
-                logger.info("members are not assigned now: %s", error)
-            await trio.sleep(_GATHER_S)
+                logger.info("cannot assign partitions to group members, will retry: %s", error)
+            await trio.sleep(_BATCH_S)
 
-    async def _look(self) -> None:
-        """Assign every group whose members, or their reach, have changed."""
+    async def _rebalance(self) -> None:
+        """Reassign every group whose members, or the leaders they reach, have changed."""
         if self._since_s is None:
-            await self._metadata.read()  # What an earlier leader assigned.
+            await self._metadata.read()  # Load the previous leader's assignments.
             self._since_s = trio.current_time()
         now_s = trio.current_time()
         nodes = self._metadata.view.nodes
-        silenced = {NodeState.FENCED, NodeState.LEFT}
-        gone = [name for name, node in nodes.items() if node.state in silenced]
-        self._register.expire_reports(now_s, gone)
-        self._register.changed.clear()
-        if not self._register.heard_of(nodes.keys() - gone) and now_s - self._since_s < EXPIRY_S:
+        inactive = {NodeState.FENCED, NodeState.LEFT}
+        gone = [name for name, node in nodes.items() if node.state in inactive]
+        self._registry.expire_reports(now_s, gone)
+        self._registry.changed.clear()
+        if (
+            not self._registry.has_reports_from(nodes.keys() - gone)
+            and now_s - self._since_s < EXPIRY_S
+        ):
             return
-        groups = self._register.groups()
-        for key in sorted(self._right.keys() - set(groups)):
-            del self._right[key]
+        groups = self._registry.groups()
+        for key in sorted(self._verified.keys() - set(groups)):
+            del self._verified[key]
         async with trio.open_nursery() as nursery:
             for key in groups:
                 command = self._command(key, now_s)
@@ -110,34 +113,36 @@ class Assigner:
                     nursery.start_soon(self._submit, command)
 
     def _command(self, key: GroupKey, now_s: float) -> PutAssignment | None:
-        """What makes the assignment of a group right; None: it is, or there is no such group yet."""
+        """Return the command that updates a group's assignment, or None if none is needed."""
         view = self._metadata.view
         topic, group = view.topics.get(key[0]), view.groups.get(key)
         if topic is None or group is None or group.mode != "ordered":
             return None
-        members = _nameable(self._register.members(key), {*group.owners})
-        late = self._register.missing(key, set(topic.leaders) - {""}, now_s)
+        members = _members_that_fit(self._registry.members(key), {*group.owners})
+        late = self._registry.missing(key, set(topic.leaders) - {""}, now_s)
         reach = tuple((node, frozenset(names)) for node, names in sorted(late.items()))
-        facts = (frozenset(members), group, topic.leaders, reach)
-        if self._right.get(key) == facts:
+        inputs = (frozenset(members), group, topic.leaders, reach)
+        if self._verified.get(key) == inputs:
             return None
         current = dict(enumerate(group.owners))
-        shares = balance_partitions(topic.leaders, members, current, late)
-        if shares == current:
-            self._right[key] = facts
+        balanced = balance_partitions(topic.leaders, members, current, late)
+        if balanced == current:
+            self._verified[key] = inputs
             return None
-        return _assignment(topic, group, shares)
+        return _assignment(topic, group, balanced)
 
     async def _submit(self, command: PutAssignment) -> None:
         async with self._commands:
             try:
                 await self._metadata.submit(command)
             except ChronosError as error:
-                # The group is gone, or somebody else leads now. Else the next look tries again.
-                logger.info("group %s of %s: %s", command.group, command.topic, error)
+                # The group was deleted, leadership changed, or the next pass retries.
+                logger.info(
+                    "cannot rebalance group %s of topic %s: %s", command.group, command.topic, error
+                )
             else:
                 logger.info(
-                    "group %s of topic %s: its partitions are with %d members",
+                    "group %s of topic %s: partitions assigned to %d members",
                     command.group,
                     command.topic,
                     len(command.members),
@@ -148,24 +153,24 @@ class Assigner:
         try:
             report = decode_report(body)
         except UNREADABLE as error:
-            logger.warning("node %s reports its members in bytes that say nothing: %s", peer, error)
-            return encode_status(ReportStatus.NOT_MINE)
+            logger.warning("node %s sent a malformed member report: %s", peer, error)
+            return encode_status(ReportStatus.NOT_LEADER)
         return encode_status(self.take(peer, report))
 
 
-def _nameable(members: Collection[str], owners: Collection[str]) -> set[str]:
-    """As many members as one command can name, `owners` first; the others wait until one of them goes."""
-    room, named = _NAMES_BYTES, set()
+def _members_that_fit(members: Collection[str], owners: Collection[str]) -> set[str]:
+    """Return as many members as fit in one command, current owners first; the rest stay idle."""
+    free_bytes, named = _NAMES_BYTES, set()
     for member in sorted(members, key=lambda name: (name not in owners, name)):
-        room -= len(member.encode()) + 3  # with its length
-        if room < 0:
+        free_bytes -= len(member.encode()) + 3  # Including the length prefix.
+        if free_bytes < 0:
             break
         named.add(member)
     return named
 
 
-def _assignment(topic: TopicInfo, group: GroupInfo, shares: dict[int, str]) -> PutAssignment:
-    members = tuple(sorted(set(shares.values())))
+def _assignment(topic: TopicInfo, group: GroupInfo, balanced: dict[int, str]) -> PutAssignment:
+    members = tuple(sorted(set(balanced.values())))
     number = {name: i for i, name in enumerate(members)}
-    owners = tuple(number[shares[p]] for p in range(topic.partitions))
+    owners = tuple(number[balanced[p]] for p in range(topic.partitions))
     return PutAssignment(topic.name, group.group, group.generation, members, owners)

@@ -1,7 +1,7 @@
-"""Which member reads which partition, when not every member can reach every leader (pure).
+"""Partition assignment for groups whose members cannot all reach every leader (no I/O).
 
-A member subscribes at each node that leads partitions of its topic. One that has not come to a node
-for long, though it is at others, may never come: what that node leads goes to those who did.
+A member subscribes at every node that leads partitions of its topic. If it stays absent from one
+node, that node's partitions go to the members that did subscribe there.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ def balance_partitions(
     current: Mapping[int, str],
     missing: Mapping[str, Collection[str]],
 ) -> dict[int, str]:
-    """The owner of each partition, moved as little as possible.
+    """Return the owner of each partition, moving as few partitions as possible.
 
-    Partitions whose leaders the same members can reach are shared evenly. What no member can reach
-    is shared by all: one of them may come yet. Equal arguments give equal results, and a result as
-    `current` gives itself again.
+    Partitions reachable by the same set of members are spread evenly over that set. Partitions that
+    no member reaches are spread over all members. The result is deterministic, and passing it back
+    as `current` returns it unchanged.
 
     Args:
-        leaders: of each partition, the node.
-        members: all of the group, without repetition; with none, nothing is assigned.
+        leaders: the leader of each partition.
+        members: the group's distinct members; if empty, nothing is assigned.
         current: the assignment so far.
-        missing: by node, the members that are not there and not waited for any more.
+        missing: per node, the members that did not subscribe there within the grace period.
     """
-    alike: dict[frozenset[str], list[int]] = {}
-    everyone = frozenset(members)
+    by_reach: dict[frozenset[str], list[int]] = {}
+    all_members = frozenset(members)
     for partition, leader in enumerate(leaders):
-        reach = everyone.difference(missing.get(leader, ())) or everyone
-        alike.setdefault(reach, []).append(partition)
-    shares: dict[int, str] = {}
-    for reach, partitions in alike.items():
-        shares |= assign(partitions, sorted(reach), current)
-    return shares
+        reach = all_members.difference(missing.get(leader, ())) or all_members
+        by_reach.setdefault(reach, []).append(partition)
+    owners: dict[int, str] = {}
+    for reach, partitions in by_reach.items():
+        owners |= assign(partitions, sorted(reach), current)
+    return owners

@@ -1,8 +1,8 @@
-"""Who consumes what on this node: the members of each group, and what each of them is sent.
+"""The group members attached to this node, and the partitions that deliver to each.
 
-An `ordered` group gives each partition to one member (`Owners` says whom); a `shared` group gives every
-partition to everyone. In a cluster a member is attached to several nodes, and this is about those
-partitions that are led here: they come and go.
+An `ordered` group assigns each partition to one member (see `Owners`); a `shared` group delivers
+every partition to all members. In a cluster a member attaches to several nodes, and this module
+covers only the partitions that this node currently leads.
 """
 
 from __future__ import annotations
@@ -31,24 +31,24 @@ from chronosdb.wire.letters import SUFFIX
 
 logger = logging.getLogger(__name__)
 
-#: How long a group may take to begin in all partitions that are led here; one may lack its replicas for days.
-_PATIENCE_S: Final = 2.0
+#: Timeout for creating a group in all local partitions; one of them may lack replicas for days.
+_OPEN_TIMEOUT_S: Final = 2.0
 
-#: A group that is to begin with the latest events has missed no more than these, where it begins late.
-_MISSED_MS: Final = 60_000
+#: How far back a "latest" group starts, at most, in a partition where it is created late.
+_LOOKBACK_MS: Final = 60_000
 
 
 @dataclass(slots=True)
 class _Group:
     topic_id: int
     mode: str
-    #: Where it begins in a partition in which it does not exist: as its first member here said.
+    #: Start position in partitions that lack the group, as requested by the first local member.
     start: str | int
-    #: Those that are led here, and in which it is open.
+    #: The locally led partitions in which the group is open.
     partitions: dict[int, Partition] = field(default_factory=dict)
-    #: Grows with every change of the members here, and when the group begins again.
+    #: Increases when the local members change or the group is reset.
     generation: int = 0
-    #: Of the metadata's assignment that the owners are of.
+    #: Generation of the metadata assignment that `owners` reflects.
     assignment: int = 0
     members: dict[str, Subscription] = field(default_factory=dict)
     #: Ordered groups: the owner of each partition.
@@ -61,29 +61,29 @@ class Consumers:
     def __init__(self, broker: Broker, owners: Owners) -> None:
         self._broker = broker
         self._owners = owners
-        #: Invariant: each has members.
+        #: Invariant: every group has members.
         self._groups: dict[GroupKey, _Group] = {}
-        #: By topic id and index. Also while there is no lease: then they are led, and send nothing.
+        #: By topic id and index. Includes partitions that are paused for lack of a node lease.
         self._led: dict[tuple[int, int], Partition] = {}
         self._last_member = 0
         self._last_generation = 0
         #: Held while a group is joined, created, reset or deleted on this node.
         self.changing = KeyedLock[GroupKey]()
-        #: Groups that are being changed in the whole cluster: nobody joins them here.
+        #: Cluster-wide locks that block joins during a reset or deletion.
         self.locks = GroupLocks()
-        #: Topics that are being deleted: who joined now would never be told.
+        #: Topics being deleted. A member that joined now would never learn of the deletion.
         self._closed: set[str] = set()
 
     def next_member_id(self) -> int:
-        """A number no member had before."""
+        """Return a member id that this process has not used before."""
         self._last_member += 1
         return self._last_member
 
     async def join(self, member: Subscription, joined: Outcome) -> None:
-        """Let a member take part in its group, creating the group where it does not exist.
+        """Add a member to its group, creating the group if necessary.
 
-        `joined` is told before the first delivery is sent. A member of the same name leaves: it has
-        lost its connection, and come back before that was noticed.
+        `joined` is called before the first delivery. An existing member of the same name is
+        replaced: its client reconnected before the old connection was found dead.
 
         Raises:
             NotFound: no such topic, or the member left before it had joined.
@@ -92,7 +92,7 @@ class Consumers:
         """
         if member.topic.endswith(SUFFIX):
             with suppress(NotFound):
-                # Who waits for dead letters need not wait for the first one.
+                # Allow subscribing to a dead-letter topic before its first letter.
                 self._broker.topic(member.topic.removesuffix(SUFFIX))
                 await self._broker.dead_letter_topic(member.topic)
         key = (member.topic, member.group)
@@ -100,7 +100,9 @@ class Consumers:
             self.locks.check(key)
             opened = await self.open(*key, member.mode, member.start)
             if member.gone:
-                raise NotFound(f"subscription {member.subscription} was ended before it had begun")
+                raise NotFound(
+                    f"subscription {member.subscription} was closed before it joined its group"
+                )
             if member.topic in self._closed:
                 raise Overloaded(f"topic {member.topic!r} is being deleted; try again")
             name = self._owners.name(member)
@@ -114,31 +116,29 @@ class Consumers:
             self._members_changed(key, group)
             for partition in self._led_of(member.topic):
                 if partition.id.partition not in group.partitions:
-                    self._begin(key, group, partition)
+                    self._open_in(key, group, partition)
 
     def _group(self, member: Subscription, opened: Iterable[Partition]) -> _Group:
-        """The group that a member takes part in, in these partitions of its topic."""
+        """Return the member's local group, creating it if necessary, and add `opened` to it."""
         key = (member.topic, member.group)
         topic_id = self._broker.topic(member.topic).id
         group = self._groups.get(key)
         if group is None or group.topic_id != topic_id:
-            self._drop(key)  # Another topic: one of its name was deleted.
+            self._drop(key)  # The topic was deleted and recreated.
             group = self._groups[key] = _Group(topic_id, member.mode, member.start)
         group.partitions |= {partition.id.partition: partition for partition in opened}
         return group
 
     async def open(self, topic: str, group: str, mode: str, start: str | int) -> list[Partition]:
-        """Create a group in every partition led here where it does not exist; let it be served.
+        """Create a group in every local partition that lacks it, and enable deliveries.
 
-        Returns those in which it is: one that waits for its replicas is not waited for.
-
-        Raises:
-            as `join`.
+        Returns the partitions that have the group; those waiting for replicas are left out after a
+        timeout. Raises the same errors as `join`.
         """
         await self._broker.ensure_open(topic)
         led = self._led_of(topic)
         is_new = await self._broker.put_group(topic, group, mode)
-        with trio.move_on_after(_PATIENCE_S):
+        with trio.move_on_after(_OPEN_TIMEOUT_S):
             while True:
                 replies = [
                     (p, _group_created(p, group, start if is_new else self._start(p, group, start)))
@@ -149,7 +149,7 @@ class Consumers:
                 for partition, error in failed:
                     if partition in led:
                         raise error
-                # Others may be led here by now, or a late end of the group was committed in one of them.
+                # Repeat if leadership changed, or a delayed deletion of the group was committed.
                 if led == before and all(group in partition.state.groups for partition in led):
                     break
         policy = self._broker.retry_policy(topic)
@@ -160,7 +160,7 @@ class Consumers:
 
     @contextmanager
     def closed(self, topic: str) -> Iterator[None]:
-        """While the block runs, nobody joins a group of this topic here."""
+        """Reject joins to this topic's groups on this node while the block runs."""
         self._closed.add(topic)
         try:
             yield
@@ -168,27 +168,27 @@ class Consumers:
             self._closed.discard(topic)
 
     def members(self, topic: str, group: str) -> dict[str, Subscription]:
-        """Who takes part in a group here, by name; in the order of their names."""
+        """Return a group's local members, keyed and sorted by name."""
         found = self._groups.get((topic, group))
         return {} if found is None else dict(sorted(found.members.items()))
 
     def generation(self, topic: str, group: str) -> int:
-        """The group's generation here; 0: it has no members here."""
+        """Return the group's local generation, or 0 if it has no local members."""
         found = self._groups.get((topic, group))
         return 0 if found is None else found.generation
 
-    def renewed(self, topic: str, group: str) -> None:
-        """A group has begun again."""
+    def advance_generation(self, topic: str, group: str) -> None:
+        """Advance the group's generation after a reset."""
         found = self._groups.get((topic, group))
         if found is not None:
             found.generation = self._next_generation()
 
     def groups_with_members(self, topic: str) -> list[str]:
-        """The names of a topic's groups that have members here now."""
+        """Return the names of a topic's groups that have local members."""
         return sorted(name for of, name in self._groups if of == topic)
 
     def attached(self) -> list[AttachedMembers]:
-        """The members of all ordered groups: whoever assigns partitions to them wants to know."""
+        """Return the local members of all ordered groups, for the report to the Raft leader."""
         return [
             AttachedMembers(*key, sorted(group.members))
             for key, group in sorted(self._groups.items())
@@ -196,18 +196,18 @@ class Consumers:
         ]
 
     def forget(self, topic: str) -> None:
-        """A topic is gone, and its groups with it."""
+        """Drop the groups of a deleted topic."""
         for name in self.groups_with_members(topic):
             self._drop((topic, name))
 
     def _drop(self, key: GroupKey) -> None:
-        """The topic of a group is gone; who was attached all the same is told."""
+        """Drop a group of a deleted topic and disconnect its remaining members."""
         group = self._groups.pop(key, None)
         for member in [] if group is None else group.members.values():
-            member.end(f"topic {key[0]!r} was deleted while it was consumed")
+            member.end(f"topic {key[0]!r} was deleted while being consumed")
 
     def leave(self, member: Subscription) -> None:
-        """Take a member out; what it holds goes to others at once. Harmless when it never joined."""
+        """Remove a member, if it has joined, and release its deliveries to the other members."""
         member.gone = True
         key = (member.topic, member.group)
         group, name = self._groups.get(key), self._owners.name(member)
@@ -221,14 +221,14 @@ class Consumers:
             del self._groups[key]
 
     def led(self, partition: Partition) -> None:
-        """This node leads another partition from now on: it serves the groups with members here."""
+        """Start serving local groups from a partition that this node now leads."""
         self._led[partition.id.topic_id, partition.id.partition] = partition
         for key, group in list(self._groups.items()):
             if key[0] == partition.id.topic and group.topic_id == partition.id.topic_id:
-                self._begin(key, group, partition)
+                self._open_in(key, group, partition)
 
     def deposed(self, partition: Partition) -> None:
-        """This node leads it no more. What members hold of it is its next leader's concern."""
+        """Stop serving a partition; its next leader redelivers the unacknowledged events."""
         index = partition.id.partition
         if self._leads(partition):
             del self._led[partition.id.topic_id, index]
@@ -236,24 +236,26 @@ class Consumers:
             if key[0] == partition.id.topic and group.partitions.get(index) is partition:
                 del group.partitions[index]
                 partition.dispatcher.set_members(key[1], [], joined=False)
-                self._spread(key, group)
+                self._assign(key, group)
 
     async def run(self, metadata: Metadata) -> None:
-        """Follow the metadata, for ever. A node alone need not: what it changes there it knows."""
+        """Apply metadata changes until cancelled. Needed only in a cluster."""
         while True:
             changed = metadata.changed
-            for key, mode, start in self._follow(metadata.view):
-                logger.warning("group %s of topic %s has members: it is made again", key[1], key[0])
+            for key, mode, start in self._apply_metadata(metadata.view):
+                logger.warning(
+                    "recreating deleted group %s of topic %s: it still has members", key[1], key[0]
+                )
                 with suppress(ChronosError):
                     async with self.changing.exclusive(key):
                         await self.open(*key, mode, start)
             await changed.wait()
 
-    def _follow(self, view: ClusterView) -> list[tuple[GroupKey, str, str | int]]:
-        """The metadata have changed: let go what is gone, and send to whom they say.
+    def _apply_metadata(self, view: ClusterView) -> list[tuple[GroupKey, str, str | int]]:
+        """Drop the groups of deleted topics and apply new assignments.
 
-        Returns the groups that have members here and were deleted all the same, with mode and start:
-        they are to be opened again.
+        Returns the key, mode and start position of each deleted group that still has local members
+        and must be recreated.
         """
         orphans = []
         for key, group in list(self._groups.items()):
@@ -263,67 +265,70 @@ class Consumers:
             elif info is None:
                 orphans.append((key, group.mode, group.start))
             elif info.mode != group.mode:
-                self._replaced(key, group)
+                self._evict_members(key, group)
             elif group.mode == "ordered" and info.generation != group.assignment:
                 group.assignment = info.generation
-                self._spread(key, group)
+                self._assign(key, group)
         return orphans
 
-    def _replaced(self, key: GroupKey, group: _Group) -> None:
-        """A group was deleted and made anew with the other mode: members of the old one have to go.
+    def _evict_members(self, key: GroupKey, group: _Group) -> None:
+        """Disconnect the members of a group that was deleted and recreated with the other mode.
 
-        Else those of the new one would join them here, in the old mode.
+        Otherwise members of the new group would join them on this node in the old mode.
         """
         for member in list(group.members.values()):
             self.leave(member)
-            member.end(f"group {key[1]!r} was deleted and made anew with the other mode")
+            member.end(f"group {key[1]!r} was deleted and recreated with the other mode")
 
     def _leads(self, partition: Partition) -> bool:
         return self._led.get((partition.id.topic_id, partition.id.partition)) is partition
 
     def _led_of(self, topic: str) -> list[Partition]:
-        """The partitions of a topic that are led here; raises NotFound."""
+        """Return the partitions of a topic that this node leads; raise NotFound if it is gone."""
         info = self._broker.topic(topic)
         found = (self._led.get((info.id, index)) for index in range(info.partitions))
         return [partition for partition in found if partition is not None]
 
-    def _begin(self, key: GroupKey, group: _Group, partition: Partition) -> None:
-        """Serve a group in a partition; where nobody created it before its leader was lost, do so."""
+    def _open_in(self, key: GroupKey, group: _Group, partition: Partition) -> None:
+        """Serve a group from a partition, creating it there if the previous leader did not."""
 
-        def begun(error: ChronosError | None) -> None:
+        def on_created(error: ChronosError | None) -> None:
             if error is not None:
-                logger.warning("group %s is not served in %s: %s", key[1], partition.id, error)
+                logger.warning(
+                    "cannot open group %s in partition %s: %s", key[1], partition.id, error
+                )
             elif self._groups.get(key) is group and self._leads(partition):
-                # The topic may have been deleted just now: this follows in a moment.
+                # If the topic was just deleted, the group is about to be dropped.
                 with suppress(NotFound):
                     partition.dispatcher.open_group(key[1], self._broker.retry_policy(key[0]))
                     group.partitions[partition.id.partition] = partition
-                    self._spread(key, group)
+                    self._assign(key, group)
 
         try:
-            partition.create_group(key[1], self._start(partition, key[1], group.start), begun)
+            partition.create_group(key[1], self._start(partition, key[1], group.start), on_created)
         except ChronosError as error:
-            begun(error)
+            on_created(error)
 
     def _start(self, partition: Partition, group: str, start: str | int) -> str | int:
-        """Where a group begins that may have begun elsewhere: the latest events are those since then.
+        """Return the start position for a group that may already exist in other partitions.
 
-        Its members hear of a new leader a moment after publishers may have.
+        "latest" means since the group's creation, because members may find a new leader later than
+        publishers do.
         """
         if start == "latest":
-            with suppress(NotFound):  # It was deleted, and is made again.
+            with suppress(NotFound):  # The group was deleted and is being recreated.
                 created_ms = self._broker.group(partition.id.topic, group).created_ms
-                return max(created_ms, partition.committer.last_ts_ms - _MISSED_MS)
+                return max(created_ms, partition.committer.last_ts_ms - _LOOKBACK_MS)
         return start
 
     def _members_changed(self, key: GroupKey, group: _Group) -> None:
         group.generation = self._next_generation()
-        self._spread(key, group)
+        self._assign(key, group)
         if group.mode == "ordered":
             self._owners.members_changed()
 
-    def _spread(self, key: GroupKey, group: _Group) -> None:
-        """Let every partition know to whom it sends this group's deliveries."""
+    def _assign(self, key: GroupKey, group: _Group) -> None:
+        """Tell each partition which members receive this group's deliveries."""
         for member in group.members.values():
             member.partitions = []
         ordered = group.mode == "ordered"

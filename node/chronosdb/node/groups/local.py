@@ -1,4 +1,4 @@
-"""The part of each group that one node has: its members there, its progress in what that node leads."""
+"""One node's part of each group: its attached members and the progress in partitions it leads."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from chronosdb.wire.messages import GroupInfo, GroupMember, GroupMove, GroupPart
 
 
 class LocalGroups:
-    """What a node knows of groups by itself, and does to them. Whether there is a group, others ask."""
+    """Reads and changes group state on this node. Callers check that the group exists."""
 
     def __init__(self, broker: Broker, consumers: Consumers, clock: Clock) -> None:
         self._broker = broker
@@ -25,7 +25,7 @@ class LocalGroups:
         self._clock = clock
 
     def parts(self, topic: str) -> GroupParts:
-        """What there is of each group of a topic; raises NotFound, Overloaded."""
+        """Return the local members and lag of a topic's groups; raise NotFound or Overloaded."""
         led = self._broker.led_partitions(topic)
         groups = [
             GroupPart(
@@ -38,11 +38,11 @@ class LocalGroups:
         return GroupParts([partition.id.partition for partition in led], groups)
 
     def describe(self, topic: str, name: str) -> GroupInfo:
-        """One group, but for what only the metadata know of it.
+        """Describe the local part of a group, leaving its mode and creation time empty.
 
         Raises:
             NotFound: no such topic.
-            DamagedRecord: an event's bytes on disk are not what was written.
+            CorruptRecord: a stored event is corrupt.
         """
         led = self._broker.led_partitions(topic)
         now_ms = self._clock.now_ms()
@@ -61,7 +61,7 @@ class LocalGroups:
     def moves(
         self, topic: str, name: str, to: str | int, partitions: Collection[int]
     ) -> list[tuple[Partition, GroupMove]]:
-        """What a reset would do in those of `partitions` that are led here, None: in all of them."""
+        """Return the cursor changes that a reset would make in the locally led `partitions`."""
         moves = []
         for partition in self._led(topic, partitions):
             at = partition.dispatcher.progress(name)
@@ -75,15 +75,18 @@ class LocalGroups:
     async def reset(
         self, topic: str, name: str, to: str | int, partitions: Collection[int]
     ) -> list[GroupMove]:
-        """Do it; returns when it is on disk. The caller sees to it that nobody joins meanwhile."""
+        """Durably reset the group in the locally led `partitions`. The caller must block joins."""
         moves = self.moves(topic, name, to, partitions)
         for partition, move in moves:
             await await_callback(partial(partition.reset_group, name, move.new_position))
-        self._consumers.renewed(topic, name)
+        self._consumers.advance_generation(topic, name)
         return [move for _, move in moves]
 
     async def end(self, topic: str, name: str, partitions: Collection[int]) -> list[int]:
-        """Forget a group there, on disk; returns where. The caller sees to it that nobody joins."""
+        """Durably delete the group from the locally led `partitions`, and return their indices.
+
+        The caller must block joins.
+        """
         led = self._led(topic, partitions)
         for partition in led:
             await await_callback(partial(partition.end_group, name))
@@ -95,9 +98,9 @@ class LocalGroups:
 
 
 def _progress(partitions: Sequence[Partition], name: str) -> list[tuple[Partition, Progress]]:
-    """The group's progress in each partition in which it has begun."""
-    all_of_it = [(partition, partition.dispatcher.progress(name)) for partition in partitions]
-    return [(partition, at) for partition, at in all_of_it if at is not None]
+    """Return the group's progress in each partition that has the group."""
+    found = [(partition, partition.dispatcher.progress(name)) for partition in partitions]
+    return [(partition, at) for partition, at in found if at is not None]
 
 
 def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
@@ -123,7 +126,7 @@ def _member(member: Subscription, partitions: Sequence[Partition]) -> GroupMembe
         member.client,
         [partition.id.partition for partition in member.partitions],
         member.credits,
-        # A partition that has moved on may still have deliveries of this member.
+        # The member may still hold deliveries of a partition that was reassigned.
         sum(p.dispatcher.in_flight(member.group, member) for p in partitions),
         member.member,
     )

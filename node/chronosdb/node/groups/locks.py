@@ -1,7 +1,7 @@
-"""Claims: while a group is reset or deleted in the whole cluster, nobody joins it anywhere.
+"""Expiring group locks, which block joins across the cluster during a reset or deletion.
 
-Whoever changes a group claims it at every node, under a token of its own. A claim ends when it is
-released, or when its owner leaves the cluster, or by itself: its owner may have died.
+The coordinating node locks the group on every node with a unique token. A lock ends when it is
+released, when its owner leaves the cluster, or when it expires, in case the owner crashed.
 """
 
 from __future__ import annotations
@@ -15,49 +15,49 @@ from chronosdb.wire.errors import Overloaded
 
 
 @dataclass(frozen=True, slots=True)
-class _Claim:
+class _Lock:
     token: str
     until_s: float
-    #: Whether whoever made it is still a member: a node that was removed cannot release it.
-    owner_stays: Callable[[], bool]
+    #: Whether the owner is still in the cluster; a removed node cannot release its locks.
+    owner_exists: Callable[[], bool]
 
 
 class GroupLocks:
-    """The claimed groups of one node, by (topic, group)."""
+    """The group locks held on one node, by (topic, group)."""
 
     def __init__(self) -> None:
-        self._locks: dict[tuple[str, str], _Claim] = {}
+        self._locks: dict[tuple[str, str], _Lock] = {}
 
     def check(self, key: tuple[str, str], token: str = "") -> None:
-        """That nobody has claimed a group but the owner of `token`; raises Overloaded."""
-        claim = self._held(key)
-        if claim is not None and claim.token != token:
+        """Raise Overloaded if the group is locked with a token other than `token`."""
+        lock = self._held(key)
+        if lock is not None and lock.token != token:
             raise Overloaded(f"group {key[1]!r} of topic {key[0]!r} is being changed; try again")
 
     def check_held(self, key: tuple[str, str], token: str) -> None:
-        """That the owner of `token` has it; raises Overloaded."""
-        claim = self._held(key)
-        if claim is None or claim.token != token:
+        """Raise Overloaded unless the group is locked with `token`."""
+        lock = self._held(key)
+        if lock is None or lock.token != token:
             raise Overloaded(f"the change of group {key[1]!r} took too long; try again")
 
     def put(
-        self, key: tuple[str, str], token: str, for_s: float, owner_stays: Callable[[], bool]
+        self, key: tuple[str, str], token: str, for_s: float, owner_exists: Callable[[], bool]
     ) -> None:
-        """Claim a group, or claim it for longer; raises Overloaded when somebody else has."""
+        """Acquire or renew a group lock; raise Overloaded if another token holds it."""
         self.check(key, token)
-        self._locks[key] = _Claim(token, trio.current_time() + for_s, owner_stays)
+        self._locks[key] = _Lock(token, trio.current_time() + for_s, owner_exists)
 
     def release(self, key: tuple[str, str], token: str) -> None:
-        """End a claim. Harmless when it has ended."""
-        claim = self._locks.get(key)
-        if claim is not None and claim.token == token:
+        """Release the group lock if `token` still holds it."""
+        lock = self._locks.get(key)
+        if lock is not None and lock.token == token:
             del self._locks[key]
 
-    def _held(self, key: tuple[str, str]) -> _Claim | None:
-        claim = self._locks.get(key)
-        if claim is None:
+    def _held(self, key: tuple[str, str]) -> _Lock | None:
+        lock = self._locks.get(key)
+        if lock is None:
             return None
-        if claim.until_s > trio.current_time() and claim.owner_stays():
-            return claim
+        if lock.until_s > trio.current_time() and lock.owner_exists():
+            return lock
         del self._locks[key]
         return None

@@ -1,18 +1,18 @@
-"""What several nodes have of a group, put together (pure). Each answers for the partitions it leads."""
+"""Merging of the partial group descriptions that partition leaders return (no I/O)."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from chronosdb.node.peers.fanout_messages import GroupParts
-from chronosdb.raft import GroupInfo as Known
+from chronosdb.raft import GroupInfo as GroupMetadata
 from chronosdb.wire.messages import GroupInfo, GroupMember, GroupSummary
 
 
 def summaries(
-    groups: Iterable[Known], partitions: int, parts: Collection[GroupParts]
+    groups: Iterable[GroupMetadata], partitions: int, parts: Collection[GroupParts]
 ) -> list[GroupSummary]:
-    """The groups that the metadata know, of a topic with so many partitions, as nodes see them."""
+    """Sum each group's members and lag over all nodes. `partitions` is the topic's total."""
     led = {index for part in parts for index in part.partitions}
     members: dict[str, set[str]] = {}
     lags: dict[str, int] = {}
@@ -34,12 +34,12 @@ def summaries(
 
 
 def consumed(parts: Iterable[GroupParts]) -> list[str]:
-    """The names of the groups that have members anywhere."""
+    """Return the names of the groups that have members on any node."""
     return sorted({one.name for part in parts for one in part.groups if one.members})
 
 
-def group(info: Known, partitions: int, parts: Mapping[str, GroupInfo]) -> GroupInfo:
-    """One group, by the parts that nodes have of it."""
+def group(info: GroupMetadata, partitions: int, parts: Mapping[str, GroupInfo]) -> GroupInfo:
+    """Merge the per-node descriptions of a group."""
     rows = {row.partition: row for part in parts.values() for row in part.partitions}
     known = {p for part in parts.values() for p in range(partitions) if p not in part.unknown}
     members = _members(parts)
@@ -57,11 +57,11 @@ def group(info: Known, partitions: int, parts: Mapping[str, GroupInfo]) -> Group
 
 
 def _members(parts: Mapping[str, GroupInfo]) -> list[GroupMember]:
-    """One row for each member, at however many nodes it is."""
+    """Return one row per member, merging its subscriptions on all nodes."""
     rows: dict[tuple[str, ...], list[GroupMember]] = {}
     for node, part in parts.items():
         for member in part.members:
-            # One without a name is at this node alone.
+            # An unnamed member is attached to one node only.
             name = (member.member,) if member.member else (node, str(member.id))
             rows.setdefault(name, []).append(member)
     return [_member(number, rows[name]) for number, name in enumerate(sorted(rows), 1)]

@@ -13,10 +13,10 @@ from chronosdb.sched import assign
 
 
 class Owners(Protocol):
-    """The owners of partitions, as one node knows them."""
+    """One node's view of which member owns each partition of an ordered group."""
 
     def name(self, member: Subscription) -> str:
-        """What a member is called; no other member of its group is. Names sort in one order."""
+        """Return a sortable name that is unique within the member's group."""
         ...
 
     def of(
@@ -28,23 +28,23 @@ class Owners(Protocol):
         members: Collection[str],
         current: Mapping[int, str],
     ) -> Mapping[int, str]:
-        """The owner of each of these partitions; the members that are here are `members`.
+        """Return the owner of each partition whose owner is among the local `members`.
 
-        One that is not among them is waited for: nobody else is sent its partitions.
+        A partition whose owner has not attached to this node yet delivers to no other member.
         """
         ...
 
     def members_changed(self) -> None:
-        """The members here are others than they were."""
+        """Handle a change of the local members."""
         ...
 
 
 class StandaloneOwners(Owners):
-    """A node alone gives the partitions to the members that it has."""
+    """Assigns partitions locally, among the members of a standalone node."""
 
     @override
     def name(self, member: Subscription) -> str:
-        """Who has one comes back under it before the loss of its connection is noticed."""
+        """Prefer the client's member name, so that a reconnect replaces its stale subscription."""
         return member.member or f"{member.id:020d}"
 
     @override
@@ -61,16 +61,16 @@ class StandaloneOwners(Owners):
 
     @override
     def members_changed(self) -> None:
-        """Nobody else need know."""
+        pass
 
 
 class ClusterOwners(Owners):
-    """Implements `Owners`. A partition whose owner is not here now is sent to nobody."""
+    """Reads partition owners from the assignment in the cluster metadata."""
 
     def __init__(self, me: str, view: Callable[[], ClusterView]) -> None:
         self._me = me
         self._view = view
-        #: Told when the members here are others than they were.
+        #: Called when the local members change.
         self.on_members: Callable[[], None] = lambda: None
 
     @override

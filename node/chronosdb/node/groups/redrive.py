@@ -1,8 +1,8 @@
-"""Dead letters, as those see them who deal with them: what the redrive group has not settled.
+"""Listing and settling of open dead letters: those that the redrive group has not settled.
 
-The group is an ordinary one that nobody is a member of. It is made when the first letter is settled;
-until then every letter is open. So a letter is redriven, or purged, for good when its SETTLE record is
-on disk, and resetting the group brings all of them back.
+The redrive group is an ordinary group without members, created when the first letter is settled. A
+letter counts as redriven or purged once its SETTLE record is on disk. Resetting the group reopens
+all letters.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from chronosdb.sched import Grant
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import REDRIVE_GROUP, DeadLettersPage
 
-#: Letters on a page, at most.
+#: Maximum number of letters per page.
 _LETTERS_MAX: Final = 256
 
 
 class Redrive:
-    """The dead letters of a node's dead-letter topics."""
+    """Lists and settles the letters in this node's dead-letter partitions."""
 
     def __init__(self, broker: Broker, consumers: Consumers) -> None:
         self._broker = broker
@@ -37,17 +37,17 @@ class Redrive:
     async def page(
         self, request: int, topic: str, partition: int, position: int, limit: int
     ) -> DeadLettersPage:
-        """Open letters at `position` and above: at most `limit`, and some hundreds of them.
+        """Return one page of at most `limit` open dead letters, starting at `position`.
 
         Raises:
             NotFound: no such topic or partition.
-            DamagedRecord: an event's bytes on disk are not what was written.
+            CorruptRecord: a stored event is corrupt.
         """
         found = self._broker.partition(topic, partition)
         runs = _first(min(limit, _LETTERS_MAX), _open(found, position))
         if not runs:
-            nothing = memoryview(b"")
-            return DeadLettersPage(request, nothing, nothing, nothing, nothing, None)
+            empty = memoryview(b"")
+            return DeadLettersPage(request, empty, empty, empty, empty, None)
         grants = [Grant(start, stop, 1) for start, stop in runs]
         group = found.state.groups.get(REDRIVE_GROUP)
         since_ms = None if group is None else group.since_ms
@@ -62,8 +62,8 @@ class Redrive:
             expiry=ExpiryFilter(None),
         )
         [(frame, _, _)] = islice(frames, 1)
-        behind = frame.positions.cast("q")[-1] + 1
-        more = behind if _open(found, behind) else None
+        next_position = frame.positions.cast("q")[-1] + 1
+        more = next_position if _open(found, next_position) else None
         return DeadLettersPage(
             request, frame.positions, frame.offsets, frame.published, frame.batch, more, since_ms
         )
@@ -71,11 +71,11 @@ class Redrive:
     async def settle(
         self, topic: str, partition: int, runs: Iterable[Run], reason: SettleReason
     ) -> None:
-        """These letters were dealt with; returns when that is on disk.
+        """Durably mark dead letters as redriven or purged.
 
         Raises:
             NotFound: no such topic or partition.
-            NotLeader: another node leads it.
+            NotLeader: another node leads the partition.
             Overloaded: the redrive group is being reset or deleted.
         """
         self._broker.partition(topic, partition)
@@ -91,7 +91,7 @@ class Redrive:
 
 
 def _open(partition: Partition, position: int) -> list[Run]:
-    """The positions from `position` on that the redrive group has not settled."""
+    """Return the positions at or after `position` that the redrive group has not settled."""
     end = partition.committer.end_position
     position = max(position, partition.state.first_position)
     if position >= end:
@@ -101,7 +101,7 @@ def _open(partition: Partition, position: int) -> list[Run]:
 
 
 def _first(limit: int, runs: Sequence[Run]) -> list[Run]:
-    """As much of `runs` as `limit` positions."""
+    """Truncate `runs` to their first `limit` positions."""
     taken: list[Run] = []
     for start, stop in runs:
         if limit <= 0:

@@ -1,4 +1,4 @@
-"""Who is attached where, in the whole cluster, as far as nodes have said it lately (no clock, no IO)."""
+"""The Raft leader's record of which group members are attached to which nodes (no I/O)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 
 from chronosdb.node.groups.reports import GroupKey, Report, ReportStatus
 
-#: A node that has not reported for so long has nobody: its members are elsewhere, or gone.
+#: A node's members are dropped when it has not reported for this long.
 EXPIRY_S: Final = 3.0
-#: For so long a member that is at some nodes is waited for at the others.
+#: Time a member has to attach to the remaining leaders before their partitions are reassigned.
 GRACE_S: Final = 10.0
 
 
@@ -19,24 +19,24 @@ GRACE_S: Final = 10.0
 class _Node:
     incarnation: int
     number: int
-    heard_s: float
+    reported_s: float
     groups: frozenset[GroupKey]
 
 
 class MemberRegistry:
-    """The members of ordered groups, by node. `now_s` is the caller's, and never goes back."""
+    """The members of ordered groups, by node. Callers pass a monotonic time as `now_s`."""
 
     def __init__(self) -> None:
         self._nodes: dict[str, _Node] = {}
         #: Invariant: no group without nodes, no node without members.
         self._groups: dict[GroupKey, dict[str, frozenset[str]]] = {}
-        #: Members that are elsewhere and not at a node that leads partitions of theirs: since when.
+        #: Per group and (leader, member): since when the member has been absent from that leader.
         self._missing: dict[GroupKey, dict[tuple[str, str], float]] = {}
-        #: Groups whose members are others than when they were last asked for.
+        #: Groups whose members changed since the caller last cleared this set.
         self.changed: set[GroupKey] = set()
 
     def take(self, node: str, report: Report, now_s: float) -> ReportStatus:
-        """What a node says of its members."""
+        """Record a node's report of its attached members."""
         known = self._nodes.get(node)
         if report.attached is None:
             if known is None or (known.incarnation, known.number) != (
@@ -44,14 +44,14 @@ class MemberRegistry:
                 report.number,
             ):
                 return ReportStatus.UNKNOWN
-            known.heard_s = now_s
+            known.reported_s = now_s
             return ReportStatus.KNOWN
         if (
             known is not None
             and known.incarnation == report.incarnation
             and known.number > report.number
         ):
-            return ReportStatus.KNOWN  # it was overtaken on its way
+            return ReportStatus.KNOWN  # A newer report arrived first.
         groups = {(a.topic, a.group): frozenset(a.members) for a in report.attached if a.members}
         for key in sorted(known.groups - groups.keys()) if known is not None else ():
             self._put(key, node, frozenset())
@@ -61,35 +61,35 @@ class MemberRegistry:
         return ReportStatus.KNOWN
 
     def expire_reports(self, now_s: float, gone: Collection[str] = ()) -> None:
-        """Nodes that have fallen silent, and those that are `gone`, have nobody any more."""
-        silent = [n for n, known in self._nodes.items() if now_s - known.heard_s > EXPIRY_S]
-        for node in sorted({*silent, *gone} & self._nodes.keys()):
+        """Drop the members of nodes whose report has expired or that are listed in `gone`."""
+        expired = [n for n, known in self._nodes.items() if now_s - known.reported_s > EXPIRY_S]
+        for node in sorted({*expired, *gone} & self._nodes.keys()):
             for key in self._nodes.pop(node).groups:
                 self._put(key, node, frozenset())
 
-    def heard_of(self, nodes: Iterable[str]) -> bool:
-        """Whether each of these nodes has said who is attached to it."""
+    def has_reports_from(self, nodes: Iterable[str]) -> bool:
+        """Return whether every given node has a current report."""
         return all(node in self._nodes for node in nodes)
 
     def groups(self) -> list[GroupKey]:
-        """Those with members, in no order."""
+        """Return the groups that have members, in no particular order."""
         return list(self._groups)
 
     def members(self, key: GroupKey) -> set[str]:
-        """The members of a group, wherever they are attached."""
+        """Return a group's members across all nodes."""
         return set().union(*self._groups.get(key, {}).values())
 
     def missing(
         self, key: GroupKey, leaders: Collection[str], now_s: float
     ) -> Mapping[str, set[str]]:
-        """By leading node, the members that are not there, though they were waited for."""
-        there = self._groups.get(key, {})
-        everyone = self.members(key)
+        """Return, per leader, the members that did not attach to it within the grace period."""
+        by_node = self._groups.get(key, {})
+        all_members = self.members(key)
         absent = [
             (node, member)
             for node in sorted(leaders)
             if node in self._nodes
-            for member in sorted(everyone - there.get(node, frozenset()))
+            for member in sorted(all_members - by_node.get(node, frozenset()))
         ]
         since = self._missing.get(key, {})
         since = {place: since.get(place, now_s) for place in absent}

@@ -1,4 +1,4 @@
-"""Tells the node that leads the metadata which members are attached here: on a change, and on and on."""
+"""Reports this node's group members to the Raft leader, on every change and periodically."""
 
 from __future__ import annotations
 
@@ -23,27 +23,26 @@ from chronosdb.node.runtime.random_source import RandomSource
 
 logger = logging.getLogger(__name__)
 
-#: Changes gather for so long.
-_GATHER_S: Final = 0.1
-#: A report is repeated so often. Three that are lost, and the members are taken for gone.
+#: Membership changes are batched for this long.
+_BATCH_S: Final = 0.1
+#: Interval between reports. After three lost reports the Raft leader drops this node's members.
 _INTERVAL_S: Final = 0.75
-#: After one that was not received.
 _RETRY_S: Final = 0.15
-_ANSWER_S: Final = 1.0
+_TIMEOUT_S: Final = 1.0
 _BYTES_MAX: Final = FRAME_BYTES_MAX // 2
 
 
 class Leadership(Protocol):
-    """What is needed of the metadata."""
+    """The part of the metadata that the reporter needs."""
 
     @property
     def leader(self) -> str | None:
-        """The node that leads them."""
+        """The current Raft leader, if known."""
         ...
 
 
 class Reporter:
-    """Reports the members of one node."""
+    """Sends one node's member reports."""
 
     def __init__(
         self,
@@ -55,7 +54,7 @@ class Reporter:
         attached: Callable[[], list[AttachedMembers]],
         local: Callable[[str, Report], ReportStatus],
     ) -> None:
-        """`attached` says who is; `here` takes the report where this node itself leads."""
+        """`attached` lists the members; `local` takes reports when this node is the Raft leader."""
         self._me = me
         self._metadata = metadata
         self._calls = calls
@@ -63,56 +62,56 @@ class Reporter:
         self._local = local
         self._incarnation = random.getrandbits(62)
         self._number = 0
-        self._said: list[AttachedMembers] | None = None
-        #: Who knows the report with the present number.
+        self._reported: list[AttachedMembers] | None = None
+        #: The node that has acknowledged the current report.
         self._known_by: str | None = None
         self._changed = Signal()
 
     def changed(self) -> None:
-        """There may be other members."""
+        """Schedule a report because the members may have changed."""
         self._changed.set()
 
     async def run(self) -> None:
-        """Report, for ever."""
+        """Send reports until cancelled."""
         while True:
             received = await self._report()
             with trio.move_on_after(_INTERVAL_S if received else _RETRY_S):
                 await self._changed.wait()
-            await trio.sleep(_GATHER_S)
+            await trio.sleep(_BATCH_S)
 
     async def _report(self) -> bool:
         attached = self._attached()
-        if attached != self._said:
+        if attached != self._reported:
             self._number += 1
-            self._said = attached
+            self._reported = attached
             self._known_by = None
         leader = self._metadata.leader
         if leader is None:
             return False
         if leader != self._known_by:
-            return await self._say(leader, attached)
-        reception = await self._tell(leader, None)
-        if reception is ReportStatus.UNKNOWN:
-            return await self._say(leader, attached)
-        return reception is ReportStatus.KNOWN
+            return await self._send_full(leader, attached)
+        status = await self._send(leader, None)
+        if status is ReportStatus.UNKNOWN:
+            return await self._send_full(leader, attached)
+        return status is ReportStatus.KNOWN
 
-    async def _say(self, leader: str, attached: list[AttachedMembers]) -> bool:
-        """Send all of it; whether that is all there is to do for now."""
+    async def _send_full(self, leader: str, attached: list[AttachedMembers]) -> bool:
+        """Send the full member list; return False if the report should be retried."""
         if len(encode_report(Report(self._incarnation, self._number, attached))) > _BYTES_MAX:
-            logger.error("more members are attached than a report can name: nobody hears of them")
+            logger.error("cannot report group members to the Raft leader: too many are attached")
             return True
-        reception = await self._tell(leader, attached)
-        self._known_by = leader if reception is ReportStatus.KNOWN else None
-        return reception is ReportStatus.KNOWN
+        status = await self._send(leader, attached)
+        self._known_by = leader if status is ReportStatus.KNOWN else None
+        return status is ReportStatus.KNOWN
 
-    async def _tell(self, leader: str, attached: list[AttachedMembers] | None) -> ReportStatus:
+    async def _send(self, leader: str, attached: list[AttachedMembers] | None) -> ReportStatus:
         report = Report(self._incarnation, self._number, attached)
         if leader == self._me:
             return self._local(self._me, report)
         body = encode_report(report)
-        with trio.move_on_after(_ANSWER_S):
+        with trio.move_on_after(_TIMEOUT_S):
             try:
                 return decode_status(await self._calls.request(leader, METHOD, body))
             except RpcFailed as error:
-                logger.debug("members: %s", error)
-        return ReportStatus.NOT_MINE
+                logger.debug("member report failed: %s", error)
+        return ReportStatus.NOT_LEADER

@@ -1,7 +1,7 @@
-"""What a node says of the members that are attached to it, to the node that leads the metadata.
+"""Messages in which a node reports its attached group members to the Raft leader.
 
-A report has a number. While it stays true, its number alone is repeated: so a thousand idle members cost
-a few bytes now and then, and whoever begins to lead asks for all of it again.
+Reports are numbered. While the members are unchanged only the number is repeated, so idle members
+cost a few bytes per interval. A new Raft leader asks for the full list.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
-#: Of the call.
+#: The RPC method name.
 METHOD: Final = "members"
 
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -29,35 +29,35 @@ class AttachedMembers(Struct, frozen=True, array_like=True):
 
 
 class Report(Struct, frozen=True, array_like=True):
-    """All that are attached, or None: they are those of the report with this number."""
+    """A node's attached members. `attached` is None when repeating an earlier report number."""
 
-    #: Tells one life of a node from the next, whose numbers begin again.
+    #: Distinguishes restarts of a node, after which report numbers start over.
     incarnation: _Number
     number: _Number
     attached: list[AttachedMembers] | None
 
 
 class ReportStatus(IntEnum):
-    """What became of a report."""
+    """The response to a member report."""
 
-    #: It is known, and remembered for a while.
+    #: The report is recorded until it expires.
     KNOWN = 0
-    #: Its number says nothing to me: I need all of it.
+    #: The receiver does not know this report number and needs the full list.
     UNKNOWN = 1
-    #: I do not lead the metadata.
-    NOT_MINE = 2
+    #: The receiver is not the active Raft leader.
+    NOT_LEADER = 2
 
 
 encode_report = msgspec.msgpack.Encoder().encode
 decode_report = msgspec.msgpack.Decoder(Report).decode
 
 
-def encode_status(reception: ReportStatus) -> bytes:
-    """One byte."""
-    return bytes([reception])
+def encode_status(status: ReportStatus) -> bytes:
+    """Encode a report status as one byte."""
+    return bytes([status])
 
 
 def decode_status(body: bytes) -> ReportStatus:
-    """Whatever is no reception is none of mine."""
+    """Decode a report status, treating malformed input as NOT_LEADER."""
     known = len(body) == 1 and body[0] in set(ReportStatus)
-    return ReportStatus(body[0]) if known else ReportStatus.NOT_MINE
+    return ReportStatus(body[0]) if known else ReportStatus.NOT_LEADER

@@ -1,4 +1,4 @@
-"""A client's subscription, as the dispatchers see it: what a member is on one node."""
+"""A client's subscription on one node, as the partition dispatchers see it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from chronosdb.wire.messages import Closing, Deliver, Subscribe
 
 
 class Subscription(Member):
-    """A member, as far as it is attached here."""
+    """A group member's attachment to this node."""
 
     def __init__(
         self,
@@ -24,30 +24,30 @@ class Subscription(Member):
         has_capacity: Callable[[], bool],
     ) -> None:
         self.id = member_id
-        #: What the client calls itself.
+        #: The name that the client gave itself.
         self.client = client
-        #: What the member is called at each node of a cluster; empty: it is attached here alone.
+        #: The member's name on all nodes; empty if it is attached to this node only.
         self.member = request.member
         self.subscription = request.subscription
         self.topic = request.topic
         self.group = request.group
         self.mode = request.mode
-        #: Where the group begins, if it is new.
+        #: The start position, used if the group is new.
         self.start = request.start
         #: How many events may still be sent. Invariant: 0 … MAX_CREDITS.
         self.credits = request.credits
         self._send = send
         self._has_capacity = has_capacity
-        #: It takes part in its group.
+        #: Whether the member has joined its group.
         self.joined = False
-        #: It will not, or no more. Invariant: once set it stays set.
+        #: Whether the subscription was closed. Invariant: once set it stays set.
         self.gone = False
-        #: The partitions this member is sent now.
+        #: The partitions that currently deliver to this member.
         self.partitions: list[Partition] = []
 
     @override
     def capacity(self) -> int:
-        """None while the connection is slow to take what was sent."""
+        """Return the remaining credits, or 0 while the connection applies backpressure."""
         return self.credits if self._has_capacity() else 0
 
     @override
@@ -55,26 +55,27 @@ class Subscription(Member):
         self.credits -= count
         self._send(message)
 
-    def end(self, why: str) -> None:
-        """Its topic or group is gone. The client subscribes again, and learns that, or is sent what a new one has.
+    def end(self, reason: str) -> None:
+        """Close the connection because the topic or group was deleted; the client resubscribes.
 
-        No message ends a subscription; and what it holds of the old one must not be acked in a new one.
+        The protocol cannot end a single subscription, and outstanding deliveries must not be acked
+        against a recreated topic or group.
         """
         self.joined = False
-        self._send(Closing(why))
+        self._send(Closing(reason))
 
     def grant(self, more: int) -> None:
-        """The client can take more."""
+        """Add credits and resume deliveries."""
         self.credits = min(self.credits + more, MAX_CREDITS)
         self.wake()
 
     def recall(self, most: int) -> int:
-        """Take back up to `most` credits that were not spent; how many there were."""
+        """Take back up to `most` unspent credits and return the number taken."""
         taken = min(most, self.credits)
         self.credits -= taken
         return taken
 
     def wake(self) -> None:
-        """There may be room that was not there before."""
+        """Wake the dispatchers because this member may have capacity again."""
         for partition in self.partitions:
             partition.dispatcher.wake()

@@ -1,15 +1,11 @@
-"""Where a peer is."""
+"""Parsing of peer addresses."""
 
 from __future__ import annotations
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """The host and the port of "host:port" or "[v6]:port".
-
-    Raises:
-        OSError: it is neither, so nobody can be reached there.
-    """
+    """Split "host:port" or "[v6]:port" into host and port; raise OSError if it is malformed."""
     host, _, port = address.rpartition(":")
     if not host or not port.isascii() or not port.isdigit():
-        raise OSError(f"{address!r} is no host:port")
+        raise OSError(f"{address!r} is not a host:port address")
     return host.removeprefix("[").removesuffix("]"), int(port)

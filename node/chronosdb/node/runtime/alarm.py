@@ -1,7 +1,7 @@
-"""Wakes the event loop when a deadline passes, and not up to a millisecond later.
+"""Sub-millisecond wakeups for the event loop.
 
-The loop waits in epoll, which counts in whole milliseconds and rounds up. A file that becomes readable
-in between ends that wait, and then trio looks at its deadlines; nobody else need be told.
+Trio waits in epoll, which rounds timeouts up to whole milliseconds. A timerfd that becomes readable
+ends that wait on time, and trio then checks its own deadlines.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from typing import Any, Final
 
 import trio
 
-#: Deadlines so close together ring once.
+#: Deadlines within one tick share a wakeup.
 _TICKS_PER_S: Final = 10_000
 _CLOCK_MONOTONIC: Final = 1
-#: The C library: Python has its own names for this from 3.13 on. The calls return at once, so they keep the GIL.
+#: Python wraps timerfd only from 3.13 on. The calls never block, so they keep the GIL.
 _libc: Final[Any] = ctypes.PyDLL(None, use_errno=True)
 
 
 class Alarm:
-    """A timer of the kernel's, set to the first of some deadlines in the near future."""
+    """A kernel timer that wakes the event loop at the earliest of a set of deadlines."""
 
     def __init__(self) -> None:
-        #: None: nobody runs it, and deadlines are kept as well as trio does.
+        #: None unless `run` is active; deadlines then have trio's ordinary precision.
         self._fd: int | None = None
-        #: A heap of times in ticks. Invariant: each once, and the timer is set to the first.
+        #: A heap of distinct deadlines in ticks. Invariant: the timer is set to the earliest.
         self._ticks: list[int] = []
         self._known: set[int] = set()
 
     def ring_at(self, time_s: float) -> None:
-        """Wake the loop at this time of trio's clock."""
+        """Wake the event loop at `time_s` on trio's clock."""
         tick = ceil(time_s * _TICKS_PER_S)
         if self._fd is None or tick in self._known:
             return
@@ -43,10 +43,10 @@ class Alarm:
             self._set(self._fd)
 
     async def run(self) -> None:
-        """Ring, for ever."""
+        """Service the timer until cancelled."""
         fd = _libc.timerfd_create(_CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC)
         if fd < 0:
-            raise OSError(ctypes.get_errno(), "cannot have a timer of the system")
+            raise OSError(ctypes.get_errno(), "cannot create a kernel timer (timerfd_create)")
         self._fd = fd
         try:
             while True:
@@ -62,7 +62,7 @@ class Alarm:
             os.close(fd)
 
     def _set(self, fd: int) -> None:
-        """To the first deadline; to none if there is none. It is not readable until then."""
+        """Arm the timer for the earliest deadline, or disarm it; either clears its readability."""
         left_ns = 0
         if self._ticks:
             left_s = self._ticks[0] / _TICKS_PER_S - trio.current_time()

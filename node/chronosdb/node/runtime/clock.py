@@ -1,9 +1,9 @@
 """The wall clock, and the only way to wait for a wall-clock time.
 
-Firing is decided by the wall clock alone (never early: I3); waiting is done on the monotonic clock,
-which no operator and no NTP step can bend. When the two drift apart (a step, a suspended host) every
-sleeper is woken to look at the wall clock again, so a step forward fires at once and a step back
-merely waits longer (I17).
+Only the wall clock decides when an event fires (never early: I3), but waits use the monotonic
+clock, which cannot be stepped. When the two diverge, after a clock step or a host suspend, every
+waiter wakes and rechecks the wall clock. A step forward therefore fires events at once, and a step
+back only lengthens the wait (I17).
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from chronosdb.node.runtime.alarm import Alarm
 
 _CHECK_EVERY_S: Final = 0.5
 _STEP_NS: Final = 5_000_000
-#: Who waits for longer than this is woken before, and waits again: a deadline of its own for each wait
-#: would be a tenth of what a single publish costs a node. Two checks fit in.
+#: Longer waits get no trio deadline, which would add a tenth to the cost of a single publish;
+#: `watch` wakes them this long before they end. Spans two check intervals.
 _SOON_MS: Final = 1000
 #: A step forward up to this size may be time that really passed, as on a suspended host.
 CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
 
 
 class Signal:
-    """A flag that one task waits on and any code may raise; raising twice is raising once."""
+    """An auto-resetting event with a single waiter. Repeated `set` calls coalesce."""
 
     def __init__(self) -> None:
         #: Whether the next wait returns at once.
         self.raised = False
-        #: The task that waits. Invariant: it will run soon when this is None again.
+        #: The waiting task. Invariant: when this is cleared, that task has been rescheduled.
         self._waiter: trio.lowlevel.Task | None = None
 
     def set(self) -> None:
@@ -43,16 +43,16 @@ class Signal:
             self._waiter = None
 
     async def wait(self) -> None:
-        """Wait until raised, then lower the flag."""
+        """Wait until the signal is set, then clear it."""
         if self.raised:
             await trio.lowlevel.checkpoint()
         else:
-            assert self._waiter is None, "one task waits"
+            assert self._waiter is None, "only one task may wait on a Signal"
             self._waiter = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(self._give_up)
+            await trio.lowlevel.wait_task_rescheduled(self._abort_wait)
         self.raised = False
 
-    def _give_up(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+    def _abort_wait(self, _raise_cancel: object) -> trio.lowlevel.Abort:
         self._waiter = None
         return trio.lowlevel.Abort.SUCCEEDED
 
@@ -60,29 +60,28 @@ class Signal:
 class Clock:
     """Wall time from `wall_ns`, a source of nanoseconds since the epoch.
 
-    The real one is `time.time_ns`; a simulation derives it from trio's clock, plus drift and steps.
+    Production uses `time.time_ns`; simulations use trio's clock plus drift and steps.
     """
 
     def __init__(
         self, wall_ns: Callable[[], int] = time.time_ns, alarm: Alarm | None = None
     ) -> None:
         self._wall_ns = wall_ns
-        #: None: trio's clock is none of the system's.
+        #: None under virtual time.
         self._alarm = alarm
-        #: Signals of the tasks waiting now, and from when on `watch` is to wake each.
-        #: Invariant: every waiter for a time is in here.
+        #: Each timed waiter's signal, with the wall time at which `watch` must wake it.
         self._waiting: dict[Signal, float] = {}
-        #: Somebody does `watch`.
+        #: Whether `watch` is running.
         self._watched = False
         #: Wall time minus monotonic time when `watch` began.
         self._first_offset_ns: int | None = None
 
     def now_ms(self) -> int:
-        """Milliseconds since the epoch, rounded down: a time shown here has truly come."""
+        """Return milliseconds since the epoch, rounded down so that the result is never early."""
         return self._wall_ns() // 1_000_000
 
     def credible_ms(self) -> int:
-        """Return the time to delete by: `now_ms`, less an implausible step forward since the start."""
+        """Return the time for retention decisions: `now_ms`, ignoring an implausible jump ahead."""
         now_ms = self.now_ms()
         if self._first_offset_ns is None:
             return now_ms
@@ -90,13 +89,13 @@ class Clock:
         return steady_ms if now_ms > steady_ms + CREDIBLE_STEP_MS else now_ms
 
     def monotonic_ms(self) -> int:
-        """Return milliseconds since an arbitrary moment; setting the clock does not change them."""
+        """Return milliseconds on the monotonic clock, which clock steps do not affect."""
         return int(trio.current_time() * 1000)
 
     async def wait(self, signal: Signal, until_ms: int | None) -> None:
-        """Return when `signal` is raised or the wall clock reads `until_ms`, or earlier after a step.
+        """Wait until `signal` is set or the wall clock reaches `until_ms`.
 
-        The caller looks at `now_ms()` afterwards; coming back early is allowed, late is not.
+        May return early, but never late; callers must recheck `now_ms()`.
         """
         if until_ms is None or signal.raised:
             await signal.wait()
@@ -117,16 +116,13 @@ class Clock:
             del self._waiting[signal]
 
     async def watch(self) -> None:
-        """Wake whoever has not long to wait, and everybody when the clock was set. Runs for ever.
-
-        It was set when the wall clock has moved against the monotonic one.
-        """
+        """Wake waiters near their deadline, and all waiters after a clock step, until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._alarm is not None:
                 nursery.start_soon(self._alarm.run)
-            await self._look_again_and_again()
+            await self._poll()
 
-    async def _look_again_and_again(self) -> None:
+    async def _poll(self) -> None:
         offset = self._first_offset_ns = self._offset_ns()
         self._watched = True
         try:

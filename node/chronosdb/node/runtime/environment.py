@@ -1,7 +1,7 @@
 """Everything nondeterministic that a node touches, behind one frozen object.
 
-Clock, disk, view store, network, threads and randomness come from here and from nowhere else (lint
-forbids going round). Replace them, and a whole node runs inside one process under virtual time.
+The clock, disk, view store, network, threads and randomness all come from here; a lint check
+forbids direct access. Replacing them runs a whole node in-process under virtual time.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ Listeners = Sequence[trio.abc.Listener[Stream]]
 
 
 class Threads(Protocol):
-    """Runs blocking work (a write and its fsync, a LevelDB batch) beside the event loop."""
+    """Runs blocking work, such as an fsync or a LevelDB batch, off the event loop."""
 
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """`function(*args)`; not abandoned on cancellation, since the disk does not stop either."""
+        """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
         ...
 
 
 class Network(Protocol):
-    """Opens sockets: those that listen, and, to other nodes, those that dial."""
+    """Opens listening sockets and outgoing connections."""
 
     async def listen(self, host: str, port: int) -> Listeners:
-        """Raises OSError when the address cannot be had."""
+        """Listen on an address; raise OSError if it cannot be bound."""
         ...
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        """Raises OSError when nobody answers there."""
+        """Connect to an address; raise OSError if the connection fails."""
         ...
 
 
 @contextmanager
 def address_in_errors(address: str) -> Iterator[None]:
-    """Lets an OSError say which address cannot be had; the system's own message does not."""
+    """Add the address to an OSError raised while binding; the system's message omits it."""
     try:
         yield
     except* OSError as group:
@@ -65,24 +65,24 @@ def address_in_errors(address: str) -> Iterator[None]:
         assert isinstance(error, OSError)
         raise OSError(
             f"cannot listen on {address}: {error.strerror or error}; choose another address, or"
-            " stop what uses it"
+            " stop the process that uses it"
         ) from None
 
 
 def bound_address(listener: object, configured: str) -> str:
-    """Where a listener really listens: where the port is 0 the system chose one."""
+    """Return a listener's actual address, including the port that the system chose for port 0."""
     return listener.address if isinstance(listener, TcpListener) else configured
 
 
 def advertised_address(listener: object, configured: str) -> str:
-    """Return the configured host with the bound port: a name may resolve differently after a restart."""
+    """Return the configured host with the bound port; the host may resolve differently later."""
     host, _, _ = configured.rpartition(":")
     _, _, port = bound_address(listener, configured).rpartition(":")
     return f"{host}:{port}"
 
 
 class TcpNetwork(Network):
-    """Real sockets."""
+    """The network implementation that uses real TCP sockets."""
 
     @override
     async def listen(self, host: str, port: int) -> Listeners:
@@ -93,14 +93,14 @@ class TcpNetwork(Network):
         try:
             return await trio.open_tcp_stream(host, port)
         except (UnicodeError, OverflowError) as error:
-            # Not even asked for: "n4..lan" is no name, nor is 10**20 a port.
-            raise OSError(f"{host!r} and {port} cannot be dialled: {error}") from error
+            # Raised before connecting, for a malformed host ("n4..lan") or port (10**20).
+            raise OSError(f"cannot connect to host {host!r}, port {port}: {error}") from error
 
 
 def _open_level_kv(path: str, write_buffer_bytes: int) -> KeyValue:
     store = LevelKV.open_or_rebuild(path, write_buffer_bytes=write_buffer_bytes)
     if store.rebuilt:
-        logger.warning("the views in %s were damaged; they are rebuilt from the logs", path)
+        logger.warning("the views in %s were corrupt; they are rebuilt from the logs", path)
     return store
 
 
@@ -122,17 +122,17 @@ def _stop_recording_crashes(path: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The world as a node sees it. The defaults are the real one."""
+    """A node's access to the outside world. The defaults are the real implementations."""
 
     clock: Clock = field(default_factory=lambda: Clock(alarm=Alarm()))
     disk: Disk = field(default_factory=OsDisk)
     threads: Threads = field(default_factory=WorkerThreads)
     network: Network = field(default_factory=TcpNetwork)
-    #: The highest feature level that the node supports; a lower one stands in for an older version.
+    #: The highest supported feature level; tests lower it to imitate an older version.
     supported_level: int = field(default=LATEST_LEVEL, kw_only=True)
-    #: Jitter and new ids; a seeded one makes a run repeatable.
+    #: The source of jitter and new ids; seed it to make a run repeatable.
     random: random.Random = field(default_factory=random.SystemRandom)
-    #: (path, write buffer bytes) → the view store; damaged files are replaced by an empty store.
+    #: Opens the view store, given a path and write buffer size; a corrupt store is emptied.
     open_views: Callable[[str, int], KeyValue] = _open_level_kv
     #: Removes the view store at a path.
     discard_views: Callable[[str], None] = LevelKV.destroy

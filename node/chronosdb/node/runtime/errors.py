@@ -1,4 +1,4 @@
-"""The only map from the parts' errors to the errors of the contract."""
+"""Mapping of storage and Raft failures to the errors that clients see."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _BY_STATUS: dict[Status, type[ChronosError]] = {
 
 
 def from_log_error(error: WalError) -> ChronosError:
-    """What a client is told when a log or the disk refused."""
+    """Convert a log or disk error to the error reported to clients."""
     match error:
         case LogClosed():
             return Overloaded("the node is shutting down; try again when it is back")
@@ -45,14 +45,14 @@ def from_log_error(error: WalError) -> ChronosError:
         case ViewsCorrupt() | ViewsUnavailable():
             return ChronosError(str(error))
         case _:
-            return ChronosError(f"the log is damaged: {error}")
+            return ChronosError(f"the log is corrupt: {error}")
 
 
 def check(outcome: Outcome) -> Result:
-    """The result of a metadata command that succeeded.
+    """Return the result of a successful metadata command.
 
     Raises:
-        ChronosError: it did not, or nobody knows.
+        ChronosError: the command failed, or its outcome is unknown.
     """
     match outcome:
         case Result(ok=True):
@@ -60,6 +60,6 @@ def check(outcome: Outcome) -> Result:
         case Result():
             raise _BY_STATUS.get(outcome.status, ChronosError)(outcome.detail)
         case RefusedError():
-            raise Overloaded(f"the metadata takes no commands now: {outcome}")
+            raise Overloaded(f"the metadata cannot be changed now: {outcome}")
         case _:
-            raise Timeout(f"whether the metadata took the command is not known: {outcome}")
+            raise Timeout(f"the metadata change may or may not have been applied: {outcome}")

@@ -1,4 +1,4 @@
-"""A value that one side will have later and the other waits for."""
+"""A minimal future, for awaiting callback-based operations."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ T = TypeVar("T")
 
 
 class Future(Generic[T]):
-    """Set once, awaited once. `set` may be called from any code on the loop, also before `get`."""
+    """A value that is set once, by any code on the event loop, and can be awaited."""
 
     def __init__(self) -> None:
         self._values: list[T] = []
         self._ready = trio.Event()
 
     def set(self, value: T) -> None:
-        """Hand over the value."""
+        """Set the value and wake the waiting task."""
         assert not self._values
         self._values.append(value)
         self._ready.set()
 
     @property
     def is_set(self) -> bool:
-        """Whether `get` returns at once."""
+        """Whether the value has been set."""
         return self._ready.is_set()
 
     async def get(self) -> T:
-        """The value, when it is there."""
+        """Wait for the value and return it."""
         await self._ready.wait()
         return self._values[0]
 
 
-async def await_callback(ask: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
-    """What `ask` will tell the function that it is given; raises the ChronosError that it is."""
+async def await_callback(start: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
+    """Call `start(callback)` and return the callback's argument, raising it if it is an error."""
     reply = Future[T | ChronosError]()
-    ask(reply.set)
+    start(reply.set)
     outcome = await reply.get()
     if isinstance(outcome, ChronosError):
         raise outcome

@@ -1,7 +1,7 @@
-"""The collector of cycles, told that what a node has it keeps.
+"""Garbage collector tuning for a node's large, long-lived heap.
 
-A full collection looks at every object of every partition: a third of a second with a thousand of them, in
-which nothing else runs and no heartbeat is sent. Nearly everything here dies without the collector.
+With a thousand partitions a full collection takes a third of a second, during which nothing runs
+and no heartbeat is sent. Reference counting frees nearly all of a node's garbage anyway.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-#: A young collection after so many objects more, an older one after so many of the younger.
+#: Allocations per young collection, then younger collections per older one.
 _THRESHOLDS: Final = (10_000, 20, 20)
 
 
 def collect_rarely() -> None:
-    """From now on, in the whole process."""
+    """Raise the garbage collection thresholds for the whole process."""
     gc.set_threshold(*_THRESHOLDS)
 
 
 def freeze_heap() -> None:
-    """Whatever exists now is never looked at again: once a node is up, it is there to stay."""
+    """Exclude all existing objects from garbage collection. Call this once the node has started."""
     gc.freeze()

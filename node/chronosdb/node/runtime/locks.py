@@ -1,4 +1,4 @@
-"""A lock for each of many names, there only while somebody holds it or waits for it."""
+"""Per-key locks that exist only while they are held or awaited."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ K = TypeVar("K", bound=Hashable)
 
 
 class KeyedLock(Generic[K]):
-    """Invariant: each lock in here is held or waited for."""
+    """A set of mutexes, one per key, created on demand."""
 
     def __init__(self) -> None:
         self._locks: dict[K, trio.Lock] = {}
 
     @asynccontextmanager
-    async def exclusive(self, name: K) -> AsyncIterator[None]:
-        """While the block runs, nobody else is in one of this name."""
-        lock = self._locks.setdefault(name, trio.Lock())
+    async def exclusive(self, key: K) -> AsyncIterator[None]:
+        """Hold the lock for `key` while the block runs."""
+        lock = self._locks.setdefault(key, trio.Lock())
         try:
             async with lock:
                 yield
         finally:
-            if not lock.locked() and self._locks.get(name) is lock:
-                del self._locks[name]
+            if not lock.locked() and self._locks.get(key) is lock:
+                del self._locks[key]

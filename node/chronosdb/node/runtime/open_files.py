@@ -1,4 +1,4 @@
-"""How many files the process may have open: each partition's log is one, each connection another."""
+"""The process's limit on open files; every partition log and connection needs a descriptor."""
 
 from __future__ import annotations
 
@@ -8,28 +8,27 @@ from typing import Final
 
 logger = logging.getLogger(__name__)
 
-#: The share of the limit that connections leave to logs, views and peers, and its bounds.
+#: Connections leave 1/8 of the limit, within these bounds, to logs, views and peers.
 _RESERVED_SHARE: Final = 8
 _RESERVED_MIN: Final = 32
 _RESERVED_MAX: Final = 4096
 
 
 def raise_limit() -> None:
-    """Allow as many as the system lets this user have.
+    """Raise the soft limit on open files to the hard limit.
 
-    What shells start with is often 1,024, for the sake of programs that use select(2); a node with as many
-    partitions would end for want of a file.
+    The usual default of 1,024 exists for select(2), and is too low for a node with many partitions.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError) as error:
-        # Some systems say "unlimited" and do not mean it.
-        logger.info("at most %d open files: the limit cannot be raised: %s", soft, error)
+        # Some systems report "unlimited" but reject that value.
+        logger.info("cannot raise the limit of %d open files: %s", soft, error)
 
 
 def is_reserved(descriptor: int, *, monitoring: bool = False) -> bool:
-    """Tell whether a new connection must give this descriptor back, so that files can be opened.
+    """Return whether a descriptor is reserved for files, so its new connection must be closed.
 
     The system hands out the lowest free number, so a high one means that all below it are in use.
     `monitoring` connections may use half of the reserve: they must work while clients are refused.

@@ -1,4 +1,4 @@
-"""Chance as peers need it: nonces, births, jitter. The Environment has it."""
+"""The random number interface used for nonces, directory ids and jitter."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import Protocol
 
 
 class RandomSource(Protocol):
-    """What of `random.Random` is used."""
+    """The subset of `random.Random` that a node uses."""
 
     def random(self) -> float:
-        """A number from 0.0 up to, not including, 1.0."""
+        """Return a random float in [0.0, 1.0)."""
         ...
 
     def getrandbits(self, k: int, /) -> int:
-        """`k` bits."""
+        """Return an integer with `k` random bits."""
         ...
 
     def randbytes(self, n: int) -> bytes:
-        """`n` bytes; fit for a secret, but under test."""
+        """Return `n` random bytes, cryptographically secure except in tests."""
         ...

@@ -1,8 +1,8 @@
-"""Streams of bytes to whoever dials this node, and the real ones.
+"""Byte streams for incoming connections, and their TCP implementation.
 
-A client that waits for its answer costs a node mostly turns of the event loop and system calls. So these
-can send without a task that waits for it, and they wait for bytes before they ask for them; trio's own
-streams ask first, and hear each time that there are none yet.
+The cost of a single request is mostly event loop iterations and system calls. These streams can
+therefore send without a task, and wait for readability before calling recv. Trio's streams call
+recv first, which usually finds no data yet.
 """
 
 from __future__ import annotations
@@ -20,18 +20,19 @@ _READ_BYTES = 64 * 1024
 
 
 class Stream(trio.abc.HalfCloseableStream):
-    """One connection."""
+    """An accepted connection that also supports non-blocking sends."""
 
     def send_now(self, data: bytes) -> int:
-        """Send the first bytes of `data`, as many as go without waiting; how many went.
+        """Send as much of `data` as possible without blocking; return the number of bytes sent.
 
-        Never fails: who sends the rest with `send_all` hears what is wrong. Not while that is under way.
+        Never raises: errors surface when `send_all` sends the rest. Must not be called while
+        `send_all` is running.
         """
         del data
         return 0
 
     def uses_reserved_descriptor(self) -> bool:
-        """Tell whether the connection holds a file descriptor that is kept for the node's files."""
+        """Return whether the connection holds a file descriptor reserved for the node's files."""
         return False
 
 
@@ -40,7 +41,7 @@ class TcpStream(Stream):
     """A connected socket; one task may send, and one receive."""
 
     def __init__(self, connected: trio.SocketStream) -> None:
-        """Takes the socket over."""
+        """Take ownership of the stream's socket."""
         taken = connected.socket
         self._socket = socket.socket(taken.family, taken.type, taken.proto, taken.detach())
         self._socket.setblocking(False)
@@ -65,7 +66,7 @@ class TcpStream(Stream):
                     rest = rest[self._socket.send(rest) :]
                 except BlockingIOError:
                     await trio.lowlevel.wait_writable(self._socket)
-        except (OSError, ValueError) as error:  # the latter of a socket without a number
+        except (OSError, ValueError) as error:  # ValueError: the socket is closed.
             raise self._broken(error) from error
         await trio.lowlevel.checkpoint()
 
@@ -84,7 +85,7 @@ class TcpStream(Stream):
                 try:
                     return self._socket.recv(max_bytes or _READ_BYTES)
                 except BlockingIOError:
-                    continue  # the kernel may think better of it
+                    continue  # Spurious wakeup.
         except (OSError, ValueError) as error:
             raise self._broken(error) from error
 
@@ -105,7 +106,7 @@ class TcpStream(Stream):
 
     def _broken(self, error: Exception) -> trio.BrokenResourceError | trio.ClosedResourceError:
         if self._socket.fileno() == -1:
-            return trio.ClosedResourceError("this connection was closed here")
+            return trio.ClosedResourceError("the connection was closed locally")
         return trio.BrokenResourceError(f"the connection is broken: {error}")
 
 
@@ -118,7 +119,7 @@ class TcpListener(trio.abc.Listener[Stream]):
 
     @property
     def address(self) -> str:
-        """HOST:PORT, as the system chose it."""
+        """The bound address, as HOST:PORT."""
         host, port = self._listener.socket.getsockname()[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

@@ -1,7 +1,7 @@
-"""Threads for blocking work: a few that stay, so that handing work over costs one wake-up each way.
+"""A minimal thread pool for blocking work, costing one wakeup in each direction per call.
 
-What trio's own pool does besides for each call (a limiter's turn of the loop, a copied context, a lock,
-a task that passes the result on) takes as much of the interpreter again, and a single publish waits for it.
+Trio's pool doubles the interpreter time per call (a limiter checkpoint, a context copy, a lock and
+a result task), which adds directly to the latency of a single publish.
 """
 
 from __future__ import annotations
@@ -18,50 +18,50 @@ import trio
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-#: Calls at one time; more wait.
+#: Maximum concurrent calls; further calls wait.
 _THREADS: Final = 40
-#: How long a thread may go on while another one wants to run Python. By default that is 5 ms, and for so
-#: long the event loop waits for a checkpoint's thread, and who comes back from an fsync for a busy loop.
+#: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
+#: threads delay the event loop, and a busy loop delays threads that return from fsync.
 _SWITCH_INTERVAL_S: Final = 0.0005
 
 
 def shorten_switch_interval() -> None:
-    """From now on, in the whole process: no thread keeps the event loop, or it them, for milliseconds."""
+    """Shorten the GIL switch interval, so threads and the event loop barely delay each other."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
 
 
 class WorkerThreads:
-    """Real threads. Only the event loop's thread touches what is in here."""
+    """A pool of OS threads. Use it only from the event loop's thread."""
 
     def __init__(self) -> None:
-        self._places = trio.Semaphore(_THREADS)
-        #: Threads with nothing to do, the last used last. Invariant: the others each have a call.
+        self._slots = trio.Semaphore(_THREADS)
+        #: Idle threads, most recently used last. Invariant: every other thread is running a call.
         self._idle: list[_Worker] = []
 
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """`function(*args)` beside the event loop; not abandoned on cancellation."""
+        """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
-            self._places.acquire_nowait()
+            self._slots.acquire_nowait()
         except trio.WouldBlock:
-            await self._places.acquire()
+            await self._slots.acquire()
         try:
             worker = self._idle.pop() if self._idle else _Worker()
             call = _Call(function, args)
             await worker.run(call)
-            # Not after a crash of the event loop: nobody will know when the call has ended.
+            # Skipped if the event loop crashed, because the call may still be running.
             self._idle.append(worker)
         finally:
-            self._places.release()
+            self._slots.release()
         try:
             result: T = call.outcome()
             return result
         finally:
-            del call  # else this frame, the call and its error's traceback hold one another
+            del call  # Break the cycle between this frame, the call and its error's traceback.
 
 
 class _Call:
-    """Work, and what came of it."""
+    """A function call and its outcome."""
 
     __slots__ = ("_args", "_error", "_function", "_result")
 
@@ -72,27 +72,27 @@ class _Call:
         self._error: BaseException | None = None
 
     def run(self) -> None:
-        """In a thread."""
+        """Call the function and store its result or exception."""
         try:
             self._result = self._function(*self._args)
-        except BaseException as error:  # noqa: BLE001 - raised again by who waits
+        except BaseException as error:  # noqa: BLE001 - re-raised in the waiting task
             self._error = error
 
     def outcome(self) -> Any:
-        """What it returned; raises what it raised."""
+        """Return the function's result, or raise its exception."""
         if self._error is not None:
             raise self._error
         return self._result
 
 
 class _Worker:
-    """A thread that ends with this object."""
+    """A thread that exits when this object is garbage collected."""
 
     def __init__(self) -> None:
         self._calls = queue.SimpleQueue[_Call | None]()
-        #: Readable when a call has ended. The thread closes it, for it may outlast this object.
+        #: Readable when a call has finished. Closed by the thread, which may outlive this object.
         self._ended_fd = os.eventfd(0)
-        # It must not hold this object, else neither would ever end.
+        # The thread must not reference this object, or neither would ever end.
         threading.Thread(
             target=_serve, args=(self._calls, self._ended_fd), name="chronosdb worker", daemon=True
         ).start()
@@ -101,20 +101,19 @@ class _Worker:
         self._calls.put(None)
 
     async def run(self, call: _Call) -> None:
-        """One call at a time."""
+        """Run a call in this worker's thread, which must be idle."""
         self._calls.put(call)
         try:
             await trio.lowlevel.wait_readable(self._ended_fd)
-        except trio.Cancelled:  # the disk does not stop either; trio says it again at the next wait
+        except trio.Cancelled:  # Disk I/O cannot be cancelled; trio re-raises at the next await.
             with trio.CancelScope(shield=True):
                 await trio.lowlevel.wait_readable(self._ended_fd)
         os.eventfd_read(self._ended_fd)
 
 
 def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int) -> None:
-    """What a thread does."""
     while (call := calls.get()) is not None:
         call.run()
-        del call  # an idle thread keeps nothing alive
+        del call  # An idle thread must not keep the call alive.
         os.eventfd_write(ended_fd, 1)
     os.close(ended_fd)

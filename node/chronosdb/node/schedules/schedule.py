@@ -1,7 +1,7 @@
-"""One recurring schedule: what its owner stated, as a rule, and the events that are made of it.
+"""One recurring schedule: its definition, its recurrence rule and the events it produces.
 
-An event's id is "name/generation/occurrence": the log's dedup makes each occurrence one event, and what
-was made for an earlier generation is never taken for this one's.
+An event's id is "name/generation/occurrence". Deduplication therefore stores each occurrence once,
+and never confuses the events of different generations.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from chronosdb.wire import Row, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 
-#: Events are made so long before their occurrence: long enough that an fsync is never what makes one
-#: late, short enough that nearly all of the future is still open to a change, a pause, or another rule.
+#: Events are published this long before they occur: early enough that an fsync never delays them,
+#: late enough that a change or pause has few events to cancel.
 LEAD_MS: Final = 5_000
-#: One round takes at most so many occurrences of a schedule, and about so many bytes.
+#: Limits per schedule and round; the byte limit is approximate.
 _ROUND_OCCURRENCES: Final = 1_000
 _ROUND_BYTES: Final = 256 * 1024
 _CATCH_UP_MAX_MS: Final = 100 * 366 * 86_400_000
@@ -34,21 +34,21 @@ encode_spec = msgspec.msgpack.Encoder().encode
 
 @dataclass(slots=True)
 class Plan:
-    """A schedule of the metadata, ready to be carried out."""
+    """A parsed schedule and its publishing progress."""
 
     info: ScheduleInfo
     spec: m.ScheduleSpec
     rule: Recurrence
     catch_up: CatchUp
-    #: The next occurrence to look at, None if there is none. Invariant: all before it are done, or
-    #: were missed and are not wanted.
+    #: The next occurrence to consider, or None. Invariant: all earlier ones were published, or
+    #: skipped by the catch-up policy.
     next_ms: int | None
-    #: Occurrences that are in the log, and cannot be noted before an earlier one is there, too.
+    #: Stored occurrences that cannot be recorded as done until an earlier one is stored too.
     stored: set[int] = field(default_factory=set)
 
     @classmethod
     def of(cls, info: ScheduleInfo) -> Plan:
-        """Raises InvalidArgument when this version cannot carry it out."""
+        """Parse a schedule; raise InvalidArgument if this version cannot run it."""
         spec = spec_of(info)
         rule = rule_of(spec.timetable, info.put_ms)
         first = next(rule.after(info.done_ms), None)
@@ -56,21 +56,21 @@ class Plan:
 
     @property
     def mark(self) -> str:
-        """Its name in a command that notes progress; also how its events' ids begin."""
+        """The "name/generation" key used in progress commands and as the prefix of event ids."""
         return f"{self.info.name}/{self.info.generation}"
 
     @property
     def limit(self) -> int:
-        """How many occurrences one round may take."""
+        """The maximum number of occurrences to publish in one round."""
         row = _ROW_BYTES + len(self.spec.payload) + len(self.spec.meta)
         return max(1, min(_ROUND_OCCURRENCES, _ROUND_BYTES // row))
 
     def is_near(self, now_ms: int) -> bool:
-        """Whether there may be events to make of it at `now_ms`."""
+        """Return whether the next occurrence is at most LEAD_MS after `now_ms`."""
         return self.next_ms is not None and self.next_ms <= now_ms + LEAD_MS
 
     def wanted(self, now_ms: int) -> Wanted:
-        """The occurrences to make events of now, at most `limit`."""
+        """Return the occurrences to publish now, at most `limit`."""
         return wanted(
             self.rule,
             self.catch_up,
@@ -81,7 +81,7 @@ class Plan:
         )
 
     def row(self, occurrence: int) -> Row:
-        """The event of an occurrence."""
+        """Build the event for an occurrence."""
         return Row(
             message_id=self.message_id(occurrence),
             due_ms=self.rule.due_ms(self.info.name, occurrence),
@@ -91,18 +91,18 @@ class Plan:
         )
 
     def message_id(self, occurrence: int) -> bytes:
-        """The id of that event."""
+        """Return the event id for an occurrence."""
         return f"{self.mark}/{occurrence}".encode()
 
-    def place(self, message_id: bytes, partitions: int) -> int:
-        """The partition of the event with this id."""
+    def partition_of(self, message_id: bytes, partitions: int) -> int:
+        """Return the partition of the event with this id."""
         return partition_for(self.spec.key, message_id, partitions)
 
-    def perhaps_pending(self, now_ms: int) -> list[int]:
-        """The occurrences whose events may be in the log and not have fired.
+    def possibly_pending(self, now_ms: int) -> list[int]:
+        """Return the occurrences whose events may be stored but not yet fired.
 
-        Each was at most LEAD_MS ahead of the clock when its event was made, also of a clock that has
-        been set back since: all that is due before the last LEAD_MS of what is done has fired.
+        No event is published more than LEAD_MS ahead. So everything due before `done_ms - LEAD_MS`
+        has fired, even if the clock was set back since.
         """
         open_ms = max(now_ms, self.info.done_ms - LEAD_MS) - self.rule.jitter_ms - 1
         until_ms = max(self.info.done_ms, now_ms + LEAD_MS)
@@ -110,7 +110,7 @@ class Plan:
 
 
 def spec_of(info: ScheduleInfo) -> m.ScheduleSpec:
-    """What its owner stated; raises InvalidArgument when this version cannot read it."""
+    """Decode a schedule's definition; raise InvalidArgument if this version cannot read it."""
     try:
         return _decode(info.definition)
     except msgspec.MsgspecError as error:
@@ -118,12 +118,12 @@ def spec_of(info: ScheduleInfo) -> m.ScheduleSpec:
 
 
 def rule_of(timetable: m.Timetable, put_ms: int) -> Recurrence:
-    """The rule that a timetable states when it is put at `put_ms`.
+    """Build the recurrence rule for a timetable that was submitted at `put_ms`.
 
-    An interval without a start begins one interval after it was put.
+    An interval without a start time first occurs one interval after `put_ms`.
 
     Raises:
-        InvalidArgument: it states none; the message says why.
+        InvalidArgument: the timetable is invalid.
     """
     start_ms = timetable.start_ms
     if start_ms is None:
@@ -134,7 +134,7 @@ def rule_of(timetable: m.Timetable, put_ms: int) -> Recurrence:
             cron=timetable.cron,
             every_ms=timetable.every_ms,
             tz=timetable.tz,
-            # The rule checks these words itself.
+            # Recurrence validates these values.
             gap=cast("Gap", timetable.gap),
             fold=cast("Fold", timetable.fold),
             end_ms=timetable.end_ms,
@@ -145,7 +145,7 @@ def rule_of(timetable: m.Timetable, put_ms: int) -> Recurrence:
 
 
 def catch_up_of(spec: m.ScheduleSpec) -> CatchUp:
-    """What is to be made up; raises InvalidArgument."""
+    """Return the schedule's policy for missed occurrences, or raise InvalidArgument."""
     match spec.catch_up:
         case "all" | "latest" | "none":
             return spec.catch_up

@@ -1,10 +1,12 @@
-"""The scheduler: makes ordinary events of recurring schedules, each occurrence exactly once.
+"""The scheduler, which publishes each occurrence of a recurring schedule exactly once.
 
-A round publishes what occurs within the next LEAD_MS, waits until that is on disk, and then notes in the
-metadata how far each schedule has got. A crash in between repeats the publish, and the ids make the
-repetition a duplicate. A node that was down for longer than the dedup window would not know those ids
-any more: so `recall` looks for them when a partition has been opened, before its window moves. In a
-cluster the node whose turn it is (`leadership.py`) does all this, and the leaders of the partitions publish for it.
+A round publishes the occurrences within the next LEAD_MS, waits until they are durable, and then
+records each schedule's progress in the metadata. A crash in between repeats the publish, which is
+deduplicated by id. An outage longer than the dedup window would expire those ids, so `recall` looks
+them up when a partition opens, before its window advances.
+
+In a cluster one node runs the rounds (see `leadership.py`) and the partition leaders publish on its
+behalf.
 """
 
 from __future__ import annotations
@@ -37,310 +39,309 @@ from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, Overl
 
 logger = logging.getLogger(__name__)
 
-#: One round publishes about so much, so that a great backlog goes in pieces.
+#: Approximate limit per round, so that a large backlog is published in pieces.
 _ROUND_BYTES: Final = 16 * 1024 * 1024
-#: After a round in which something was refused.
+#: Delay after a failed round.
 _RETRY_MS: Final = 1_000
 
-#: By so much the clock of whoever made an event may have been ahead of its partition's leader's.
+#: How far the scheduler's clock may have been ahead of the partition leader's.
 _SKEW_MS: Final = 60_000
 
-#: None: another node has published it.
+#: None means that another node stored the event.
 _Outcome = Placement | ChronosError | None
 
 
 class Scheduler:
-    """Carries out the schedules: a node alone all of them, of a cluster one node at a time."""
+    """Publishes the events of all schedules while this node holds scheduler leadership."""
 
     def __init__(
         self,
         env: Environment,
         metadata: Metadata,
         broker: Broker,
-        turn: SchedulerLeadership,
+        leadership: SchedulerLeadership,
         fanout: Fanout,
     ) -> None:
         self._env = env
         self._metadata = metadata
         self._broker = broker
-        self._turn = turn
-        #: Held during a round and during a change of a schedule: whoever changes one finds each of its
-        #: events either in the log, where it can be cancelled, or not made yet.
+        self._leadership = leadership
+        #: Held during a round and during a schedule change, so a change finds each event either
+        #: stored, where it can be cancelled, or not published yet.
         self.changing = trio.Lock()
-        #: By name. Invariant: after `refresh`, those of the metadata that are not paused.
+        #: By name. Invariant: after `refresh`, exactly the runnable schedules that are not paused.
         self._plans: dict[str, Plan] = {}
-        #: The metadata's schedules that `_plans` was made of.
+        #: The metadata from which `_plans` was built.
         self._seen: Mapping[str, ScheduleInfo] = {}
-        #: Generations that this version cannot carry out: said once.
-        self._unfit: set[int] = set()
-        #: Events that are in partitions already and were not noted: made before their partition was opened
-        #: here, or beside one that takes nothing. By id: of which generation and occurrence. Invariant:
-        #: after `refresh`, only such as are not noted yet.
-        self._made: dict[bytes, tuple[str, int]] = {}
-        #: Of partitions led here that have not answered yet, by event: they are not asked again.
-        self._unanswered: dict[bytes, Future[_Outcome]] = {}
-        #: Told of each schedule that was changed, by whichever node: as it was, and since when it is not.
+        #: Generations that this version cannot run; each is logged once.
+        self._unsupported: set[int] = set()
+        #: Event id to (mark, occurrence), for stored events that the metadata does not record as
+        #: done: they predate the partition's opening, or another partition blocks progress.
+        #: `refresh` removes the recorded ones.
+        self._stored: dict[bytes, tuple[str, int]] = {}
+        #: Outstanding local publishes by event id; they are not repeated.
+        self._in_flight: dict[bytes, Future[_Outcome]] = {}
+        #: Called with the old generation and its end time when any node replaces a schedule.
         self.on_replaced: Callable[[ScheduleInfo, int], None] = lambda _info, _since_ms: None
-        #: Done when it becomes this node's turn, before it makes anything.
-        self.on_turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        #: The beginning of the turn for which that was done.
-        self._begun_s = -1.0
-        self._was_mine = False
+        #: Awaited when this node gains leadership, before it publishes anything.
+        self.on_elected: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        #: Start time of the leadership for which `on_elected` has run.
+        self._elected_s = -1.0
+        self._was_leader = False
         self._wake = Signal()
         self._stopping = False
         fanout.serve(PublishOccurrence, self._serve)
 
     async def run(self) -> None:
-        """Make events until stopped, whenever it is this node's turn."""
+        """Publish events whenever this node is the active scheduler, until stopped."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._turn.follow, self._noticed)
+            nursery.start_soon(self._leadership.follow, self._wake_if_changed)
             while not self._stopping:
                 again_ms = None
                 async with self.changing:
-                    await self._look()
-                    if self._turn.is_mine:
+                    await self._load_plans()
+                    if self._leadership.is_leader:
                         again_ms = await self._round(self._env.clock.now_ms())
                 await self._env.clock.wait(self._wake, again_ms)
             nursery.cancel_scope.cancel()
 
     @asynccontextmanager
     async def change(self) -> AsyncIterator[None]:
-        """While the block runs nobody makes events, and this node knows of all changes before.
+        """Suspend publishing across the cluster, with up-to-date metadata, while the block runs.
 
         Raises:
-            Overloaded: it is another node's turn.
-            ChronosError: this node cannot know of all changes now.
+            Overloaded: another node is the active scheduler.
+            ChronosError: this node cannot catch up with the metadata.
         """
-        await self._turn.unrivalled()  # Before the lock: rounds go on meanwhile.
+        await self._leadership.wait_exclusive()  # Before locking, so that rounds continue.
         async with self.changing:
-            await self._turn.up_to_date()
-            await self._turn.unrivalled()
-            if not self._turn.is_mine:
-                raise Overloaded("another node leads the metadata now; try again")
+            await self._leadership.catch_up()
+            await self._leadership.wait_exclusive()
+            if not self._leadership.is_leader:
+                raise Overloaded("this node is no longer the Raft leader; try again")
             yield
 
-    async def make_overdue(self, name: str, now_ms: int) -> None:
-        """Make what a schedule should have made by `now_ms`; for use inside `change`.
+    async def publish_overdue(self, name: str, now_ms: int) -> None:
+        """Publish a schedule's occurrences up to `now_ms`. Call this inside `change`.
 
-        A generation that ends then takes with it what it has not made: that must lie behind it.
+        Otherwise ending the generation would lose its overdue occurrences.
 
         Raises:
-            ChronosError: some of it was refused, or could not be noted.
+            ChronosError: publishing or recording progress failed.
         """
         while True:
             self.refresh()
             plan = self._plans.get(name)
             if plan is None or plan.next_ms is None or plan.next_ms > now_ms:
                 return
-            refused = await self._make([plan], now_ms)
+            refused = await self._publish_and_record([plan], now_ms)
             if refused is not None:
                 raise refused
 
     def stop(self) -> None:
-        """Let `run` return."""
+        """Make `run` return."""
         self._stopping = True
         self._wake.set()
 
     def wake(self) -> None:
-        """A schedule has changed."""
+        """Start a round because a schedule has changed."""
         self._wake.set()
 
     async def recall(self, partition: Partition) -> None:
-        """Remember which events that are about to be made are in this partition already.
+        """Find the upcoming occurrences that a newly opened partition already stores.
 
-        To be called before the partition commits anything: until then the dedup window is where it was
-        when the node went down.
+        Call this before the partition commits anything, while its dedup window is still where it
+        was when the node went down.
         """
         view = self._metadata.view
         topic = view.topics.get(partition.id.topic)
-        # Without a topic it was just deleted, and so will be the partition.
+        # A missing topic was just deleted, and the partition will be too.
         if topic is None or not (partition.committer.end_offset and view.schedules):
             return
-        now_ms = await _last_made_ms(partition, self._env.clock.now_ms())
-        await self._look()
+        now_ms = await _last_published_ms(partition, self._env.clock.now_ms())
+        await self._load_plans()
         for plan in list(self._plans.values()):
             if plan.info.topic != partition.id.topic or not plan.is_near(now_ms):
                 continue
             await trio.lowlevel.checkpoint()
             occurrences = {plan.message_id(o): o for o in plan.wanted(now_ms).occurrences}
             here = [
-                i for i in occurrences if plan.place(i, topic.partitions) == partition.id.partition
+                i
+                for i in occurrences
+                if plan.partition_of(i, topic.partitions) == partition.id.partition
             ]
             offsets = partition.state.dedup.find(here) or [None] * len(here)
             for message_id, offset in zip(here, offsets, strict=True):
                 if offset is not None:
-                    self._made[message_id] = (plan.mark, occurrences[message_id])
+                    self._stored[message_id] = (plan.mark, occurrences[message_id])
 
     async def _round(self, now_ms: int) -> int | None:
-        """Make the events whose time has nearly come; returns when there is more to do."""
-        ready, begun_s = self._ready(now_ms), self._turn.begun_s
-        if ready or begun_s != self._begun_s:
+        """Publish the upcoming occurrences and return the time of the next round, if any."""
+        ready, since_s = self._ready(now_ms), self._leadership.since_s
+        if ready or since_s != self._elected_s:
             try:
-                await self._turn.up_to_date()
-                if begun_s != self._begun_s:
+                await self._leadership.catch_up()
+                if since_s != self._elected_s:
                     self.refresh()
-                    await self.on_turn()
-                    self._begun_s = begun_s
+                    await self.on_elected()
+                    self._elected_s = since_s
             except ChronosError as error:
-                logger.info("schedules wait: %s", error)
+                logger.info("cannot publish schedule occurrences, will retry: %s", error)
                 return now_ms + _RETRY_MS
             ready = self._ready(now_ms)
-        refused = await self._make(ready, now_ms)
+        refused = await self._publish_and_record(ready, now_ms)
         if refused is not None and not self._stopping:
-            logger.warning("schedules wait: %s", refused)
+            logger.warning("cannot publish schedule occurrences, will retry: %s", refused)
             return now_ms + _RETRY_MS
-        coming = [plan.next_ms for plan in self._plans.values() if plan.next_ms is not None]
-        # Half-way into the lead, so that what occurs in one stretch is made in one round.
-        return min(coming) - LEAD_MS // 2 if coming else None
+        upcoming = [plan.next_ms for plan in self._plans.values() if plan.next_ms is not None]
+        # Wake halfway through the lead time, so that nearby occurrences share a round.
+        return min(upcoming) - LEAD_MS // 2 if upcoming else None
 
-    async def _make(self, ready: list[Plan], now_ms: int) -> ChronosError | None:
-        """Make the events of these plans, as many as one round takes; the error if some were refused."""
-        shares = await self._published(ready, now_ms)
-        await self._answered(shares)
-        refused = await self._note([share for share in shares if await share.stored()])
-        for share in shares:
-            refused = refused or share.error
-            if share.noted:
-                share.plan.next_ms = share.following
-                share.plan.stored.clear()
-            else:  # Another node may go on, and ask this one for them when their ids are forgotten.
-                for occurrence in share.plan.stored:
-                    self._remember(share.plan.message_id(occurrence))
+    async def _publish_and_record(self, ready: list[Plan], now_ms: int) -> ChronosError | None:
+        """Publish one round of events and record the progress; return an error if any failed."""
+        jobs = await self._start_publishes(ready, now_ms)
+        await self._wait_for_replies(jobs)
+        refused = await self._record_progress([job for job in jobs if await job.stored()])
+        for job in jobs:
+            refused = refused or job.error
+            if job.recorded:
+                job.plan.next_ms = job.following
+                job.plan.stored.clear()
+            else:  # A later scheduler may resend these after their ids have expired.
+                for occurrence in job.plan.stored:
+                    self._remember(job.plan.message_id(occurrence))
         return refused
 
-    async def _answered(self, shares: list[_Share]) -> None:
-        """Wait for the logs; for one that waits for its replicas no longer than for another node."""
+    async def _wait_for_replies(self, jobs: list[_Job]) -> None:
+        """Wait for local publishes, up to the timeout that applies to remote ones."""
         replies = {
-            share.plan.message_id(occurrence): reply
-            for share in shares
-            for occurrence, reply in share.replies.items()
+            job.plan.message_id(occurrence): reply
+            for job in jobs
+            for occurrence, reply in job.replies.items()
         }
         with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
             for reply in replies.values():
                 await reply.get()
-        asked = self._unanswered | replies
-        self._unanswered = {i: reply for i, reply in asked.items() if not reply.is_set}
+        outstanding = self._in_flight | replies
+        self._in_flight = {i: reply for i, reply in outstanding.items() if not reply.is_set}
 
     def _ready(self, now_ms: int) -> list[Plan]:
-        """The plans with something to make now.
-
-        The most urgent first: a schedule with a great backlog does not hold up the others.
-        """
+        """Return the plans that have occurrences to publish now, earliest first."""
         ready = [plan for plan in self.refresh() if plan.is_near(now_ms)]
         return sorted(ready, key=lambda plan: plan.next_ms or 0)
 
-    async def _published(self, ready: list[Plan], now_ms: int) -> list[_Share]:
-        """Publish the events of these plans, as many as one round takes."""
-        shares: list[_Share] = []
-        room = _ROUND_BYTES
+    async def _start_publishes(self, ready: list[Plan], now_ms: int) -> list[_Job]:
+        """Start publishing the events of these plans, up to the round's byte limit."""
+        jobs: list[_Job] = []
+        budget = _ROUND_BYTES
         async with trio.open_nursery() as nursery:
             for plan in ready:
-                share = _Share(plan, now_ms)
-                with suppress(ChronosError):  # `_publish` will meet it, too.
+                job = _Job(plan, now_ms)
+                with suppress(ChronosError):  # `_publish` reports the failure.
                     await self._broker.ensure_open(plan.info.topic)
-                self._publish(share, nursery)
-                shares.append(share)
-                room -= share.nbytes
-                if room < 0:
+                self._publish(job, nursery)
+                jobs.append(job)
+                budget -= job.nbytes
+                if budget < 0:
                     break
                 await trio.lowlevel.checkpoint()
-        return shares
+        return jobs
 
-    def _publish(self, share: _Share, nursery: trio.Nursery) -> None:
-        """Queue the events of some occurrences, but for those that are in the log already."""
+    def _publish(self, job: _Job, nursery: trio.Nursery) -> None:
+        """Queue the events of one schedule's round, skipping those already stored."""
         try:
-            plan, topic = share.plan, self._broker.topic(share.plan.info.topic)
+            plan, topic = job.plan, self._broker.topic(job.plan.info.topic)
         except ChronosError as error:
-            share.error = error
+            job.error = error
             return
-        for occurrence in share.occurrences:
+        for occurrence in job.occurrences:
             if occurrence in plan.stored:
                 continue
-            if not self._turn.is_mine:
-                share.error = Overloaded("another node leads the metadata now")
+            if not self._leadership.is_leader:
+                job.error = Overloaded("this node is no longer the Raft leader")
                 return
             message_id = plan.message_id(occurrence)
-            place = plan.place(message_id, topic.partitions)
-            if message_id in self._unanswered:
-                share.replies[occurrence] = self._unanswered[message_id]
-            elif message_id not in self._made and place not in share.refusing:
+            index = plan.partition_of(message_id, topic.partitions)
+            if message_id in self._in_flight:
+                job.replies[occurrence] = self._in_flight[message_id]
+            elif message_id not in self._stored and index not in job.refusing:
                 batch = EventBatch(encode_batch([plan.row(occurrence)]))
-                self._publish_one(share, occurrence, place, batch, nursery)
+                self._publish_one(job, occurrence, index, batch, nursery)
 
     def _publish_one(
-        self, share: _Share, occurrence: int, place: int, batch: EventBatch, nursery: trio.Nursery
+        self, job: _Job, occurrence: int, index: int, batch: EventBatch, nursery: trio.Nursery
     ) -> None:
-        topic, reply = share.plan.info.topic, Future[_Outcome]()
+        topic, reply = job.plan.info.topic, Future[_Outcome]()
         try:
-            partition = self._broker.router.here(topic, place)
+            partition = self._broker.router.here(topic, index)
             if partition is not None:
                 self._broker.router.publish_here(partition, batch, reply.set)
             else:
-                message = PublishOccurrence(topic, place, batch.blob)
-                nursery.start_soon(self._ask, share, message, reply)
+                message = PublishOccurrence(topic, index, batch.blob)
+                nursery.start_soon(self._publish_remote, job, message, reply)
         except ChronosError as error:
-            share.refuse(place, error)
+            job.refuse(index, error)
         else:
-            share.replies[occurrence] = reply
-            share.nbytes += len(batch.blob)
+            job.replies[occurrence] = reply
+            job.nbytes += len(batch.blob)
 
-    async def _ask(
-        self, share: _Share, message: PublishOccurrence, reply: Future[_Outcome]
+    async def _publish_remote(
+        self, job: _Job, message: PublishOccurrence, reply: Future[_Outcome]
     ) -> None:
-        """Have another node publish, unless it did not just now, for the same schedule and partition."""
-        if message.partition in share.refusing:
-            reply.set(share.error)
+        """Publish through the partition's leader, unless it has already failed in this round."""
+        if message.partition in job.refusing:
+            reply.set(job.error)
             return
         try:
             await self._broker.router.request(message.topic, message.partition, message, m.Done)
         except Conflict as error:
             reply.set(error)
         except ChronosError as error:
-            share.refuse(message.partition, error)
+            job.refuse(message.partition, error)
             reply.set(error)
         else:
             reply.set(None)
 
     async def _serve(self, peer: str, message: PublishOccurrence) -> m.Done:
-        """Publish for the node whose turn it is. One whose turn has passed must not any more."""
+        """Store an occurrence for the active scheduler; reject requests from a deposed one."""
         if peer != self._metadata.leader:
-            raise Overloaded(f"node {peer} does not lead the metadata, as far as is known here")
+            raise Overloaded(f"occurrence rejected: node {peer} is not the known Raft leader")
         batch = EventBatch(message.batch)
         batch.check_limits()
-        if batch.message_id(0) not in self._made:
+        if batch.message_id(0) not in self._stored:
             partition = self._broker.partition(message.topic, message.partition)
             await self._broker.router.published(partition, batch)
             self._remember(batch.message_id(0))
         return m.Done(NO_REQUEST)
 
     def _remember(self, message_id: bytes) -> None:
-        """An event is in its partition, and perhaps not noted yet."""
+        """Remember a stored event until the metadata records its occurrence as done."""
         mark, _, occurrence = message_id.decode().rpartition("/")
-        self._made[message_id] = (mark, int(occurrence))
+        self._stored[message_id] = (mark, int(occurrence))
 
-    def _noticed(self) -> None:
-        """Something about the metadata may have changed."""
+    def _wake_if_changed(self) -> None:
+        """Wake the scheduler if its leadership or the schedules have changed."""
         schedules = self._metadata.view.schedules
-        if self._turn.is_mine is not self._was_mine or schedules is not self._seen:
-            self._was_mine = self._turn.is_mine
+        if self._leadership.is_leader is not self._was_leader or schedules is not self._seen:
+            self._was_leader = self._leadership.is_leader
             self._wake.set()
 
-    async def _note(self, shares: list[_Share]) -> ChronosError | None:
-        """Have the metadata remember what is done; the error if it refuses."""
-        for start in range(0, len(shares), SCHEDULE_MARKS_MAX):
-            some = shares[start : start + SCHEDULE_MARKS_MAX]
-            marks = {share.plan.mark: share.occurrences[-1] for share in some if share.occurrences}
+    async def _record_progress(self, jobs: list[_Job]) -> ChronosError | None:
+        """Record the schedules' progress in the metadata; return the error if that fails."""
+        for start in range(0, len(jobs), SCHEDULE_MARKS_MAX):
+            chunk = jobs[start : start + SCHEDULE_MARKS_MAX]
+            marks = {job.plan.mark: job.occurrences[-1] for job in chunk if job.occurrences}
             try:
                 if marks:
                     await self._metadata.change(AdvanceSchedules(marks))
             except ChronosError as error:
                 return error
-            for share in some:
-                share.noted = True
+            for job in chunk:
+                job.recorded = True
         return None
 
-    async def _look(self) -> None:
-        """Plan what is new in the metadata, one by one: ten thousand take seconds, and others have their turn."""
+    async def _load_plans(self) -> None:
+        """Parse new schedules, yielding after each one: ten thousand take seconds."""
         if self._metadata.view.schedules is not self._seen:
             for name in self._metadata.view.schedules:
                 info, known = self._metadata.view.schedules.get(name), self._plans.get(name)
@@ -353,7 +354,7 @@ class Scheduler:
             self.refresh()
 
     def refresh(self) -> list[Plan]:
-        """The plans of all schedules that are not paused, as the metadata has them now."""
+        """Update the plans from the metadata and return those of all unpaused schedules."""
         schedules = self._metadata.view.schedules
         if schedules is not self._seen:
             for name, before in self._seen.items():
@@ -365,11 +366,13 @@ class Scheduler:
             plans = ((info.name, self._plan(info)) for info in active)
             self._plans = {name: plan for name, plan in plans if plan is not None}
             self._seen = schedules
-            self._made = {i: made for i, made in self._made.items() if self._is_open(*made)}
+            self._stored = {
+                i: made for i, made in self._stored.items() if self._is_unrecorded(*made)
+            }
         return list(self._plans.values())
 
-    def _is_open(self, mark: str, occurrence: int) -> bool:
-        """Whether the metadata have not noted this occurrence yet."""
+    def _is_unrecorded(self, mark: str, occurrence: int) -> bool:
+        """Return whether the metadata has yet to record this occurrence as done."""
         plan = self._plans.get(mark.rpartition("/")[0])
         return plan is not None and plan.mark == mark and plan.info.done_ms < occurrence
 
@@ -381,17 +384,17 @@ class Scheduler:
         try:
             return Plan.of(info)
         except InvalidArgument as error:
-            if info.generation not in self._unfit:
-                self._unfit.add(info.generation)
-                logger.warning("schedule %s stands still: %s", info.name, error)
+            if info.generation not in self._unsupported:
+                self._unsupported.add(info.generation)
+                logger.warning("schedule %s cannot run: %s", info.name, error)
             return None
 
 
-async def _last_made_ms(partition: Partition, now_ms: int) -> int:
-    """By when the last event of a partition must have been made.
+async def _last_published_ms(partition: Partition, now_ms: int) -> int:
+    """Return an upper bound on the time at which the partition's last event was published.
 
-    What has occurred since, in a long outage, nobody has made: to look for all of that would keep the node
-    from everything else for minutes.
+    Later occurrences cannot be stored yet. After a long outage, looking them all up would block the
+    node for minutes.
     """
     try:
         last = await partition.events.one(partition.committer.end_offset - 1)
@@ -400,8 +403,8 @@ async def _last_made_ms(partition: Partition, now_ms: int) -> int:
     return min(now_ms, last.stored.published_at(last.start) + _SKEW_MS)
 
 
-class _Share:
-    """What one schedule has in a round."""
+class _Job:
+    """One schedule's work in a round."""
 
     def __init__(self, plan: Plan, now_ms: int) -> None:
         self.plan = plan
@@ -410,25 +413,25 @@ class _Share:
         self.replies: dict[int, Future[_Outcome]] = {}
         self.nbytes = 0
         self.error: ChronosError | None = None
-        #: Partitions that take nothing now: what goes there waits, in its order.
+        #: Partitions that rejected a publish; their later events wait, to keep the order.
         self.refusing: set[int] = set()
-        #: The metadata know that it is done.
-        self.noted = False
+        #: Whether the metadata has recorded this progress.
+        self.recorded = False
 
     async def stored(self) -> bool:
-        """Whether all of it is in the log."""
+        """Collect the publish results and return whether every occurrence is stored."""
         for occurrence, reply in self.replies.items():
             outcome = await reply.get() if reply.is_set else timeout_error()
             if isinstance(outcome, Conflict):
-                # Somebody used this id for something else. It would never succeed: it is done.
-                logger.error("schedule %s: %s", self.plan.info.name, outcome)
+                # Another event has this id, so a retry could never succeed.
+                logger.error("schedule %s skips an occurrence: %s", self.plan.info.name, outcome)
             elif isinstance(outcome, ChronosError):
                 self.error = outcome
                 continue
             self.plan.stored.add(occurrence)
         return self.error is None
 
-    def refuse(self, place: int, error: ChronosError) -> None:
-        """A partition takes nothing."""
-        self.refusing.add(place)
+    def refuse(self, index: int, error: ChronosError) -> None:
+        """Record that a partition rejected a publish."""
+        self.refusing.add(index)
         self.error = error

@@ -1,4 +1,4 @@
-"""The recurring schedules as their owners see them: put, get, list, pause, resume, delete, preview."""
+"""Operations on recurring schedules: put, get, list, pause, resume, delete and preview."""
 
 from __future__ import annotations
 
@@ -41,21 +41,21 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound, Overloaded
 
 _PAGE: Final = 100
-#: How long the node whose turn it is may take for a change: it may have to wait until it is sure.
-_ELSEWHERE_MS: Final = 9_000
-#: Replaced generations that are remembered because not all they had made could be cancelled.
+#: Timeout for a change forwarded to the scheduler, which may have to wait out its grace period.
+_FORWARD_TIMEOUT_MS: Final = 9_000
+#: Maximum number of replaced generations tracked for cancellation.
 _REPLACED_MAX: Final = 1_000
-#: What the last node has left half done keeps the next one from making events for at most so long.
+#: How long a new scheduler may delay publishing to finish its predecessor's changes.
 _FINISH_S: Final = 3.0
-_AGAIN_S: Final = 0.1
-#: It was begun since then.
+_RETRY_S: Final = 0.1
+#: Only changes this recent are finished.
 _RECENT_MS: Final = 60_000
 
 A = TypeVar("A", bound=m.Message)
 
 
 class Schedules:
-    """All schedules. A change is finished also when the client that asked for it goes away."""
+    """Schedule administration. A change completes even if its client disconnects."""
 
     def __init__(
         self,
@@ -69,15 +69,16 @@ class Schedules:
         self._metadata = metadata
         self._broker = broker
         self._fanout = fanout
-        #: Generations that were replaced, and when: until their events are cancelled, which the next
-        #: change of the schedule goes on with, also one that only repeats the last.
+        #: Replaced generations and their end times, kept until their events are cancelled. The next
+        #: change of the schedule, even a repeated one, resumes the cancellation.
         self._replaced = deque[tuple[ScheduleInfo, int]](maxlen=_REPLACED_MAX)
-        #: Replaced generations of which jitter may still delay events: a pause or deletion cancels them, too.
+        #: Replaced generations with events still delayed by jitter; a pause or deletion cancels
+        #: them.
         self._delayed = deque[tuple[ScheduleInfo, int]](maxlen=_REPLACED_MAX)
-        #: Carries them out; run by whoever runs the broker.
+        #: The caller must run this alongside the broker.
         self.scheduler = Scheduler(env, metadata, broker, leadership, fanout)
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
-        self.scheduler.on_turn = self._finish_changes
+        self.scheduler.on_elected = self._finish_changes
         fanout.serve(m.PutSchedule, self._serve_put)
         fanout.serve(m.PauseSchedule, self._serve_pause)
         fanout.serve(m.DeleteSchedule, self._serve_delete)
@@ -85,60 +86,60 @@ class Schedules:
     async def put(
         self, name: str, spec: m.ScheduleSpec, *, paused: bool
     ) -> tuple[m.Schedule, bool]:
-        """Create or replace a schedule; whether it is new. One that is equal goes on as it is.
+        """Create or replace a schedule; return it and whether it was created.
+
+        An identical existing schedule continues unchanged.
 
         Raises:
-            InvalidArgument: it is no rule, never occurs again, or is too large.
+            InvalidArgument: the schedule is invalid, never occurs again, or is too large.
             NotFound: there is no such topic.
             Overloaded: there are too many schedules.
         """
-        there = await self._elsewhere(
+        forwarded = await self._forward(
             m.PutSchedule(NO_REQUEST, name, spec, paused), m.ScheduleReply
         )
-        if there is not None:
-            return there.schedule, there.created
+        if forwarded is not None:
+            return forwarded.schedule, forwarded.created
         return await self._broker.run_shielded(partial(self._put, name, spec, paused=paused))
 
     async def pause(self, name: str, *, paused: bool) -> m.Schedule:
-        """Pause a schedule, or let it go on from now.
-
-        Raises:
-            NotFound: there is none of that name.
-        """
-        there = await self._elsewhere(m.PauseSchedule(NO_REQUEST, name, paused), m.ScheduleReply)
-        if there is not None:
-            return there.schedule
+        """Pause a schedule, or resume it from now on; raise NotFound if it does not exist."""
+        forwarded = await self._forward(m.PauseSchedule(NO_REQUEST, name, paused), m.ScheduleReply)
+        if forwarded is not None:
+            return forwarded.schedule
         return await self._broker.run_shielded(partial(self._pause, name, paused=paused))
 
     async def delete(self, name: str) -> None:
-        """Remove a schedule; raises NotFound."""
-        if await self._elsewhere(m.DeleteSchedule(NO_REQUEST, name), m.Done) is None:
+        """Delete a schedule and cancel its pending events; raise NotFound if it does not exist."""
+        if await self._forward(m.DeleteSchedule(NO_REQUEST, name), m.Done) is None:
             await self._broker.run_shielded(partial(self._delete, name))
 
     async def get(self, name: str) -> m.Schedule:
-        """One schedule; raises NotFound."""
-        return self._shown(await self._broker.lookup(partial(self._info, name)))
+        """Return a schedule, or raise NotFound."""
+        return self._describe(await self._broker.lookup(partial(self._info, name)))
 
     def page(self, after: str) -> tuple[list[m.Schedule], bool]:
-        """Some schedules by name, behind `after`; whether more follow."""
+        """Return a page of schedules whose names sort after `after`, and whether more follow."""
         schedules = self._metadata.view.schedules
         names = sorted(name for name in schedules if name > after)
-        return [self._shown(schedules[name]) for name in names[:_PAGE]], len(names) > _PAGE
+        return [self._describe(schedules[name]) for name in names[:_PAGE]], len(names) > _PAGE
 
-    async def preview(self, what: str | m.Timetable, after_ms: int | None, count: int) -> list[int]:
-        """The next occurrences of a schedule, or of a timetable put now.
+    async def preview(
+        self, source: str | m.Timetable, after_ms: int | None, count: int
+    ) -> list[int]:
+        """Return the next occurrences of a named schedule, or of a timetable starting now.
 
         Raises:
             NotFound: there is no schedule of that name.
-            InvalidArgument: the timetable states no rule.
+            InvalidArgument: the timetable is invalid.
         """
         now_ms = self._env.clock.now_ms()
-        if isinstance(what, str):
-            rule = Plan.of(await self._broker.lookup(partial(self._info, what))).rule
+        if isinstance(source, str):
+            rule = Plan.of(await self._broker.lookup(partial(self._info, source))).rule
         else:
-            rule = rule_of(what, now_ms)
+            rule = rule_of(source, now_ms)
         found = rule.after(now_ms if after_ms is None else after_ms)
-        # In a thread: a rule that hardly ever occurs takes a while to look through.
+        # Use a thread: searching a rule that rarely occurs is slow.
         return await self._env.threads.run(list, islice(found, count))
 
     async def _put(
@@ -152,30 +153,30 @@ class Schedules:
             definition = encode_spec(spec)
             known = self._metadata.view.schedules.get(name)
             if known is not None and known.says(spec.topic, definition, paused=True):
-                paused = True  # Until it is resumed: its program puts it again at every start.
+                paused = True  # Stay paused: applications put their schedules at every start.
             if known is not None and not known.says(spec.topic, definition, paused=paused):
-                await self.scheduler.make_overdue(name, now_ms)
+                await self.scheduler.publish_overdue(name, now_ms)
             command = PutSchedule(name, spec.topic, definition, paused, now_ms)
             created = (await self._change(command)).created
             self.scheduler.refresh()
-            await self._withdraw_replaced(name)
+            await self._cancel_replaced(name)
             if paused:
-                await self._withdraw_delayed(name, now_ms)
+                await self._cancel_delayed(name, now_ms)
         self.scheduler.wake()
-        return self._shown(self._info(name)), created
+        return self._describe(self._info(name)), created
 
     async def _check_occurs(self, name: str, spec: m.ScheduleSpec) -> None:
-        """That it has a future."""
+        """Raise InvalidArgument if the schedule has no future occurrence."""
         now_ms = self._env.clock.now_ms()
-        coming = rule_of(spec.timetable, now_ms).after(now_ms)
-        # In a thread: for an hour that clocks always skip, all years to come are looked through.
-        if await self._env.threads.run(next, coming, None) is None:
+        upcoming = rule_of(spec.timetable, now_ms).after(now_ms)
+        # Use a thread: an hour that daylight saving always skips is searched in all future years.
+        if await self._env.threads.run(next, upcoming, None) is None:
             raise InvalidArgument(
-                f"schedule {name!r} never occurs from now on: no such day, or ended"
+                f"schedule {name!r} never occurs from now on: check its dates and end time"
             )
 
     def check_max_delay(self, topic: str, max_delay_ms: int) -> None:
-        """Raise InvalidArgument if this limit would make a topic refuse the events of its schedules."""
+        """Raise InvalidArgument if this limit would make a topic reject its schedules' events."""
         for info in self._metadata.view.schedules.values():
             if info.topic == topic:
                 lead_ms = LEAD_MS + spec_of(info).timetable.jitter_ms
@@ -186,19 +187,21 @@ class Schedules:
                     )
 
     def _check_lead(self, spec: m.ScheduleSpec) -> None:
-        """That the topic takes events as far ahead as they are made."""
-        most_ms = self._broker.max_delay_ms(spec.topic)
+        """Raise InvalidArgument if the schedule publishes further ahead than its topic allows."""
+        max_delay_ms = self._broker.max_delay_ms(spec.topic)
         lead_ms = LEAD_MS + spec.timetable.jitter_ms
-        if 0 < most_ms < lead_ms:
+        if 0 < max_delay_ms < lead_ms:
             raise InvalidArgument(
-                f"events of this schedule are made up to {lead_ms} ms ahead (its jitter and"
-                f" {LEAD_MS}); topic {spec.topic!r} takes none so far ahead (max_delay_ms={most_ms})"
+                f"this schedule publishes up to {lead_ms} ms ahead (its jitter plus {LEAD_MS} ms),"
+                f" but topic {spec.topic!r} has max_delay_ms={max_delay_ms}: raise the limit, or"
+                " reduce the jitter"
             )
 
     async def _finish_changes(self) -> None:
-        """Withdraw what was replaced just when the node died, or lost its turn, that was to do it.
+        """Finish the cancellations that the previous scheduler left incomplete.
 
-        Of a schedule that has made something since, that was done; after a while all has fired.
+        Skips schedules that have progressed since, whose cancellation must have completed, and old
+        changes, whose events have all fired.
         """
         schedules, from_ms = self._metadata.view.schedules, self._env.clock.now_ms() - _RECENT_MS
         recent = [one for one in self._replaced if one[1] > from_ms and one[0].name in schedules]
@@ -208,69 +211,71 @@ class Schedules:
             while self._replaced:
                 for name in dict.fromkeys(before.name for before, _ in self._replaced):
                     with suppress(ChronosError):
-                        await self._withdraw_replaced(name)
-                # What that node led has no leader yet.
-                await trio.sleep(_AGAIN_S)
+                        await self._cancel_replaced(name)
+                # The previous scheduler's partitions may have no leader yet.
+                await trio.sleep(_RETRY_S)
 
-    async def _withdraw_replaced(self, name: str) -> None:
-        """Let no occurrence fire for two generations: what the earlier one fired is done.
+    async def _cancel_replaced(self, name: str) -> None:
+        """Cancel the events of replaced generations, so that no occurrence fires twice.
 
-        What had occurred before it was replaced is the earlier one's, also if jitter delays it.
+        Occurrences that an old generation already fired are recorded as done. Occurrences before
+        the replacement stay with the old generation, even if jitter delays them.
         """
         for replaced in [one for one in self._replaced if one[0].name == name]:
             before, since_ms = replaced
-            done_ms = await self._withdraw(before, since_ms, delayed=False)
+            done_ms = await self._cancel_events(before, since_ms, delayed=False)
             if done_ms > since_ms:
                 mark = f"{name}/{self._info(name).generation}"
                 await self._change(AdvanceSchedules({mark: done_ms}))
             self._replaced.remove(replaced)
             self._delayed.append(replaced)
 
-    async def _withdraw_delayed(self, name: str, now_ms: int) -> None:
-        """Cancel what had occurred for earlier generations, and was to fire yet."""
+    async def _cancel_delayed(self, name: str, now_ms: int) -> None:
+        """Cancel the events of replaced generations that jitter still delays."""
         for replaced in [one for one in self._delayed if one[0].name == name]:
             before, since_ms = replaced
             if since_ms + JITTER_MAX_MS > now_ms:
-                await self._withdraw(before, now_ms)
+                await self._cancel_events(before, now_ms)
             self._delayed.remove(replaced)
 
     async def _pause(self, name: str, *, paused: bool) -> m.Schedule:
         async with self.scheduler.change():
             now_ms = self._env.clock.now_ms()
             if paused:
-                # Who pauses it may do so because its partitions take nothing.
+                # Pausing must work even when the partitions reject publishes.
                 with suppress(ChronosError):
-                    await self.scheduler.make_overdue(name, now_ms)
-                await self._silence(name, now_ms)
+                    await self.scheduler.publish_overdue(name, now_ms)
+                await self._pause_and_cancel(name, now_ms)
             else:
                 await self._change(ResumeSchedule(name, now_ms))
-                # Who paused it perhaps could not cancel all that was made.
+                # The pause may have failed to cancel some events.
                 self.scheduler.refresh()
-                await self._withdraw_replaced(name)
+                await self._cancel_replaced(name)
         self.scheduler.wake()
-        return self._shown(self._info(name))
+        return self._describe(self._info(name))
 
     async def _delete(self, name: str) -> None:
         async with self.scheduler.change():
-            # Forgotten last: who has to try again must find what is left of it.
-            await self._silence(name, self._env.clock.now_ms())
+            # Delete last, so that a retry can still find the events to cancel.
+            await self._pause_and_cancel(name, self._env.clock.now_ms())
             await self._change(DeleteSchedule(name))
 
-    async def _silence(self, name: str, now_ms: int) -> None:
-        """Let a schedule make nothing more, and cancel what it has made.
+    async def _pause_and_cancel(self, name: str, now_ms: int) -> None:
+        """Pause a schedule and cancel its pending events.
 
-        Also when it is paused already: the one who paused it may not have come this far.
+        Runs even if the schedule is already paused, because that pause may have been interrupted.
         """
         await self._change(PauseSchedule(name))
-        await self._withdraw_replaced(name)
-        await self._withdraw_delayed(name, now_ms)
-        await self._withdraw(self._info(name), now_ms)
+        await self._cancel_replaced(name)
+        await self._cancel_delayed(name, now_ms)
+        await self._cancel_events(self._info(name), now_ms)
 
-    async def _withdraw(self, info: ScheduleInfo, now_ms: int, *, delayed: bool = True) -> int:
-        """Cancel what was made of a schedule to fire after `now_ms`, or only what occurs after that.
+    async def _cancel_events(self, info: ScheduleInfo, now_ms: int, *, delayed: bool = True) -> int:
+        """Cancel a generation's events that would fire after `now_ms`.
 
-        Returns the last occurrence up to which all fired all the same, before they could be cancelled;
-        `now_ms`: none did.
+        With `delayed` false, keeps earlier occurrences that jitter delays. Returns the last
+        occurrence up to which every event fired before it could be cancelled, or `now_ms` if none
+        did.
         """
         topic, plan = self._metadata.view.topics.get(info.topic), _plan(info)
         if topic is None or plan is None:
@@ -279,31 +284,31 @@ class Schedules:
 
         async def cancel(occurrence: int) -> None:
             message_id = plan.message_id(occurrence)
-            place = plan.place(message_id, topic.partitions)
+            index = plan.partition_of(message_id, topic.partitions)
             try:
-                outcome = await self._broker.router.change(topic.name, place, message_id, None)
+                outcome = await self._broker.router.change(topic.name, index, message_id, None)
             except ChronosError as error:
                 outcomes[occurrence] = error
             else:
                 outcomes[occurrence] = outcome
 
         async with trio.open_nursery() as nursery:
-            for occurrence in plan.perhaps_pending(now_ms):
+            for occurrence in plan.possibly_pending(now_ms):
                 if delayed or occurrence > now_ms:
                     nursery.start_soon(cancel, occurrence)
         for _, outcome in sorted(outcomes.items()):
             if isinstance(outcome, ChronosError):
                 raise outcome
-        coming = sorted(occurrence for occurrence in outcomes if occurrence > now_ms)
-        fired = takewhile(lambda occurrence: outcomes[occurrence] == "already_fired", coming)
+        upcoming = sorted(occurrence for occurrence in outcomes if occurrence > now_ms)
+        fired = takewhile(lambda occurrence: outcomes[occurrence] == "already_fired", upcoming)
         return max(fired, default=now_ms)
 
-    async def _elsewhere(self, message: m.Message, answer: type[A]) -> A | None:
-        """What the node answers whose turn it is to make events; None: that is this node.
+    async def _forward(self, message: m.Message, response: type[A]) -> A | None:
+        """Forward a change to the active scheduler; return None if that is this node.
 
         Raises:
-            Overloaded: there is none now.
-            ChronosError: what it answers.
+            Overloaded: there is no Raft leader.
+            ChronosError: the forwarded request failed.
         """
         if self._fanout.standalone:
             return None
@@ -312,8 +317,8 @@ class Schedules:
             raise Overloaded("the cluster has no metadata leader now; try again")
         if leader == self._fanout.me:
             return None
-        reply = await self._fanout.request(leader, message, answer, within_ms=_ELSEWHERE_MS)
-        # Who asks this node next wants to see what was changed.
+        reply = await self._fanout.request(leader, message, response, within_ms=_FORWARD_TIMEOUT_MS)
+        # Make the change visible to the client's next read on this node.
         await self._metadata.read()
         return reply
 
@@ -330,9 +335,9 @@ class Schedules:
         return m.Done(NO_REQUEST)
 
     async def _change(self, command: Command) -> Result:
-        """Change the metadata, as their leader or not at all.
+        """Commit a metadata command, failing unless this node is the Raft leader.
 
-        Handed on to the next one it would come late, after what the owner has asked of that one since.
+        A forwarded command could arrive after newer changes that the next leader has accepted.
         """
         return await self._metadata.change(command, as_leader=True)
 
@@ -342,7 +347,7 @@ class Schedules:
             raise NotFound(f"there is no schedule {name!r}")
         return info
 
-    def _shown(self, info: ScheduleInfo) -> m.Schedule:
+    def _describe(self, info: ScheduleInfo) -> m.Schedule:
         plan = None if info.paused else _plan(info)
         now_ms = self._env.clock.now_ms()
         next_ms = None if plan is None else next(plan.rule.after(now_ms), None)
@@ -352,7 +357,7 @@ class Schedules:
 
 
 def _plan(info: ScheduleInfo) -> Plan | None:
-    """None for one that stands still: its zone, say, was given up. It can be seen and deleted."""
+    """Parse a schedule; return None if it cannot run, e.g. because its time zone was removed."""
     try:
         return Plan.of(info)
     except InvalidArgument:

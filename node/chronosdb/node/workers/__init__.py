@@ -1,1 +1,1 @@
-"""One machine, several processes: a supervisor and its workers, which are a small cluster of nodes."""
+"""Multi-process mode: a supervisor runs workers, which form a cluster on one machine."""

@@ -1,4 +1,4 @@
-"""The HTTP pages of a node with workers: theirs, together."""
+"""The supervisor's HTTP endpoints, which aggregate those of its workers."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from chronosdb.node.runtime.environment import Network
 from chronosdb.node.workers.exposition import merged
 from chronosdb.node.workers.process import WorkerProcess
 
-_WITHIN_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 _PAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHUNK_BYTES: Final = 65_536
 
 
 class WorkerEndpoints(Endpoints):
-    """`/health` is the supervisor's; `/ready` needs all workers; `/metrics` has all that answer."""
+    """Serves `/health` locally, and combines the workers' `/ready` and `/metrics` responses."""
 
     def __init__(self, workers: Sequence[WorkerProcess], network: Network) -> None:
         self._workers = workers
@@ -41,24 +41,24 @@ class WorkerEndpoints(Endpoints):
                 return self.unknown
 
     async def _ready(self) -> Response:
-        answers = await self._ask_all("/ready")
-        lacking = [
+        responses = await self._get_all("/ready")
+        not_ready = [
             f"{name}: {body.decode(errors='replace')}\n"
-            for name, (status, body) in answers.items()
+            for name, (status, body) in responses.items()
             if status != 200
         ]
-        return (503, TEXT, "".join(lacking).encode()) if lacking else (200, TEXT, b"READY")
+        return (503, TEXT, "".join(not_ready).encode()) if not_ready else (200, TEXT, b"READY")
 
     async def _metrics(self) -> bytes:
-        answers = await self._ask_all("/metrics")
-        pages = {name: body.decode() for name, (status, body) in answers.items() if status == 200}
+        responses = await self._get_all("/metrics")
+        pages = {name: body.decode() for name, (status, body) in responses.items() if status == 200}
         up = [((w.name,), float(w.serving is not None)) for w in self._workers]
         restarts = [((w.name,), float(w.restarts)) for w in self._workers]
         own = [
-            Metric("worker_up", "1 while this worker serves.", ["worker"], up),
+            Metric("worker_up", "1 while the worker is serving.", ["worker"], up),
             Metric(
                 "worker_restarts",
-                "Times that this worker ended and was started again.",
+                "Number of times the worker exited and was restarted.",
                 ["worker"],
                 restarts,
                 counts=True,
@@ -66,21 +66,21 @@ class WorkerEndpoints(Endpoints):
         ]
         return metrics_page(own) + merged(pages).encode()
 
-    async def _ask_all(self, path: str) -> dict[str, tuple[int, bytes]]:
-        """Status and body by worker, in their order."""
-        answers: dict[str, tuple[int, bytes]] = {w.name: (503, b"DOWN") for w in self._workers}
+    async def _get_all(self, path: str) -> dict[str, tuple[int, bytes]]:
+        """GET `path` from every worker; return the status and body by worker name."""
+        responses: dict[str, tuple[int, bytes]] = {w.name: (503, b"DOWN") for w in self._workers}
 
-        async def ask(worker: WorkerProcess) -> None:
+        async def collect(worker: WorkerProcess) -> None:
             if worker.serving is not None and worker.serving.http is not None:
-                answers[worker.name] = await self._ask(worker.serving.http, path)
+                responses[worker.name] = await self._get(worker.serving.http, path)
 
         async with trio.open_nursery() as nursery:
             for worker in self._workers:
-                nursery.start_soon(ask, worker)
-        return answers
+                nursery.start_soon(collect, worker)
+        return responses
 
-    async def _ask(self, address: str, path: str) -> tuple[int, bytes]:
-        with trio.move_on_after(_WITHIN_S):
+    async def _get(self, address: str, path: str) -> tuple[int, bytes]:
+        with trio.move_on_after(_TIMEOUT_S):
             try:
                 return await fetch(self._network, address, path)
             except (OSError, trio.BrokenResourceError, ValueError):
@@ -89,21 +89,21 @@ class WorkerEndpoints(Endpoints):
 
 
 async def fetch(network: Network, address: str, path: str) -> tuple[int, bytes]:
-    """Status and body of a GET, in HTTP/1.0: the answer ends with the connection.
+    """Send an HTTP/1.0 GET, read until the connection closes, and return status and body.
 
     Raises:
-        OSError, trio.BrokenResourceError: nobody answers.
-        ValueError: the answer is no HTTP, or too long.
+        OSError, trio.BrokenResourceError: the connection failed.
+        ValueError: the response is malformed or too long.
     """
     async with await network.open_stream(*split_address(address)) as stream:
         await stream.send_all(f"GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n".encode())
-        answer = bytearray()
+        response = bytearray()
         while chunk := await stream.receive_some(_CHUNK_BYTES):
-            answer += chunk
-            if len(answer) > _PAGE_BYTES_MAX:
+            response += chunk
+            if len(response) > _PAGE_BYTES_MAX:
                 raise ValueError(f"{address}{path} is longer than {_PAGE_BYTES_MAX} bytes")
-    head, end, body = bytes(answer).partition(b"\r\n\r\n")
+    head, end, body = bytes(response).partition(b"\r\n\r\n")
     words = head.split(maxsplit=2)
     if not end or len(words) < 2:
-        raise ValueError(f"{address}{path} is no HTTP")
+        raise ValueError(f"{address}{path} did not return an HTTP response")
     return int(words[1]), body

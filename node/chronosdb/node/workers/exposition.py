@@ -1,4 +1,4 @@
-"""The metrics of several processes as one page (pure): each sample says whose it is."""
+"""Merging of the workers' Prometheus metrics into one page (no I/O)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ _HELP: Final = "# HELP "
 
 
 def merged(pages: Mapping[str, str]) -> str:
-    """Pages in Prometheus' text format, by worker, as one with a label `worker`.
+    """Merge Prometheus text pages, keyed by worker, adding a `worker` label to every sample.
 
-    The lines of a metric have to stand together, so they are gathered from all pages.
+    Lines are regrouped by metric, because the format requires each metric to be contiguous.
     """
     comments: dict[str, list[str]] = {}
     samples: dict[str, list[str]] = {}
@@ -25,13 +25,13 @@ def merged(pages: Mapping[str, str]) -> str:
             elif line not in comments.setdefault(family, []):
                 comments[family].append(line)
     lines = [
-        line for family, said in comments.items() for line in [*said, *samples.get(family, [])]
+        line for family, header in comments.items() for line in [*header, *samples.get(family, [])]
     ]
     return "".join(f"{line}\n" for line in lines)
 
 
 def _labelled(sample: str, worker: str) -> str:
-    """A sample with one label more: it has some in braces after its name, or none."""
+    """Add the `worker` label to a sample line, which may or may not have labels already."""
     name, space, value = sample.partition(" ")
     head, brace, labels = sample.partition("{")
     if brace and len(head) < len(name):

@@ -1,4 +1,4 @@
-"""Workers that come and go, as the small cluster has to hear it."""
+"""Updates of the workers' cluster membership when their number changes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from chronosdb.node.configuration.worker_addresses import peer_address, worker_n
 
 
 async def admit(db: Client, config: Config, numbers: Sequence[int]) -> None:
-    """Let workers in that are new, or were drained."""
+    """Add new workers to the cluster, and return drained ones to service."""
     for number in numbers:
         await db.cluster.add(worker_name(number), str(peer_address(config.peer_listen, number)))
         await db.cluster.drain(worker_name(number), undo=True)
 
 
 async def retire(db: Client, numbers: Sequence[int]) -> None:
-    """Give nothing to workers that are not started: they hold nothing, and come back empty."""
+    """Drain workers that are no longer started, so that no partitions are assigned to them."""
     for number in numbers:
         await db.cluster.drain(worker_name(number))

@@ -1,4 +1,4 @@
-"""One worker as its supervisor sees it: a process that is started, and started again when it ends."""
+"""Supervision of one worker process: start, restart after an exit, and stop."""
 
 from __future__ import annotations
 
@@ -21,69 +21,68 @@ logger = logging.getLogger(__name__)
 #: -P keeps the working directory off the import path.
 _COMMAND: Final = (sys.executable, "-P", "-m", "chronosdb.node.worker")
 _LINE_BYTES: Final = 4096
-#: Before a worker is started again: twice as long after each that did not last.
+#: The restart delay doubles after each run shorter than _STABLE_S.
 _PAUSE_MIN_S: Final = 0.05
 _PAUSE_MAX_S: Final = 30.0
-_LASTING_S: Final = 10.0
-#: A worker that was asked to stop does so within its own `shutdown_timeout`, and this.
+_STABLE_S: Final = 10.0
+#: Time allowed beyond a worker's `shutdown_timeout` before it is killed.
 _GRACE_S: Final = 5.0
-_CONFIG_WRONG: Final = 2
-#: What shells say of a command that cannot be run.
+_EXIT_BAD_CONFIG: Final = 2
+#: The shell's exit code for a command that cannot be executed.
 _NOT_STARTED: Final = 126
 
 
 class WorkerFailed(Exception):
-    """A worker could not start, or did not stop in order; its own last line says why."""
+    """A worker failed to start or to stop cleanly; its log gives the reason."""
 
 
 class WorkerProcess:
-    """Keeps one worker running while `run` does."""
+    """Keeps one worker process running."""
 
     def __init__(
-        self, name: str, command: Callable[[str | None], Sequence[str]], patience_s: float
+        self, name: str, command: Callable[[str | None], Sequence[str]], stop_timeout_s: float
     ) -> None:
         self.name = name
-        #: The flags of a worker that listens where it listened before, if it ever did.
+        #: Returns the worker's flags, given its previous listen address, if any.
         self._command = command
-        self._patience_s = patience_s + _GRACE_S
-        #: None while it does not serve.
+        self._stop_timeout_s = stop_timeout_s + _GRACE_S
+        #: None while the worker is not serving.
         self.serving: ReadyMessage | None = None
-        #: How often it was started again.
         self.restarts = 0
-        #: Where it listens. Once known it stays, so that clients find it again.
+        #: The listen address. It is kept across restarts so that clients can reconnect.
         self.address: str | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep it running until cancelled; then stop it. Started when it serves for the first time.
+        """Run and restart the worker until cancelled; report started when it first serves.
 
         Raises:
-            WorkerFailed: it ended before it ever served, or failed while it was being stopped.
-            ConfigError: so it did because of the configuration.
+            WorkerFailed: the worker exited before it ever served, or failed while stopping.
+            ConfigError: the worker rejected its configuration at the first start.
         """
         pause_s = _PAUSE_MIN_S
-        code = await self._live(task_status)
+        code = await self._run_once(task_status)
         if self.address is None:
             raise _failure(self.name, code)
         while True:
             logger.error(
-                "%s ended (%s); it is started again in %g s", self.name, _ending(code), pause_s
+                "%s ended (%s); restarting it in %g s", self.name, _describe_exit(code), pause_s
             )
             await trio.sleep(pause_s)
             self.restarts += 1
             began_s = trio.current_time()
             try:
-                code = await self._live(trio.TASK_STATUS_IGNORED)
+                code = await self._run_once(trio.TASK_STATUS_IGNORED)
             except OSError as error:
-                # No memory for it just now, or an upgrade under way: the others must not end for that.
+                # Low memory or an upgrade in progress must not take down the other workers.
                 logger.warning("%s cannot be started: %s", self.name, error)
                 code = _NOT_STARTED
-            lasted = trio.current_time() - began_s > _LASTING_S
+            lasted = trio.current_time() - began_s > _STABLE_S
             pause_s = _PAUSE_MIN_S if lasted else min(2 * pause_s, _PAUSE_MAX_S)
 
-    async def _live(self, task_status: trio.TaskStatus[None]) -> int:
-        """One process from its start to its end; its exit code."""
+    async def _run_once(self, task_status: trio.TaskStatus[None]) -> int:
+        """Run one process until it exits, and return its exit code."""
         command = [*_COMMAND, *self._command(self.address)]
-        # A process group of its own: Ctrl-C is for the supervisor, who then stops it in order.
+        # Use a new process group, so Ctrl-C reaches only the supervisor, which stops the worker.
         process = await trio.lowlevel.open_process(
             command,
             stdin=subprocess.PIPE,
@@ -93,7 +92,7 @@ class WorkerProcess:
         )
         logger.debug("%s is process %d", self.name, process.pid)
         try:
-            self.serving = await _announced(process)
+            self.serving = await _read_ready_message(process)
             if self.serving is not None:
                 self.address = self.serving.address
                 logger.info("%s serves on %s", self.name, self.address)
@@ -102,28 +101,32 @@ class WorkerProcess:
         finally:
             self.serving = None
             with trio.CancelScope(shield=True):
-                await self._end(process)
+                await self._stop(process)
 
-    async def _end(self, process: trio.Process) -> None:
-        """Stop it, if it runs, and wait until it is gone."""
-        asked = process.returncode is None
-        if asked:
+    async def _stop(self, process: trio.Process) -> None:
+        """Stop the process if it is running, and wait for it to exit."""
+        was_running = process.returncode is None
+        if was_running:
             process.terminate()
-        with trio.move_on_after(self._patience_s):
+        with trio.move_on_after(self._stop_timeout_s):
             await process.wait()
         if process.returncode is None:
-            logger.warning("%s does not stop; it is killed, its log is safe as it is", self.name)
+            logger.warning(
+                "%s did not stop in time and is being killed; its data is safe", self.name
+            )
             process.kill()
         code = await process.wait()
         for pipe in (process.stdin, process.stdout):
             assert pipe is not None
             await pipe.aclose()
-        if asked and code > 0:
-            raise WorkerFailed(f"{self.name} failed while it stopped: its own lines say why")
+        if was_running and code > 0:
+            raise WorkerFailed(
+                f"{self.name} failed while stopping: see its log output for the reason"
+            )
 
 
-async def _announced(process: trio.Process) -> ReadyMessage | None:
-    """What a worker says when it serves; None if it ends instead."""
+async def _read_ready_message(process: trio.Process) -> ReadyMessage | None:
+    """Read the worker's ready message; return None if it exits or sends anything else."""
     assert process.stdout is not None
     line = b""
     while not line.endswith(b"\n"):
@@ -138,14 +141,14 @@ async def _announced(process: trio.Process) -> ReadyMessage | None:
 
 
 def _failure(name: str, code: int) -> Exception:
-    text = f"{name} did not start: its own lines say why"
-    return ConfigError([text]) if code == _CONFIG_WRONG else WorkerFailed(text)
+    text = f"{name} did not start: see its log output for the reason"
+    return ConfigError([text]) if code == _EXIT_BAD_CONFIG else WorkerFailed(text)
 
 
-def _ending(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"signal {-code}" if code < 0 else f"exit code {code}"
 
 
 def _environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """This process's environment without settings: a worker has all of them as flags."""
+    """Return the environment without `CHRONOS_*` variables; workers get their settings as flags."""
     return {name: value for name, value in environ.items() if not name.startswith(PREFIX)}

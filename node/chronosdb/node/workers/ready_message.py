@@ -1,4 +1,4 @@
-"""What a worker tells its supervisor: one line, once it serves."""
+"""The line that a worker sends to its supervisor once it is serving."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import msgspec
 
 
 class ReadyMessage(msgspec.Struct, frozen=True):
-    """Where a worker is, its ports being the real ones."""
+    """A worker's bound addresses."""
 
-    #: For clients.
+    #: The client address.
     address: str
-    #: For health and metrics; None if that is off.
+    #: The health and metrics address; None if HTTP is off.
     http: str | None
 
 

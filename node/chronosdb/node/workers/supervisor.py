@@ -1,7 +1,7 @@
-"""The supervisor: starts the workers, in the order in which they need each other, and keeps them running.
+"""The supervisor, which starts the workers in dependency order and keeps them running.
 
-It holds no data and takes no part in their work, so there is little that could end it; when it ends all
-the same, they do too.
+It stores no events and handles no client requests, so it rarely fails. If it does exit, the workers
+exit too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from chronosdb.client import connect
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.configuration.worker_addresses import FIRST_WORKER, worker_name
-from chronosdb.node.datadir import worker_identity as stamps
+from chronosdb.node.datadir import worker_identity
 from chronosdb.node.datadir.bootstrap import bootstrap_record_path
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.worker_config import arguments, config_of
@@ -36,16 +36,16 @@ _JOIN_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """All workers serve."""
+    """The startup result, reported once all workers are serving."""
 
-    #: What stands where a node has its name.
+    #: Shown in place of a node name.
     name: str
-    #: Where clients begin: at worker 1.
+    #: Worker 1's address, to which clients connect first.
     address: str
 
 
 class Supervisor:
-    """Workers on one data directory. Used like a `Node`."""
+    """Runs the workers of one data directory, with the same `run` and `stop` as a `Node`."""
 
     def __init__(self, config: Config, env: Environment | None = None) -> None:
         self._config = config
@@ -53,7 +53,7 @@ class Supervisor:
         self._stop = trio.Event()
 
     def stop(self) -> None:
-        """Begin to stop all workers; `run` returns when they are gone."""
+        """Begin stopping all workers; `run` returns when they have exited."""
         self._stop.set()
 
     async def run(self, task_status: trio.TaskStatus[Ready] = trio.TASK_STATUS_IGNORED) -> None:
@@ -61,45 +61,45 @@ class Supervisor:
 
         Raises:
             Locked: another process uses the data directory.
-            ConfigError: the settings contradict what the directory was set up as.
-            WorkerFailed: a worker did not start, or failed while it stopped.
-            OSError: an address or a directory cannot be had.
+            ConfigError: the settings contradict the data directory.
+            WorkerFailed: a worker failed to start or to stop cleanly.
+            OSError: an address cannot be bound, or a directory cannot be created.
         """
         config, disk = self._config, self._env.disk
         disk.mkdir(config.data_dir)
         lock = disk.lock(DataDir(config.data_dir).lock)
         try:
             check_complete(disk, config.data_dir)
-            stamp = stamps.load_or_create_workers(self._env, config)
-            workers = self._workers(stamp)
+            identity = worker_identity.load_or_create_workers(self._env, config)
+            workers = self._workers(identity)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end, nursery.cancel_scope)
+                nursery.start_soon(self._cancel_on_stop, nursery.cancel_scope)
                 if config.http is not None:
                     pages = WorkerEndpoints(list(workers.values()), self._env.network)
                     with address_in_errors(str(config.http)):
                         await nursery.start(server.serve, pages, str(config.http))
-                await self._start(nursery, workers, stamp)
+                await self._start(nursery, workers, identity)
                 address = workers[FIRST_WORKER].address
                 assert address is not None
                 task_status.started(Ready(f"with {config.workers} workers", address))
         finally:
             lock.release()
 
-    async def _end(self, scope: trio.CancelScope) -> None:
+    async def _cancel_on_stop(self, scope: trio.CancelScope) -> None:
         await self._stop.wait()
         scope.cancel()
 
-    def _workers(self, stamp: stamps.WorkersIdentity) -> dict[int, WorkerProcess]:
+    def _workers(self, identity: worker_identity.WorkersIdentity) -> dict[int, WorkerProcess]:
         config = self._config
 
         def command(number: int, before: str | None) -> list[str]:
             listen = None if before is None else Address(*split_address(before))
-            worker = config_of(config, number, cluster_id=stamp.cluster_id, listen=listen)
+            worker = config_of(config, number, cluster_id=identity.cluster_id, listen=listen)
             return arguments(worker)
 
-        patience_s = config.shutdown_timeout_ms / 1000
+        stop_timeout_s = config.shutdown_timeout_ms / 1000
         return {
-            n: WorkerProcess(worker_name(n), partial(command, n), patience_s)
+            n: WorkerProcess(worker_name(n), partial(command, n), stop_timeout_s)
             for n in range(FIRST_WORKER, FIRST_WORKER + config.workers)
         }
 
@@ -107,41 +107,43 @@ class Supervisor:
         self,
         nursery: trio.Nursery,
         workers: dict[int, WorkerProcess],
-        stamp: stamps.WorkersIdentity,
+        identity: worker_identity.WorkersIdentity,
     ) -> None:
-        """Returns when all serve: first those that know each other, then those that are let in."""
+        """Start the existing workers, then admit and start new ones; return when all serve."""
         config, disk = self._config, self._env.disk
-        gone = stamps.retired(disk, config)
-        new = [n for n in workers if n != FIRST_WORKER and not self._knows_the_others(n)]
-        grown = [n for n in workers if n > stamp.workers]
-        coming = sorted({*new, *grown})
-        await _start_together(nursery, [workers[n] for n in workers if n not in coming])
-        if coming or gone:
-            async with connect(_dialled(workers[FIRST_WORKER].address), timeout=_JOIN_S) as db:
-                await admit(db, config, coming)
-                await _start_together(nursery, [workers[n] for n in coming])
+        gone = worker_identity.retired(disk, config)
+        new = [n for n in workers if n != FIRST_WORKER and not self._is_admitted(n)]
+        grown = [n for n in workers if n > identity.workers]
+        joining = sorted({*new, *grown})
+        await _start_together(nursery, [workers[n] for n in workers if n not in joining])
+        if joining or gone:
+            async with connect(
+                _connect_address(workers[FIRST_WORKER].address), timeout=_JOIN_S
+            ) as db:
+                await admit(db, config, joining)
+                await _start_together(nursery, [workers[n] for n in joining])
                 await retire(db, gone)
                 if grown:
                     moved = await db.cluster.rebalance()
-                    logger.info("%d partitions are moved to workers that are new", moved)
-        if stamp.workers != config.workers:
-            stamps.write_worker_count(disk, config.data_dir, stamp, config.workers)
+                    logger.info("reassigning %d partitions to the new workers", moved)
+        if identity.workers != config.workers:
+            worker_identity.write_worker_count(disk, config.data_dir, identity, config.workers)
 
-    def _knows_the_others(self, number: int) -> bool:
-        """Whether a worker was let in before: it has its charter."""
-        directory = DataDir(stamps.directory_of(self._config.data_dir, number))
+    def _is_admitted(self, number: int) -> bool:
+        """Return whether a worker has a bootstrap record, and so was admitted before."""
+        directory = DataDir(worker_identity.directory_of(self._config.data_dir, number))
         return self._env.disk.exists(bootstrap_record_path(directory))
 
 
 async def _start_together(nursery: trio.Nursery, workers: list[WorkerProcess]) -> None:
-    """Returns when all of them serve."""
+    """Start workers concurrently and wait until all are serving."""
     async with trio.open_nursery() as starting:
         for worker in workers:
             starting.start_soon(nursery.start, worker.run)
 
 
-def _dialled(address: str | None) -> str:
-    """Where this process reaches a worker that may listen everywhere."""
+def _connect_address(address: str | None) -> str:
+    """Return the address for connecting to a worker, replacing a wildcard host with loopback."""
     assert address is not None
     where = Address(*split_address(address))
     if not where.is_wildcard:
