@@ -1,4 +1,4 @@
-"""A topic in a cluster: made at any node, found at every node, gone from all of them."""
+"""Creating, describing and deleting topics in a cluster."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from tests.support.raw_client import RawClient, event
 NAMES = ["n1", "n2", "n3"]
 
 
-async def shown(node: Node, topic: str = "t") -> m.TopicReply:
-    """The topic, as a node tells its clients."""
+async def describe(node: Node, topic: str = "t") -> m.TopicReply:
     client = await node.connect()
     reply: m.TopicReply = await client.call(m.DescribeTopic, topic)
     await client.close()
@@ -37,7 +36,7 @@ def folders(node: Node) -> list[str]:
 
 async def until_folders(node: Node, expected: list[str]) -> None:
     with trio.fail_after(30):
-        while folders(node) != expected:  # noqa: ASYNC110 - the disk tells nobody
+        while folders(node) != expected:  # noqa: ASYNC110 - no event to wait for
             await trio.sleep(0.05)
 
 
@@ -45,13 +44,14 @@ async def publish(client: RawClient, info: TopicInfo, *ids: str) -> None:
     await client.publish(*map(event, ids), topic=info.name)
 
 
-async def test_a_topic_has_its_copies_and_every_node_says_who_leads(clock: MockClock) -> None:
-    """Three copies without being asked; addresses that clients can dial; all nodes to choose from."""
+async def test_a_topic_gets_three_replicas_and_every_node_names_its_leaders(
+    clock: MockClock,
+) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=6)
         assert {frozenset(replicas) for replicas in info.replicas} == {frozenset(NAMES)}
         leaders = [f"{leader}:9000" for leader in info.leaders]
-        replies = [await shown(node) for node in nodes.running]
+        replies = [await describe(node) for node in nodes.running]
         for reply in replies:
             assert reply.topic.leaders == leaders
             assert sorted(reply.nodes) == [f"{name}:9000" for name in NAMES]
@@ -60,8 +60,7 @@ async def test_a_topic_has_its_copies_and_every_node_says_who_leads(clock: MockC
 
 
 @pytest.mark.slow
-async def test_a_topic_can_be_used_as_soon_as_it_is_made(clock: MockClock) -> None:
-    """Each partition, at the node that was named when it was created: nobody has to try again."""
+async def test_a_topic_is_usable_as_soon_as_it_is_created(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         for number in range(5):
             name = f"t{number}"
@@ -75,7 +74,6 @@ async def test_a_topic_can_be_used_as_soon_as_it_is_made(clock: MockClock) -> No
 
 
 async def test_a_node_that_does_not_lead_names_the_one_that_does(clock: MockClock) -> None:
-    """And does nothing else."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         client = await other_than(nodes, info.leaders[0]).connect()
@@ -83,24 +81,24 @@ async def test_a_node_that_does_not_lead_names_the_one_that_does(clock: MockCloc
             await publish(client, info, "a")
         assert caught.value.details == {"leader": f"{info.leaders[0]}:9000"}
         assert caught.value.retryable
-        with pytest.raises(NotFound, match="1 is none of them"):
+        with pytest.raises(NotFound, match="there is no partition 1"):
             await client.publish(event("a"), partition=1)
 
 
-async def test_what_a_cluster_cannot_keep_is_refused(clock: MockClock) -> None:
-    """Before anything is made."""
+async def test_impossible_replication_settings_are_rejected(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         client = await nodes.any.connect()
         with pytest.raises(InvalidArgument, match="replication is 4, but 3 nodes are alive"):
             await client.create_topic(replication=4)
-        with pytest.raises(InvalidArgument, match="min_insync is 3, more than there are copies"):
+        with pytest.raises(
+            InvalidArgument, match="min_insync is 3, more than the number of replicas"
+        ):
             await client.create_topic(replication=2, min_insync=3)
         with pytest.raises(NotFound):
             await client.call(m.DescribeTopic, "t")
 
 
-async def test_an_equal_topic_is_confirmed_at_any_node(clock: MockClock) -> None:
-    """Whether the number of copies is said or not."""
+async def test_creating_an_identical_topic_succeeds_on_any_node(clock: MockClock) -> None:
     settings: list[dict[str, int]] = [{}, {"replication": 3}, {}]
     async with cluster(clock) as nodes:
         created = []
@@ -111,8 +109,9 @@ async def test_an_equal_topic_is_confirmed_at_any_node(clock: MockClock) -> None
         assert created == [True, False, False]
 
 
-async def test_clients_that_deal_with_a_topic_hear_that_others_lead_it(clock: MockClock) -> None:
-    """From the node that they are connected to, once it knows; of other topics they hear nothing."""
+async def test_clients_are_notified_of_leader_changes_only_for_topics_they_use(
+    clock: MockClock,
+) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic("t", partitions=1)
         await nodes.topic("quiet", partitions=1)
@@ -123,7 +122,7 @@ async def test_clients_that_deal_with_a_topic_hear_that_others_lead_it(clock: Mo
         await nodes[lost].kill()
         after = await nodes.wait_for_leaders("t")
         for client in (listener, stranger):
-            await client.call(m.ListTopics)  # what was sent before has arrived, too
+            await client.call(m.ListTopics)  # Earlier notifications have arrived by now.
         assert "t" in listener.leader_changes
         assert set(listener.leader_changes) == {"t"}
         assert "t" not in stranger.leader_changes
@@ -132,7 +131,6 @@ async def test_clients_that_deal_with_a_topic_hear_that_others_lead_it(clock: Mo
 
 
 async def test_a_deleted_topic_is_gone_from_every_disk(clock: MockClock) -> None:
-    """Also from those that only had copies of it."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=2)
         client = await nodes[info.leaders[0]].connect()
@@ -145,8 +143,7 @@ async def test_a_deleted_topic_is_gone_from_every_disk(clock: MockClock) -> None
             await client.call(m.DescribeTopic, "t")
 
 
-async def test_a_node_that_was_away_removes_what_was_deleted_meanwhile(clock: MockClock) -> None:
-    """At its next start."""
+async def test_a_restarted_node_removes_topics_deleted_while_it_was_down(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         away = other_than(nodes, *info.leaders)
@@ -159,8 +156,7 @@ async def test_a_node_that_was_away_removes_what_was_deleted_meanwhile(clock: Mo
 
 
 @pytest.mark.slow
-async def test_fewer_copies_free_the_disks_of_those_that_go(clock: MockClock) -> None:
-    """And only theirs; what is committed stays readable."""
+async def test_lowering_replication_deletes_only_the_dropped_replicas(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         client = await nodes[info.leaders[0]].connect()
@@ -177,8 +173,7 @@ async def test_fewer_copies_free_the_disks_of_those_that_go(clock: MockClock) ->
         assert (await reader.get("b")).state in {"pending", "fired"}
 
 
-async def test_a_publish_may_ask_for_all_copies(clock: MockClock) -> None:
-    """It is not answered while one that is in sync has not got it; with a quorum it is."""
+async def test_acks_all_waits_for_every_in_sync_replica(clock: MockClock) -> None:
     async with cluster(clock, replica_lag_max_ms=60_000, lease_ms=30_000) as nodes:
         info = await nodes.topic(partitions=1)
         [leader] = info.leaders
@@ -198,10 +193,10 @@ def _publish(request: int, message_id: str, *, acks: int) -> m.Publish:
     return m.Publish(request, "t", 0, batch, acks)
 
 
-async def test_a_node_counts_once_its_copies_are_open(
+async def test_a_node_stays_fenced_until_its_replicas_are_open(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who is asked how far it is, and elected, must be able to answer, however long opening takes."""
+    """An election candidate must be able to report its log position."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=2)
         node = nodes[info.leaders[0]]

@@ -1,4 +1,4 @@
-"""A partition of a node alone gets its log with its first use, whatever that is: until then it costs nothing."""
+"""A standalone node opens each partition on first use."""
 
 from __future__ import annotations
 
@@ -21,12 +21,10 @@ Use = Callable[[Client], Awaitable[Any]]
 
 
 def folders(node: Broker) -> list[str]:
-    """What lies where the partitions are."""
     return node.disk.listdir(f"{DATA_DIR}/partitions")
 
 
-async def test_nothing_is_on_disk_of_what_nobody_used(clock: MockClock) -> None:
-    """Neither when it is made nor after a start; each partition begins by itself."""
+async def test_unused_partitions_have_no_files(clock: MockClock) -> None:
     async with broker(clock) as node:
         client = await node.connect()
         await client.create_topic("t", 3)
@@ -42,8 +40,7 @@ async def test_nothing_is_on_disk_of_what_nobody_used(clock: MockClock) -> None:
         assert (await client.publish(event("b"), partition=2)).first_offset == 0
 
 
-async def test_what_was_used_once_fires_after_a_crash_though_nobody_asks(clock: MockClock) -> None:
-    """At its time, and not with the next use."""
+async def test_a_used_partition_fires_after_a_crash_without_a_request(clock: MockClock) -> None:
     async with broker(clock) as node:
         client = await node.connect()
         await client.create_topic("t")
@@ -69,15 +66,15 @@ async def _consume(db: Client) -> None:
     ],
 )
 async def test_any_request_may_be_the_first(clock: MockClock, use: Use, answer: Any) -> None:
-    """It is answered, not put off."""
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t", 2)
         assert await use(db) == answer
         assert folders(node) == ["1-0", "1-1"]
 
 
-async def test_publishes_that_come_at_once_keep_their_order(clock: MockClock) -> None:
-    """The first of them opens the partition; the others do not overtake it."""
+async def test_pipelined_publishes_keep_their_order_while_the_partition_opens(
+    clock: MockClock,
+) -> None:
     async with broker(clock) as node:
         client = await node.connect()
         await client.create_topic("t")
@@ -86,8 +83,7 @@ async def test_publishes_that_come_at_once_keep_their_order(clock: MockClock) ->
         assert offsets == [0, 1, 2, 3, 4]
 
 
-async def test_a_client_that_goes_away_leaves_the_partition_whole(clock: MockClock) -> None:
-    """What it began is finished, for whoever comes next."""
+async def test_opening_completes_after_the_client_disconnects(clock: MockClock) -> None:
     async with broker(clock) as node:
         hasty, patient = await node.connect(), await node.connect()
         await hasty.create_topic("t")
@@ -99,7 +95,6 @@ async def test_a_client_that_goes_away_leaves_the_partition_whole(clock: MockClo
 
 
 async def test_a_topic_that_is_deleted_during_its_first_use_is_gone(clock: MockClock) -> None:
-    """Whoever was using it is answered, and nothing is left of it."""
     async with broker(clock) as node:
         client, operator = await node.connect(), await node.connect()
         await client.create_topic("t")
@@ -116,7 +111,6 @@ async def test_a_topic_that_is_deleted_during_its_first_use_is_gone(clock: MockC
 
 @pytest.mark.parametrize("free", [0, 10_000, 70_000])
 async def test_a_first_use_is_refused_while_the_disk_is_full(clock: MockClock, free: int) -> None:
-    """At once, however little there is left; with room it is as any other."""
     async with broker(clock, segment_bytes=1_000_000, disk_reserve_bytes=300_000) as node:
         client = await node.connect()
         await client.create_topic("t")

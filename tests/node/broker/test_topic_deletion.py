@@ -1,4 +1,4 @@
-"""Deleting a topic: what it leaves, who may, and what a crash in the middle leaves."""
+"""Topic deletion on a standalone node, including races and crashes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from tests.support.raw_client import event
 
 
 def folders(node: Broker) -> list[str]:
-    """The partitions that have files."""
     return node.disk.listdir(f"{DATA_DIR}/partitions")
 
 
@@ -28,7 +27,6 @@ def view_rows(node: Broker, topic_id: int, partition: int = 0) -> int:
 
 
 async def test_a_deleted_topic_is_not_found_and_leaves_nothing(clock: MockClock) -> None:
-    """No files, no rows, no groups; what was pending never fires; other topics stay."""
     async with topic_broker(clock, partitions=2) as (node, client), node.library() as db:
         await client.create_topic("other")
         await client.publish(event("a"), event("later", START_MS + 60_000))
@@ -58,8 +56,7 @@ async def test_a_deleted_topic_is_not_found_and_leaves_nothing(clock: MockClock)
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["at once", "after a restart"])
-async def test_a_topic_of_the_same_name_begins_anew(clock: MockClock, restart: bool) -> None:
-    """With offset 0, no groups, and ids that may be used again; of any size."""
+async def test_a_recreated_topic_starts_empty(clock: MockClock, restart: bool) -> None:
     async with topic_broker(clock) as (node, client), node.library() as db:
         await db.publish("t", b"old", message_id="a")
         number = await client.subscribe()
@@ -77,7 +74,6 @@ async def test_a_topic_of_the_same_name_begins_anew(clock: MockClock, restart: b
 
 
 async def test_a_topic_that_is_consumed_is_not_deleted(clock: MockClock) -> None:
-    """The error names the group; nothing changes."""
     async with topic_broker(clock) as (node, client), node.library() as db:
         number = await client.subscribe("billing")
         with pytest.raises(Conflict, match="group billing: stop the consumers"):
@@ -89,8 +85,10 @@ async def test_a_topic_that_is_consumed_is_not_deleted(clock: MockClock) -> None
 
 
 @pytest.mark.parametrize("seed", range(0, 15, 2))
-async def test_nobody_joins_a_topic_that_is_being_deleted(clock: MockClock, seed: int) -> None:
-    """Whoever comes first: a member of a topic that is gone would wait for ever, and not know."""
+async def test_exactly_one_of_a_racing_join_and_deletion_succeeds(
+    clock: MockClock, seed: int
+) -> None:
+    """A member of a deleted topic would wait forever."""
     async with broker(clock, seed=seed) as node:
         client, operator = await node.connect(), await node.connect()
         await client.create_topic("t")
@@ -107,8 +105,7 @@ async def test_nobody_joins_a_topic_that_is_being_deleted(clock: MockClock, seed
         assert done == 1
 
 
-async def test_what_is_being_published_is_answered_one_way_or_the_other(clock: MockClock) -> None:
-    """Nobody waits for a partition that is gone (I16)."""
+async def test_publishes_in_flight_during_a_deletion_get_a_response(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         operator = await node.connect()
         with node.threads.held("_write"):
@@ -124,8 +121,9 @@ async def test_what_is_being_published_is_answered_one_way_or_the_other(clock: M
         await operator.reply(1)
 
 
-async def test_dead_letters_that_wait_are_given_up_with_their_topic(clock: MockClock) -> None:
-    """Those of other topics go on."""
+async def test_deleting_a_topic_with_queued_dead_letters_does_not_block_others(
+    clock: MockClock,
+) -> None:
     once = {"max_attempts": 1}
     async with topic_broker(clock, topic=once) as (node, client), node.library() as db:
         await client.create_topic("u", **once)
@@ -133,7 +131,7 @@ async def test_dead_letters_that_wait_are_given_up_with_their_topic(clock: MockC
             await client.publish(event("a"), topic=topic)
             number = await client.subscribe(topic=topic)
             delivery = await client.next_event()
-            with node.threads.held("open"):  # the dead-letter topic is not made meanwhile
+            with node.threads.held("open"):  # Block the dead-letter topic from opening.
                 await client.nack(delivery)
                 await client.unsubscribe(number)
                 if topic == "t":
@@ -145,7 +143,7 @@ async def test_dead_letters_that_wait_are_given_up_with_their_topic(clock: MockC
 
 
 async def _delete_until_cut(node: Broker, cut: int) -> bool:
-    """Asks for a deletion while the power is cut at a later disk call; whether it was not."""
+    """Delete the topic, cutting power at disk call `cut`; return whether it finished first."""
     operator = await node.connect()
     node.disk.cut_power_at(cut)
     await operator.post(m.DeleteTopic(1, "t"))
@@ -155,10 +153,10 @@ async def _delete_until_cut(node: Broker, cut: int) -> bool:
     return whole
 
 
-async def test_a_deletion_that_was_cut_short_is_finished_at_the_next_start(
+async def test_an_interrupted_deletion_is_finished_at_the_next_start(
     clock: MockClock,
 ) -> None:
-    """Power is cut at each disk call in turn: the topic is there with all it had, or all of it is gone."""
+    """Power is cut at each disk call in turn; the topic is either intact or entirely gone."""
     async with topic_broker(clock, partitions=2) as (node, client), node.library() as db:
         cuts = count(1)
         outcomes = set()
@@ -178,8 +176,7 @@ async def test_a_deletion_that_was_cut_short_is_finished_at_the_next_start(
         assert outcomes == {True, False}
 
 
-async def test_folders_that_the_metadata_cannot_know_are_left_alone(clock: MockClock) -> None:
-    """Someone lost the metadata: that must not cost the data as well."""
+async def test_partition_directories_survive_the_loss_of_the_metadata(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.create_topic("u")
         await client.publish(event("a"), topic="u")
@@ -192,7 +189,7 @@ async def test_folders_that_the_metadata_cannot_know_are_left_alone(clock: MockC
 
 
 async def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(clock: MockClock) -> None:
-    """Also while acks wait for the space that only this will give."""
+    """This works even while acks are blocked waiting for space."""
     async with (
         topic_broker(clock, segment_bytes=1_000_000, disk_reserve_bytes=8_000_000) as (
             node,
@@ -214,8 +211,8 @@ async def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(clock: MockClo
         assert folders(node) == []
 
 
-async def test_a_log_is_closed_beside_the_event_loop(clock: MockClock) -> None:
-    """Some fsyncs for each: with hundreds of partitions the node would stand still for seconds."""
+async def test_logs_are_closed_off_the_event_loop(clock: MockClock) -> None:
+    """Closing needs fsyncs, so hundreds of partitions would stall the node for seconds."""
     async with topic_broker(clock) as (node, client), node.library() as db:
         await client.publish(event("a"))
         async with trio.open_nursery() as nursery:

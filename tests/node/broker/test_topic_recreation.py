@@ -1,4 +1,4 @@
-"""A topic that is deleted and made anew with another number of partitions, and clients that knew the old one."""
+"""Clients with stale metadata for a topic that was recreated with another partition count."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ async def buffered(db: Client, ids: Sequence[str]) -> list[PublishResult]:
 
 
 @asynccontextmanager
-async def made_anew(
+async def recreated(
     clock: MockClock, before: int, after: int
 ) -> AsyncIterator[tuple[Client, Client]]:
-    """A client that knows the topic as it was, and the one that has made it anew."""
+    """Yield a client that knows the old topic, and the client that recreated it."""
     async with broker(clock) as node, node.library("old") as old, node.library("new") as new:
         await old.create_topic("t", before)
         await old.publish("t", b"", message_id="gone")
@@ -55,8 +55,7 @@ async def made_anew(
 async def test_an_id_is_stored_once_whichever_client_publishes_it(
     clock: MockClock, publish: Publish, before: int, after: int
 ) -> None:
-    """The client that knew the old topic finds the new one's partitions, and so its duplicates."""
-    async with made_anew(clock, before, after) as (old, new):
+    async with recreated(clock, before, after) as (old, new):
         first = await publish(new, IDS[:10])
         second = await publish(old, IDS)
         assert [result.duplicate for result in first + second] == [False] * 10 + [True] * 10 + [
@@ -67,15 +66,14 @@ async def test_an_id_is_stored_once_whichever_client_publishes_it(
 
 
 @pytest.mark.parametrize(("before", "after"), [(2, 5), (5, 2)])
-async def test_an_event_is_found_by_its_id_or_key(
+async def test_a_stale_client_finds_events_by_id_or_key(
     clock: MockClock, before: int, after: int
 ) -> None:
-    """Got, rescheduled, listed, replayed and cancelled by the client that knew the old topic."""
-    for ask in (_get, _reschedule, _pending, _replay, _cancel):
-        async with made_anew(clock, before, after) as (old, new):
+    for operation in (_get, _reschedule, _pending, _replay, _cancel):
+        async with recreated(clock, before, after) as (old, new):
             for key in IDS:
                 await new.publish("t", b"", message_id=key, key=key.encode(), after=HOUR_S)
-            assert [await ask(old, key) for key in IDS] == [True] * len(IDS), ask
+            assert [await operation(old, key) for key in IDS] == [True] * len(IDS), operation
 
 
 async def _get(db: Client, name: str) -> bool:
@@ -100,10 +98,9 @@ async def _replay(db: Client, name: str) -> bool:
     return [each.message_id async for each in db.replay("t", key=name.encode())] == [name]
 
 
-async def test_what_was_routed_by_another_number_is_refused_before_it_is_stored(
+async def test_requests_routed_with_a_stale_partition_count_are_rejected(
     clock: MockClock,
 ) -> None:
-    """The answer says how many partitions there are; who does not say how many they chose of is not asked."""
     async with topic_broker(clock, partitions=2) as (_, client):
         for partition in (0, 4):
             with pytest.raises(NotFound, match="has 2 partitions, not 5") as refused:
@@ -118,8 +115,7 @@ async def test_what_was_routed_by_another_number_is_refused_before_it_is_stored(
         await client.publish(event("b"))
 
 
-async def test_dead_letters_are_redriven_into_the_topic_as_it_is(clock: MockClock) -> None:
-    """Twice, by clients that know different topics of that name: each event comes back once."""
+async def test_dead_letters_are_redriven_once_into_the_recreated_topic(clock: MockClock) -> None:
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, *map(event, IDS))
         await db.publish("t", b"", message_id="known")
@@ -132,10 +128,9 @@ async def test_dead_letters_are_redriven_into_the_topic_as_it_is(clock: MockCloc
             assert len([each async for each in new.replay("t")]) == len(IDS)
 
 
-async def test_an_ack_settles_what_was_delivered_and_nothing_of_the_new_topic(
+async def test_an_ack_for_the_old_topic_settles_nothing_in_the_new_one(
     clock: MockClock,
 ) -> None:
-    """A consumer loses its connection at work, and the topic is made anew before it is back."""
     async with topic_broker(clock) as (node, operator), node.library() as db:
         await operator.publish(event("old"))
         async with db.consume("t", group="g") as deliveries:
@@ -154,8 +149,8 @@ async def test_an_ack_settles_what_was_delivered_and_nothing_of_the_new_topic(
 
 
 @pytest.mark.parametrize("by", ["published", "scheduled"])
-async def test_a_replay_does_not_go_on_in_the_new_topic(clock: MockClock, by: str) -> None:
-    """By its token, or following: it would leave out what the new one has up to there."""
+async def test_a_replay_does_not_continue_in_the_recreated_topic(clock: MockClock, by: str) -> None:
+    """It would skip the new topic's first events."""
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t")
         await db.publish_many("t", [Event(payload=b"old")] * 2)

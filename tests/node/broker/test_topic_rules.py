@@ -1,4 +1,4 @@
-"""What may be asked of a new topic, alone and in a cluster."""
+"""Validation and defaults of a new topic's replication settings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from chronosdb.wire.errors import InvalidArgument
 
 
 def cluster(*states: NodeState, topic: TopicInfo | None = None) -> ClusterView:
-    """A cluster whose nodes are in these states."""
     nodes = {f"n{i}": NodeInfo(f"n{i}", f"n{i}:1", 1, state=s) for i, s in enumerate(states)}
     topics = {} if topic is None else {topic.name: topic}
     return ClusterView(1, topics, {}, nodes, 2, {})
@@ -22,13 +21,13 @@ def topic(**settings: int) -> TopicInfo:
     return TopicInfo("t", 1, settings, 0, ("n0",), (1,), (("n0",),), (("n0",),), (1,))
 
 
-def copies(view: ClusterView, default: int = 0, **settings: int) -> int:
-    """How many copies a topic is asked for with."""
-    asked = with_replication(CreateTopic("t", 1, settings), view, default)
-    assert {k: v for k, v in asked.settings.items() if k != "replication"} == {
+def replicas(view: ClusterView, default: int = 0, **settings: int) -> int:
+    """Return the replication factor that a new topic would get."""
+    command = with_replication(CreateTopic("t", 1, settings), view, default)
+    assert {k: v for k, v in command.settings.items() if k != "replication"} == {
         k: v for k, v in settings.items() if k != "replication"
     }
-    return asked.settings["replication"]
+    return command.settings["replication"]
 
 
 ALIVE, FENCED, LEFT = NodeState.ALIVE, NodeState.FENCED, NodeState.LEFT
@@ -45,38 +44,34 @@ ALIVE, FENCED, LEFT = NodeState.ALIVE, NodeState.FENCED, NodeState.LEFT
         ([ALIVE, ALIVE, LEFT], 2),
     ],
 )
-def test_three_copies_are_made_where_there_are_three_nodes(
+def test_the_default_is_one_replica_per_node_up_to_three(
     states: list[NodeState], expected: int
 ) -> None:
-    """One that is away counts: it comes back. One that was removed does not."""
-    assert copies(cluster(*states)) == expected
+    """Fenced nodes count, because they come back; removed nodes do not."""
+    assert replicas(cluster(*states)) == expected
 
 
-def test_the_nodes_own_default_goes_before() -> None:
-    """And what the client says before both."""
+def test_the_request_overrides_the_node_default() -> None:
     view = cluster(*[ALIVE] * 3)
-    assert copies(view, default=2) == 2
-    assert copies(view, default=2, replication=1) == 1
+    assert replicas(view, default=2) == 2
+    assert replicas(view, default=2, replication=1) == 1
 
 
-def test_who_does_not_say_wants_what_there_is() -> None:
-    """A topic is confirmed, not contradicted, also when the default has changed since."""
+def test_an_existing_topic_keeps_its_replication_if_none_is_requested() -> None:
     view = cluster(*[ALIVE] * 3, topic=topic(replication=1))
-    assert copies(view) == 1
+    assert replicas(view) == 1
     older = replace(view, topics={"t": topic()})
-    assert copies(older, default=2) == 2
+    assert replicas(older, default=2) == 2
 
 
-def test_more_copies_than_live_nodes_are_refused() -> None:
-    """By the number of nodes, and what to do."""
+def test_more_replicas_than_live_nodes_are_rejected() -> None:
     with pytest.raises(InvalidArgument, match="replication is 3, but 2 nodes are alive"):
-        copies(cluster(ALIVE, ALIVE, FENCED), replication=3)
+        replicas(cluster(ALIVE, ALIVE, FENCED), replication=3)
 
 
-def test_an_existing_topic_is_confirmed_while_a_node_is_away() -> None:
-    """It has its copies already."""
+def test_an_existing_topic_is_accepted_while_a_node_is_down() -> None:
     view = cluster(ALIVE, ALIVE, FENCED, topic=topic(replication=3))
-    assert copies(view, replication=3) == 3
+    assert replicas(view, replication=3) == 3
 
 
 @pytest.mark.parametrize(
@@ -92,21 +87,19 @@ def test_an_existing_topic_is_confirmed_while_a_node_is_away() -> None:
 def test_a_topic_needs_as_many_nodes_as_must_stay_in_sync(
     settings: dict[str, int], fewest: int
 ) -> None:
-    """With fewer, what is acknowledged could be lost with one disk."""
+    """With fewer nodes, one failed disk could lose acknowledged events."""
     assert (
         with_replication(CreateTopic("t", 1, settings), cluster(*[ALIVE] * 5), 0).fewest == fewest
     )
 
 
-def test_more_in_sync_than_copies_is_refused() -> None:
-    """Nothing could ever be published."""
-    with pytest.raises(InvalidArgument, match="min_insync is 2, more than there are copies"):
-        copies(cluster(*[ALIVE] * 3), replication=1, min_insync=2)
+def test_min_insync_above_replication_is_rejected() -> None:
+    with pytest.raises(InvalidArgument, match="min_insync is 2, more than the number of replicas"):
+        replicas(cluster(*[ALIVE] * 3), replication=1, min_insync=2)
 
 
 @pytest.mark.parametrize("setting", ["replication", "min_insync"])
-def test_a_node_alone_promises_no_copies(setting: str) -> None:
-    """It refuses instead of noting."""
+def test_a_standalone_node_rejects_replication(setting: str) -> None:
     check_standalone({setting: 1})
-    with pytest.raises(InvalidArgument, match=f"{setting}: this is a single node"):
+    with pytest.raises(InvalidArgument, match=f"{setting}: a single node"):
         check_standalone({setting: 2})

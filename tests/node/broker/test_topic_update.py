@@ -1,4 +1,4 @@
-"""Updated settings take effect on live partitions and groups, on every node, and survive restarts."""
+"""Updated settings reach live partitions and groups on every node, and survive restarts."""
 
 from contextlib import asynccontextmanager
 

@@ -1,4 +1,4 @@
-"""What a topic may be told, and what it is refused."""
+"""Topic creation on a standalone node."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from chronosdb.wire.errors import InvalidArgument
 from tests.support.in_process import topic_broker
 
 
-async def test_a_setting_without_effect_is_refused(clock: MockClock) -> None:
-    """A topic is not told that it is replicated when it is not."""
+async def test_a_standalone_node_accepts_only_one_replica(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         with pytest.raises(InvalidArgument, match="replication"):
             await client.create_topic("other", 1, replication=3)

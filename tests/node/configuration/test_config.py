@@ -1,4 +1,4 @@
-"""Every setting can be given three ways; nothing that makes no sense is accepted."""
+"""Loading settings from flags, variables and files, and rejecting invalid ones."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ OTHER = {
     "finalize_upgrade_after": "0s",
 }
 
-#: What some of them cannot be without.
+#: Flags that some settings require.
 COMPANIONS = {
     "initial_cluster": ["--node-id", "n1"],
     "join": ["--node-id", "n4", "--cluster-name", "blue"],
@@ -92,7 +92,7 @@ IN_CLUSTER = ["--node-id", "n1", "--initial-cluster", "n1=a:1,n2=a:2,n3=a:3"]
 
 
 def load(*argv: str, environ: dict[str, str] | None = None, **files: str) -> Config:
-    """The configuration from flags, variables and files given by content (`node="…"`: node.toml)."""
+    """Load a configuration; the keyword `node="..."` supplies the content of node.toml."""
 
     def read_file(path: str) -> bytes:
         try:
@@ -108,7 +108,7 @@ def load_toml(text: str) -> Config:
 
 
 def problem(*argv: str, environ: dict[str, str] | None = None, **files: str) -> str:
-    """The one sentence with which this configuration is refused."""
+    """Return the single error that this configuration produces."""
     with pytest.raises(ConfigError) as caught:
         load(*argv, environ=environ, **files)
     assert len(caught.value.problems) == 1
@@ -124,12 +124,10 @@ def in_toml(one: Setting, text: str) -> str:
 
 
 def test_nothing_given_means_the_defaults() -> None:
-    """Without flags, variables and file every setting has its default."""
     assert load() == Config()
 
 
-def test_the_parts_of_a_cluster_have_the_same_defaults() -> None:
-    """So their tests are about what users run."""
+def test_cluster_components_have_the_same_defaults_as_the_config() -> None:
     config, options = Config(), ControllerOptions()
     assert options.heartbeat_interval_ms == config.heartbeat_interval_ms
     assert options.lease_ms == config.lease_ms
@@ -137,14 +135,12 @@ def test_the_parts_of_a_cluster_have_the_same_defaults() -> None:
     assert ReplicationOptions().lag_max_ms == config.replica_lag_max_ms
 
 
-def test_every_setting_has_another_value_here() -> None:
-    """The tables of this test cover every setting."""
+def test_the_table_of_other_values_covers_every_setting() -> None:
     assert list(OTHER) == [one.key for one in SETTINGS]
 
 
 @pytest.mark.parametrize("key", OTHER)
 def test_each_setting_is_a_flag_a_variable_and_a_key(key: str) -> None:
-    """The three ways to write a setting give the same value, which is not the default."""
     one, text = BY_KEY[key], OTHER[key]
     rest = COMPANIONS.get(key, [])
     by_flag = load(*flags(one, text), *rest)
@@ -155,7 +151,6 @@ def test_each_setting_is_a_flag_a_variable_and_a_key(key: str) -> None:
 
 
 def test_a_flag_wins_over_a_variable_and_a_variable_over_the_file() -> None:
-    """The order of precedence is flag, variable, file, default."""
     file = 'ack_timeout = "1s"\nbackoff = "1ms"\nmax_attempts = 9'
     environ = {"CHRONOS_ACK_TIMEOUT": "2s", "CHRONOS_BACKOFF": "2ms", "CHRONOS_CONFIG": "node.toml"}
     config = load("--ack-timeout", "3s", environ=environ, node=file)
@@ -163,13 +158,11 @@ def test_a_flag_wins_over_a_variable_and_a_variable_over_the_file() -> None:
 
 
 def test_config_flag_wins_over_its_variable() -> None:
-    """--config names the file even when CHRONOS_CONFIG names another."""
     environ = {"CHRONOS_CONFIG": "b.toml"}
     assert load("--config", "a.toml", environ=environ, a="max_attempts = 2").max_attempts == 2
 
 
 def test_a_table_is_a_prefix() -> None:
-    """[ack] with timeout means ack_timeout, at any depth."""
     config = load_toml('[ack]\ntimeout = "9s"\n[views.write]\nbuffer = "1MiB"')
     assert (config.ack_timeout_ms, config.views_write_buffer_bytes) == (9000, 1024 * 1024)
 
@@ -186,11 +179,11 @@ def test_a_table_is_a_prefix() -> None:
         (["--ack-timeout", "-5s"], "is not a duration"),
         (["--ack-timeout", "0.5ms"], "is not a whole number of ms"),
         (["--ack-timeout", "9" * 400 + "s"], "is not a duration"),
-        (["--ack-timeout", "1ms"], '"1ms" is too small; the least is 10ms'),
-        (["--ack-timeout", "13h"], '"13h" is too large; the most is 12h'),
+        (["--ack-timeout", "1ms"], '"1ms" is too small; the minimum is 10ms'),
+        (["--ack-timeout", "13h"], '"13h" is too large; the maximum is 12h'),
         (["--segment-bytes", "512mb"], 'unknown unit "mb"'),
         (["--segment-bytes", "30s"], "a size ends in one of B, KB, KiB"),
-        (["--max-attempts", "0"], "the least is 1"),
+        (["--max-attempts", "0"], "the minimum is 1"),
         (["--max-attempts", "five"], '"five" is not a whole number'),
         (["--max-attempts", "5_0"], '"5_0" is not a whole number'),
         (["--fsync", "never"], '"never" is not one of: batch, every_event, periodic'),
@@ -198,22 +191,21 @@ def test_a_table_is_a_prefix() -> None:
         (["--listen", ":9000"], 'for every address write "0.0.0.0:9000"'),
         (["--listen", "::1:9000"], "is not HOST:PORT"),
         (["--listen", "127.0.0.1:65536"], "is not a number from 0 to 65535"),
-        (["--peer-advertise", "n4..lan:9001"], '"n4..lan" is no host: each part between dots'),
+        (["--peer-advertise", "n4..lan:9001"], '"n4..lan" is not a valid host: each part'),
         (["--node-id", "a/b"], '"a/b" is not a name'),
         (["--data-dir", ""], "a path must not be empty"),
-        (["--max-inflight-bytes", "1MiB"], "the least is 16MiB"),
+        (["--max-inflight-bytes", "1MiB"], "the minimum is 16MiB"),
         (["--initial-cluster", "a:1"], '"a:1" is not NAME=HOST:PORT'),
         (["--initial-cluster", "n1=a:1,n1=b:1"], 'node "n1" is given twice'),
         (["--initial-cluster", "n1=a"], '"a" is not HOST:PORT'),
-        (["--initial-cluster", "n1=a:0"], 'nobody can dial "a:0": give the address at which'),
-        (["--join", "n1=0.0.0.0:9001"], 'nobody can dial "0.0.0.0:9001"'),
+        (["--initial-cluster", "n1=a:0"], '"a:0" is not a connectable address: give a specific'),
+        (["--join", "n1=0.0.0.0:9001"], '"0.0.0.0:9001" is not a connectable address'),
         (["--ack-timout", "30s"], "--ack-timeout"),
         (["--ack-timeout"], "requires an argument"),
         (["serve"], "unexpected extra argument"),
     ],
 )
 def test_a_bad_flag_is_refused_by_name(argv: list[str], says: str) -> None:
-    """The sentence says which setting, where it was given, and what is allowed."""
     assert says in problem(*argv)
 
 
@@ -241,17 +233,14 @@ def test_a_bad_flag_is_refused_by_name(argv: list[str], says: str) -> None:
     ],
 )
 def test_a_bad_file_is_refused_by_name(text: str, says: str) -> None:
-    """The sentence names the file and the key."""
     assert says in problem("--config", "node.toml", node=text)
 
 
-def test_a_file_that_is_not_there_is_refused() -> None:
-    """A file that was asked for and cannot be read is an error, not an empty file."""
+def test_a_missing_file_is_refused() -> None:
     assert problem("--config", "no.toml") == "cannot read no.toml: No such file or directory"
 
 
 def test_a_misspelt_variable_is_refused() -> None:
-    """A CHRONOS_ variable that no setting has is an error with the likely name."""
     said = problem(environ={"CHRONOS_DATADIR": "/srv"})
     assert 'unknown setting "CHRONOS_DATADIR"' in said
     assert 'did you mean "CHRONOS_DATA_DIR"?' in said
@@ -267,20 +256,18 @@ def test_a_misspelt_variable_is_refused() -> None:
         "PATH",
     ],
 )
-def test_variables_of_others_are_left_alone(name: str) -> None:
-    """The command's variables and those that Kubernetes injects do not stop a node."""
+def test_cli_and_kubernetes_variables_are_ignored(name: str) -> None:
     assert load(environ={name: "x"}) == Config()
 
 
 def test_a_service_may_be_called_chronos_workers() -> None:
-    """Kubernetes then tells every pod of it under the name of a setting."""
+    """Kubernetes then injects a variable with the same name as a setting."""
     assert load(environ={"CHRONOS_WORKERS_PORT": "tcp://10.0.0.5:80"}) == Config()
     assert load(environ={"CHRONOS_WORKERS_PORT": "9300"}).workers_port == 9300
     assert "is not a whole number" in problem(environ={"CHRONOS_WORKERS_PORT": "x"})
 
 
 def test_every_unreadable_value_is_named_at_once() -> None:
-    """One start shows all that is to mend."""
     with pytest.raises(ConfigError) as caught:
         load("--ack-timeout", "1", "--max-attempts", "x")
     assert [text.split()[0] for text in caught.value.problems] == ["ack_timeout", "max_attempts"]
@@ -288,15 +275,13 @@ def test_every_unreadable_value_is_named_at_once() -> None:
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "192.168.1.5", "example.org"])
 @pytest.mark.parametrize("flag", ["--listen", "--http"])
-def test_other_machines_are_let_in_only_knowingly(flag: str, host: str) -> None:
-    """An address that others can reach needs --insecure-i-know."""
+def test_a_non_loopback_address_requires_the_insecure_flag(flag: str, host: str) -> None:
     assert "can be reached from other machines" in problem(flag, f"{host}:9500")
     load(flag, f"{host}:9500", "--insecure-i-know")
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.8.8", "[::1]", "localhost"])
-def test_loopback_needs_no_assent(host: str) -> None:
-    """Addresses of this machine alone are fine."""
+def test_loopback_needs_no_insecure_flag(host: str) -> None:
     assert load("--listen", f"{host}:0").listen == Address(host.strip("[]"), 0)
 
 
@@ -313,7 +298,7 @@ def test_loopback_needs_no_assent(host: str) -> None:
         (["--initial-cluster", "n1=a:1", "--node-id", "n2"], "initial_cluster has no node 'n2'"),
         (
             [*IN_CLUSTER, "--join", "n2=a:2", "--cluster-name", "c"],
-            "a node has one of them",
+            "not both",
         ),
         (
             ["--node-id", "n1", "--initial-cluster", ",".join(f"n{n}=a:{n}" for n in range(1, 9))],
@@ -325,23 +310,21 @@ def test_loopback_needs_no_assent(host: str) -> None:
         ),
         (
             [*IN_CLUSTER, "--peer-listen", "[::]:9001", "--cluster-secret-file", "s"],
-            "peer_listen [::]:9001 is no address that others can dial; set peer_advertise",
+            "peer_listen [::]:9001 is not a connectable address; set peer_advertise",
         ),
-        ([*IN_CLUSTER, "--peer-advertise", "a:0"], "peer_advertise a:0 is no address"),
+        ([*IN_CLUSTER, "--peer-advertise", "a:0"], "peer_advertise a:0 is not a connectable"),
         (
             [*IN_CLUSTER, "--listen", "0.0.0.0:9000", "--insecure-i-know"],
-            "listen 0.0.0.0:9000 is no address that others can dial; set advertise",
+            "listen 0.0.0.0:9000 is not a connectable address; set advertise",
         ),
     ],
 )
 def test_contradictions_are_refused(argv: list[str], says: str) -> None:
-    """Settings that cannot hold together are named together."""
     assert says in problem(*argv)
 
 
 @pytest.mark.parametrize("name", ["node.toml", "durable.toml", "laptop.toml"])
 def test_shipped_files_load(name: str) -> None:
-    """Each file in configs/ is a configuration."""
     text = (CONFIGS / name).read_text()
     assert tomllib.loads(text)
     assert (load_toml(text) == Config()) is (name == "node.toml")
@@ -354,13 +337,11 @@ def test_node_toml_is_the_printed_defaults() -> None:
 
 @given(st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1))
 def test_printed_configuration_reads_back(path: str) -> None:
-    """Whatever a value holds, printing and loading gives the same configuration."""
     config = Config(data_dir=path, listen=Address("::1", 1), http=None, dedup_window_ms=90_061_001)
     assert load_toml(render_config(config)) == config
 
 
 def test_the_command_runs_with_the_configuration() -> None:
-    """`chronos-node` hands its configuration to the node."""
     started: list[Config] = []
     result = CliRunner(env={"CHRONOS_MAX_ATTEMPTS": "3"}).invoke(node_command(started.append), [])
     assert result.exit_code == 0
@@ -368,7 +349,6 @@ def test_the_command_runs_with_the_configuration() -> None:
 
 
 def test_the_command_prints_the_configuration_with_sources() -> None:
-    """--print-config says where each value came from and starts nothing."""
     started: list[Config] = []
     command = node_command(started.append)
     result = CliRunner().invoke(command, ["--print-config", "--ack-timeout", "9s"])
@@ -377,7 +357,6 @@ def test_the_command_prints_the_configuration_with_sources() -> None:
 
 
 def test_the_command_refuses_with_exit_code_2() -> None:
-    """A configuration that cannot be used ends the process before anything is touched."""
     started: list[Config] = []
     result = CliRunner().invoke(node_command(started.append), ["--backoff", "2m"])
     assert result.exit_code == 2

@@ -1,4 +1,4 @@
-"""The charter of a node, and the secret of a cluster."""
+"""The bootstrap record, the peer list, the cluster secret and peer addresses."""
 
 from __future__ import annotations
 
@@ -34,8 +34,7 @@ def _write(
     )
 
 
-def test_a_charter_is_written_once_and_survives_a_power_cut() -> None:
-    """Its birth is the directory's, so it must not change."""
+def test_the_record_is_written_once_and_survives_a_power_cut() -> None:
     disk = MemoryDisk()
     written = _write(disk, peers={"b": "b:1"})
     disk.crash()
@@ -44,27 +43,22 @@ def test_a_charter_is_written_once_and_survives_a_power_cut() -> None:
         _write(disk, peers={"b": "b:1"})
 
 
-def test_each_directory_has_a_birth_of_its_own() -> None:
-    """Also under the same name in the same cluster."""
+def test_each_directory_gets_its_own_id() -> None:
     assert _write(MemoryDisk(), peers={}).birth != _write(MemoryDisk(), peers={}, seed=2).birth
 
 
 @pytest.mark.parametrize(
     ("peers", "joins", "says"),
-    [({"a": "x:1"}, False, "its own peer"), ({}, True, "needs the address of a node")],
+    [({"a": "x:1"}, False, "its own peer"), ({}, True, "needs the address of an existing node")],
 )
-def test_a_charter_that_cannot_work_is_refused(
-    peers: dict[str, str], joins: bool, says: str
-) -> None:
-    """Before anything is written."""
+def test_an_invalid_record_is_not_written(peers: dict[str, str], joins: bool, says: str) -> None:
     disk = MemoryDisk()
     with pytest.raises(ConfigError, match=says):
         _write(disk, peers=peers, joins=joins)
     assert read_bootstrap_record(disk, "/d/charter") is None
 
 
-def test_a_roster_survives_a_power_cut() -> None:
-    """A node must know after a restart whom to let in."""
+def test_the_peer_list_survives_a_power_cut() -> None:
     disk = MemoryDisk()
     disk.mkdir("/d")
     assert read_peer_list(disk, "/d/roster") == {}
@@ -74,8 +68,7 @@ def test_a_roster_survives_a_power_cut() -> None:
     assert read_peer_list(disk, "/d/roster") == members
 
 
-def test_the_metadata_goes_before_what_was_known() -> None:
-    """What it does not say stays."""
+def test_the_metadata_overrides_the_stored_peer_list() -> None:
     known = {"b": PeerInfo("b:1"), "c": PeerInfo("c:1", "old")}
     nodes = {
         "b": NodeInfo("b", "", 0, "b:2", birth="x"),
@@ -92,8 +85,7 @@ def test_the_metadata_goes_before_what_was_known() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"{}", b"\xff", b'{"format": 9}', b'{"format": 9, "members": {}}']
 )
-def test_a_damaged_charter_is_no_cluster_of_one(data: bytes) -> None:
-    """It is refused, by its path; so is a damaged roster."""
+def test_a_corrupt_record_or_peer_list_is_rejected(data: bytes) -> None:
     disk = MemoryDisk()
     disk.mkdir("/d")
     disk.write_file_atomic("/d/file", data)
@@ -112,8 +104,7 @@ def test_a_damaged_charter_is_no_cluster_of_one(data: bytes) -> None:
         ("127.0.0.1", b"short", "must have 16 bytes or more"),
     ],
 )
-def test_peers_are_not_listened_for_unprotected(host: str, secret: bytes, says: str) -> None:
-    """The message says what to do."""
+def test_a_missing_or_short_secret_is_rejected(host: str, secret: bytes, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         check_secret(host, secret)
 
@@ -122,8 +113,7 @@ def test_peers_are_not_listened_for_unprotected(host: str, secret: bytes, says: 
     ("host", "secret"),
     [("127.0.0.1", b""), ("::1", b""), ("localhost", b""), ("0.0.0.0", b"x" * 16)],
 )
-def test_loopback_needs_no_secret(host: str, secret: bytes) -> None:
-    """Nor is a good one refused anywhere."""
+def test_loopback_or_a_long_secret_is_accepted(host: str, secret: bytes) -> None:
     check_secret(host, secret)
 
 
@@ -131,12 +121,11 @@ def test_loopback_needs_no_secret(host: str, secret: bytes) -> None:
     ("address", "expected"), [("h:1", ("h", 1)), ("[::1]:9001", ("::1", 9001))]
 )
 def test_an_address_is_a_host_and_a_port(address: str, expected: tuple[str, int]) -> None:
-    """Brackets belong to the notation."""
     assert split_address(address) == expected
 
 
 @pytest.mark.parametrize("address", ["", "h", ":1", "h:", "h:x", "h:¹"])
-def test_what_is_no_address_cannot_be_reached(address: str) -> None:
-    """It is whatever was put into the metadata: an error like any other of the network."""
-    with pytest.raises(OSError, match="is no host:port"):
+def test_a_malformed_address_raises_os_error(address: str) -> None:
+    """Addresses come from the metadata, so callers treat this like any network error."""
+    with pytest.raises(OSError, match="is not a host:port"):
         split_address(address)

@@ -1,4 +1,4 @@
-"""What workers are told, and which settings they cannot have."""
+"""The settings derived for each worker, and those that workers reject."""
 
 from __future__ import annotations
 
@@ -15,13 +15,11 @@ THREE = Config(workers=3, data_dir="/srv/db")
 
 
 def load(*flags: str) -> Config:
-    """The configuration of these flags."""
     return load_config(flags, {}, lambda path: Path(path).read_bytes())
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-def test_a_worker_reads_its_flags_as_they_were_meant(number: int) -> None:
-    """All settings arrive, those of the user and those of its place among workers."""
+def test_worker_settings_round_trip_through_flags(number: int) -> None:
     config = load(
         *("--workers", "3", "--data-dir", "/srv/my db", "--log-format", "json"),
         *("--ack-timeout", "7s", "--listen", "[::1]:9000", "--http", "off"),
@@ -32,7 +30,6 @@ def test_a_worker_reads_its_flags_as_they_were_meant(number: int) -> None:
 
 
 def test_workers_share_nothing_but_the_secret() -> None:
-    """Directories and ports are each worker's own."""
     workers = [config_of(THREE, n, cluster_id="blue") for n in (1, 2, 3)]
     assert [w.data_dir for w in workers] == [f"/srv/db/worker-{n}" for n in (1, 2, 3)]
     assert [w.listen.port for w in workers] == [9000, 9102, 9103]
@@ -40,46 +37,41 @@ def test_workers_share_nothing_but_the_secret() -> None:
     assert {w.cluster_secret_file for w in workers} == {"/srv/db/secret"}
 
 
-def test_only_worker_1_votes_and_every_event_has_one_copy() -> None:
-    """So the end of any other worker keeps nobody from anything."""
+def test_only_worker_1_votes_and_partitions_have_one_replica() -> None:
     first, second = (config_of(THREE, n, cluster_id="blue") for n in (1, 2))
     assert (first.voters, first.replication, second.replication) == (1, 1, 1)
     assert first.initial_cluster
     assert second.join == first.initial_cluster
 
 
-def test_a_worker_that_starts_again_listens_where_it_did() -> None:
-    """Also if the system had chosen the port."""
+def test_a_restarted_worker_keeps_its_port() -> None:
     here = Address("127.0.0.1", 41_234)
     assert config_of(THREE, 2, cluster_id="blue", listen=here).listen == here
 
 
-def test_a_worker_that_starts_again_listens_at_all_addresses_of_its_host() -> None:
-    """It had told one of them: clients that dial another must find it again, too."""
+def test_a_restarted_worker_keeps_the_configured_host() -> None:
+    """The host may resolve to several addresses, of which the worker reported only one."""
     config = replace(THREE, listen=Address("localhost", 9000))
     before = Address("::1", 9000)
     assert config_of(config, 1, cluster_id="blue", listen=before).listen == config.listen
 
 
-def test_clients_from_elsewhere_are_told_a_port_for_each_worker() -> None:
-    """The host is the one that is advertised."""
+def test_each_worker_advertises_its_own_port() -> None:
     config = replace(
         THREE,
         listen=Address("0.0.0.0", 9000),
         advertise=Address("db.example", 9000),
         insecure_i_know=True,
     )
-    told = [str(config_of(config, n, cluster_id="blue").advertise) for n in (1, 2, 3)]
-    assert told == ["db.example:9000", "db.example:9102", "db.example:9103"]
+    advertised = [str(config_of(config, n, cluster_id="blue").advertise) for n in (1, 2, 3)]
+    assert advertised == ["db.example:9000", "db.example:9102", "db.example:9103"]
 
 
-def test_any_free_port_stays_any_free_port() -> None:
-    """0 is not counted on from."""
+def test_port_zero_stays_zero_for_every_worker() -> None:
     assert client_port(THREE.listen.port, 0, 3) == 0
 
 
-def test_names_are_read_back() -> None:
-    """And nothing else is taken for one."""
+def test_worker_names_round_trip() -> None:
     assert worker_number(worker_name(12)) == 12
     assert [worker_number(name) for name in ("secret", "worker-", "worker-x", "worker-²")] == [
         None
@@ -90,7 +82,7 @@ def test_names_are_read_back() -> None:
     ("flags", "words"),
     [
         (["--initial-cluster", "a=10.0.0.1:9001", "--node-id", "a"], "node_id, initial_cluster"),
-        (["--replication", "3"], "with one copy of everything: replication"),
+        (["--replication", "3"], "replication cannot be set"),
         (["--rack", "r1"], "rack cannot be set"),
         (["--peer-listen", "127.0.0.1:0"], "on consecutive ports"),
         (["--peer-listen", "127.0.0.1:9000"], "would both listen on port 9000"),
@@ -102,8 +94,7 @@ def test_names_are_read_back() -> None:
         (["--advertise", "db:9000", "--workers-port", "0"], "set workers_port"),
     ],
 )
-def test_what_cannot_be_had_with_workers_is_refused(flags: list[str], words: str) -> None:
-    """The message names the setting to change."""
+def test_settings_incompatible_with_workers_are_rejected(flags: list[str], words: str) -> None:
     with pytest.raises(ConfigError) as refused:
         load("--workers", "2", *flags)
     assert any(words in problem for problem in refused.value.problems)

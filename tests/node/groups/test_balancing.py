@@ -1,4 +1,4 @@
-"""Who reads which partition, when not everybody can reach every leader."""
+"""Partition assignment when some members cannot reach some leaders."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ assignments = st.dictionaries(st.integers(0, 24), st.sampled_from(MEMBERS))
 
 @settings(max_examples=60, deadline=None)
 @given(leaders, groups, assignments, missing)
-def test_every_partition_has_one_owner_who_can_reach_its_leader_if_anybody_can(
+def test_each_partition_has_one_owner_that_reaches_its_leader_if_possible(
     leaders: list[str], members: set[str], current: dict[int, str], missing: dict[str, set[str]]
 ) -> None:
-    """Without members there is none."""
     shares = balance_partitions(leaders, members, current, missing)
     assert sorted(shares) == (list(range(len(leaders))) if members else [])
     for partition, owner in shares.items():
@@ -32,27 +31,25 @@ def test_every_partition_has_one_owner_who_can_reach_its_leader_if_anybody_can(
 
 @settings(max_examples=60, deadline=None)
 @given(leaders, groups, assignments, missing)
-def test_an_assignment_that_was_found_right_is_found_right_again(
+def test_balancing_is_idempotent(
     leaders: list[str], members: set[str], current: dict[int, str], missing: dict[str, set[str]]
 ) -> None:
-    """Or the metadata would be told of one for ever."""
+    """Otherwise the assigner would commit new assignments forever."""
     shares = balance_partitions(leaders, members, current, missing)
     assert balance_partitions(leaders, members, shares, missing) == shares
 
 
 @settings(max_examples=60, deadline=None)
 @given(leaders, groups.filter(bool), assignments)
-def test_shares_are_even_when_everybody_is_everywhere(
+def test_partitions_are_spread_evenly_when_all_leaders_are_reachable(
     leaders: list[str], members: set[str], current: dict[int, str]
 ) -> None:
-    """They differ by one at most."""
     shares = Counter(balance_partitions(leaders, members, current, {}).values())
     counts = [shares[member] for member in members]
     assert max(counts) - min(counts) <= 1
 
 
-def test_what_one_member_cannot_reach_is_shared_by_the_others() -> None:
-    """And what all can reach, by all."""
+def test_partitions_unreachable_for_one_member_go_to_the_others() -> None:
     shares = balance_partitions(["n1", "n1", "n2", "n2"], {"a", "b", "c"}, {}, {"n2": {"a"}})
     assert {shares[2], shares[3]} == {"b", "c"}
     assert len({shares[0], shares[1]}) == 2

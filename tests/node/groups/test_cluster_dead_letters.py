@@ -1,4 +1,4 @@
-"""Dead letters whose topic is led by another node than their event's."""
+"""Dead letters whose source and target partitions are led by different nodes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PARTITIONS = 6
 
 
 async def letters(nodes: Cluster, ms: float = 3000) -> list[Delivery]:
-    """What arrives for a new group of the dead-letter topic."""
+    """Return what a new group receives from the dead-letter topic."""
     number = trio.current_time()
     reader = ClusterConsumer(
         "reader", f"dead{number}", {n.name: await n.connect() for n in nodes.running}
@@ -32,7 +32,7 @@ async def letters(nodes: Cluster, ms: float = 3000) -> list[Delivery]:
 
 
 async def all_nacked(nodes: Cluster, **given: Any) -> None:
-    """One event of each partition, given back for good by its only member."""
+    """Publish one event per partition and nack each on its only attempt."""
     await nodes.topic(partitions=PARTITIONS, max_attempts=1)
     member = await attached(nodes, "a", mode="shared")
     for partition in range(PARTITIONS):
@@ -42,8 +42,7 @@ async def all_nacked(nodes: Cluster, **given: Any) -> None:
         await client.nack(delivery, reason="no good")
 
 
-async def test_dead_letters_find_their_topic_wherever_it_is_led(clock: MockClock) -> None:
-    """From every partition, with their reason; and the group has nothing left of them."""
+async def test_dead_letters_reach_a_topic_led_by_another_node(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await all_nacked(nodes)
         got = await letters(nodes)
@@ -53,8 +52,8 @@ async def test_dead_letters_find_their_topic_wherever_it_is_led(clock: MockClock
         assert {d.meta["reason"] for d in got} == {"no good"}
 
 
-async def test_headers_as_large_as_they_may_be_keep_no_letter(clock: MockClock) -> None:
-    """With what is said of its end a letter has more than any publisher may send."""
+async def test_an_event_with_maximum_size_headers_can_be_dead_lettered(clock: MockClock) -> None:
+    """The dead-letter headers push it beyond the limit for publishers."""
     async with cluster(clock) as nodes:
         meta = {"large": "x" * (MAX_META_BYTES - 20)}
         await all_nacked(nodes, meta=meta)
@@ -63,8 +62,7 @@ async def test_headers_as_large_as_they_may_be_keep_no_letter(clock: MockClock) 
         assert {d.meta["large"] for d in got} == {meta["large"]}
 
 
-async def test_dead_letters_wait_until_their_topic_can_be_reached(clock: MockClock) -> None:
-    """Then each arrives once, however often it was tried."""
+async def test_dead_letters_arrive_once_after_a_brief_network_cut(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic("t.dlq", partitions=1)
         lonely = (await nodes.wait_for_leaders("t.dlq")).leaders[0]
@@ -75,10 +73,10 @@ async def test_dead_letters_wait_until_their_topic_can_be_reached(clock: MockClo
         assert len(got) == len({d.message_id for d in got}) == PARTITIONS
 
 
-async def test_a_partition_that_cannot_be_reached_keeps_no_letters_for_the_others(
+async def test_an_unreachable_target_partition_does_not_block_the_others(
     clock: MockClock,
 ) -> None:
-    """Its node is down, and nobody else has a copy: more letters wait for it than go together."""
+    """More letters wait for the unreachable partition than fit in one batch."""
     async with cluster(clock) as nodes:
         await nodes.topic(replication=3, max_attempts=1)
         await nodes.topic("t.dlq", partitions=2, replication=1)
@@ -96,7 +94,7 @@ async def test_a_partition_that_cannot_be_reached_keeps_no_letters_for_the_other
 
 
 async def test_the_first_dead_letter_arrives_while_a_node_is_down(clock: MockClock) -> None:
-    """Its topic is made with the copies that there can be; it wants as many as the events' own."""
+    """The dead-letter topic still inherits the full replication factor."""
     async with cluster(clock) as nodes:
         await nodes.topic(replication=3, max_attempts=1)
         await nodes["n1"].kill()

@@ -1,4 +1,4 @@
-"""Groups of a cluster as an operator handles them, at whichever node: listed, described, reset, deleted."""
+"""Listing, describing, resetting and deleting groups through any node of a cluster."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ PARTITIONS = 6
 A = TypeVar("A", bound=m.Message)
 
 
-async def ask(nodes: Cluster, node: str, kind: type[m.Message], *fields: Any) -> Any:
-    """What a node answers a client."""
+async def call(nodes: Cluster, node: str, kind: type[m.Message], *fields: Any) -> Any:
+    """Send one request to a node over a new connection."""
     client = await nodes[node].connect()
     try:
         return await client.call(kind, *fields)
@@ -29,21 +29,20 @@ async def ask(nodes: Cluster, node: str, kind: type[m.Message], *fields: Any) ->
         await client.close()
 
 
-async def answer(client: RawClient, request: int, kind: type[A]) -> A:
-    """The answer to a request that was posted."""
+async def reply_to(client: RawClient, request: int, kind: type[A]) -> A:
     reply = await client.reply(request)
     assert isinstance(reply, kind)
     return reply
 
 
 async def described(nodes: Cluster, node: str) -> m.GroupInfo:
-    group = (await ask(nodes, node, m.DescribeGroup, "t", "g")).group
+    group = (await call(nodes, node, m.DescribeGroup, "t", "g")).group
     assert isinstance(group, m.GroupInfo)
     return group
 
 
-async def used(nodes: Cluster) -> None:
-    """Group "g" has acked one event of each partition, and has one more to come; no members."""
+async def prepare_group(nodes: Cluster) -> None:
+    """Leave group "g" without members, with one acked and one unacked event per partition."""
     await nodes.topic(partitions=PARTITIONS)
     member = await attached(nodes, "a")
     await assigned(nodes, "a")
@@ -57,16 +56,15 @@ async def used(nodes: Cluster) -> None:
 
 
 async def names(nodes: Cluster, member: str) -> list[str]:
-    """What a new member of "g" is sent."""
+    """Return the ids that a new member of "g" receives."""
     one = await attached(nodes, member)
     await assigned(nodes, member)
     return [d.message_id for d in await one.drain(500)]
 
 
 async def test_every_node_describes_the_whole_group(clock: MockClock) -> None:
-    """Each partition once, each member once, at however many nodes it is."""
     async with cluster(clock) as nodes:
-        await used(nodes)
+        await prepare_group(nodes)
         for name in ("b", "c"):
             await attached(nodes, name, credit=10)
         await assigned(nodes, "b", "c")
@@ -82,49 +80,47 @@ async def test_every_node_describes_the_whole_group(clock: MockClock) -> None:
             ]
             assert (found.mode, found.unknown) == ("ordered", [])
             assert found.generation == nodes[node].view.groups["t", "g"].generation
-            [row] = (await ask(nodes, node, m.ListGroups, "t")).groups
+            [row] = (await call(nodes, node, m.ListGroups, "t")).groups
             assert (row.name, row.members, row.lag, row.unknown) == ("g", 2, PARTITIONS, 0)
 
 
-async def test_what_nobody_answers_for_is_shown_as_unknown(clock: MockClock) -> None:
-    """The rest is told all the same."""
+async def test_partitions_of_an_unreachable_leader_are_shown_as_unknown(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
-        await used(nodes)
+        await prepare_group(nodes)
         info = nodes.any.view.topics["t"]
         lost = info.leaders[0]
-        asked = next(leader for leader in info.leaders if leader != lost)
-        client = await nodes[asked].connect()
+        coordinator = next(leader for leader in info.leaders if leader != lost)
+        client = await nodes[coordinator].connect()
         nodes.hosts.isolate(lost, [name for name in nodes.nodes if name != lost])
         await client.post(m.DescribeGroup(100, "t", "g"))
         await client.post(m.ListGroups(101, "t"))
-        group = (await answer(client, 100, m.GroupReply)).group
+        group = (await reply_to(client, 100, m.GroupReply)).group
         unknown = [p for p in range(PARTITIONS) if info.leaders[p] == lost]
         assert group.unknown == unknown
         assert [p.partition for p in group.partitions] == [
             p for p in range(PARTITIONS) if p not in unknown
         ]
-        [row] = (await answer(client, 101, m.GroupsReply)).groups
+        [row] = (await reply_to(client, 101, m.GroupsReply)).groups
         assert (row.lag, row.unknown) == (PARTITIONS - len(unknown), len(unknown))
         nodes.hosts.heal()
 
 
 async def test_a_reset_reaches_every_partition_from_any_node(clock: MockClock) -> None:
-    """A dry run says the same and does nothing."""
+    """A dry run reports the same moves and changes nothing."""
     async with cluster(clock) as nodes:
-        await used(nodes)
-        would = (await ask(nodes, "n1", m.ResetGroup, "t", "g", "earliest", True, False)).moves
+        await prepare_group(nodes)
+        would = (await call(nodes, "n1", m.ResetGroup, "t", "g", "earliest", True, False)).moves
         assert {p.position for p in (await described(nodes, "n2")).partitions} == {1}
-        moves = (await ask(nodes, "n2", m.ResetGroup, "t", "g", "earliest", False, False)).moves
+        moves = (await call(nodes, "n2", m.ResetGroup, "t", "g", "earliest", False, False)).moves
         assert moves == would == [m.GroupMove(p, 1, 0, 2) for p in range(PARTITIONS)]
         expected = [name for p in range(PARTITIONS) for name in (f"e{p}", f"f{p}")]
         assert await names(nodes, "b") == expected
 
 
-async def test_members_at_any_node_stand_in_the_way(clock: MockClock) -> None:
-    """Of a reset without force, of deleting the group, and of deleting its topic."""
+async def test_members_on_any_node_block_reset_and_deletion(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS)
-        where, asked = info.leaders[0], next(n for n in nodes.nodes if n != info.leaders[0])
+        where, coordinator = info.leaders[0], next(n for n in nodes.nodes if n != info.leaders[0])
         member = await attached(nodes, "a", mode="shared", at=[where])
         for kind, fields in (
             (m.ResetGroup, ("t", "g", "latest", False, False)),
@@ -132,18 +128,17 @@ async def test_members_at_any_node_stand_in_the_way(clock: MockClock) -> None:
             (m.DeleteTopic, ("t",)),
         ):
             with pytest.raises(Conflict):
-                await ask(nodes, asked, kind, *fields)
-        await ask(nodes, asked, m.ResetGroup, "t", "g", "latest", False, True)
+                await call(nodes, coordinator, kind, *fields)
+        await call(nodes, coordinator, m.ResetGroup, "t", "g", "latest", False, True)
         await member.detach(where)
-        await ask(nodes, asked, m.DeleteGroup, "t", "g")
-        await ask(nodes, asked, m.DeleteTopic, "t")
+        await call(nodes, coordinator, m.DeleteGroup, "t", "g")
+        await call(nodes, coordinator, m.DeleteTopic, "t")
 
 
-async def test_a_deleted_group_begins_anew_everywhere(clock: MockClock) -> None:
-    """And is not found before that."""
+async def test_a_deleted_group_starts_over_on_every_node(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
-        await used(nodes)
-        await ask(nodes, "n3", m.DeleteGroup, "t", "g")
+        await prepare_group(nodes)
+        await call(nodes, "n3", m.DeleteGroup, "t", "g")
         await trio.sleep(1)
         for node in nodes.nodes:
             with pytest.raises(NotFound):
@@ -154,14 +149,13 @@ async def test_a_deleted_group_begins_anew_everywhere(clock: MockClock) -> None:
 
 
 @pytest.mark.slow
-async def test_a_deletion_that_a_node_missed_is_done_again(clock: MockClock) -> None:
-    """Until all have answered the group is listed; asking again is all there is to do."""
+async def test_a_deletion_that_a_leader_missed_can_be_retried(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
-        await used(nodes)
+        await prepare_group(nodes)
         info = nodes.any.view.topics["t"]
         lost = info.leaders[0]
-        asked = next(leader for leader in info.leaders if leader != lost)
-        client = await nodes[asked].connect()
+        coordinator = next(leader for leader in info.leaders if leader != lost)
+        client = await nodes[coordinator].connect()
         nodes.hosts.isolate(lost, [name for name in nodes.nodes if name != lost])
         with pytest.raises(ChronosError) as failed:
             await client.call(m.DeleteGroup, "t", "g")
@@ -173,37 +167,35 @@ async def test_a_deletion_that_a_node_missed_is_done_again(clock: MockClock) -> 
         assert (await client.call(m.ListGroups, "t")).groups == []
 
 
-async def test_nobody_joins_a_group_that_is_being_changed(clock: MockClock) -> None:
-    """Not at any node; and only until the claim ends, which it does by itself."""
+async def test_a_group_lock_blocks_joins_until_it_expires(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic()
         fanout = nodes["n1"].mode.fanout
-        claim = f.LockGroup("t", "g", "token", 2000, False)
-        assert await fanout.request_all(claim, f.GroupLocked) == dict.fromkeys(
+        lock = f.LockGroup("t", "g", "token", 2000, False)
+        assert await fanout.request_all(lock, f.GroupLocked) == dict.fromkeys(
             ("n1", "n2", "n3"), f.GroupLocked([])
         )
         client = await nodes["n3"].connect()
         with pytest.raises(Overloaded, match="being changed"):
             await client.subscribe("g")
         another = f.LockGroup("t", "g", "other", 2000, False)
-        answers = await fanout.request_all(another, f.GroupLocked)
-        assert [type(answer) for answer in answers.values()] == [Overloaded] * 3
+        responses = await fanout.request_all(another, f.GroupLocked)
+        assert [type(response) for response in responses.values()] == [Overloaded] * 3
         await trio.sleep(2)
         await client.subscribe("g")
 
 
-async def test_a_release_that_a_node_missed_keeps_nobody_out_for_long(
+async def test_a_missed_unlock_blocks_joins_only_briefly(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was stalled, perhaps, and leads again: consumers wait for it."""
     async with cluster(clock) as nodes:
-        await used(nodes)
+        await prepare_group(nodes)
 
         async def missed(_peer: str, _message: f.UnlockGroup) -> m.Message:
-            raise Timeout("nobody heard this")
+            raise Timeout("the request was lost")
 
         monkeypatch.setitem(nodes["n3"].mode.fanout._handlers, f.UnlockGroup, missed)
-        await ask(nodes, "n1", m.ResetGroup, "t", "g", "earliest", False, False)
+        await call(nodes, "n1", m.ResetGroup, "t", "g", "earliest", False, False)
         client = await nodes["n3"].connect()
         with pytest.raises(Overloaded, match="being changed"):
             await client.subscribe("g", mode="ordered")
@@ -211,14 +203,13 @@ async def test_a_release_that_a_node_missed_keeps_nobody_out_for_long(
         await client.subscribe("g", mode="ordered")
 
 
-async def test_the_claims_of_a_node_that_was_removed_keep_nobody_out(clock: MockClock) -> None:
-    """It cannot release them any more: nobody hears it."""
+async def test_locks_of_a_removed_node_do_not_block_joins(clock: MockClock) -> None:
     async with cluster(clock, "n1", "n2", "n3", "n4") as nodes, nodes.library() as db:
         await nodes.topic()
-        claim = f.LockGroup("t", "g", "token", 60_000, False)
-        answers = await nodes["n4"].mode.fanout.request_all(claim, f.GroupLocked)
-        assert answers == dict.fromkeys(("n1", "n2", "n3", "n4"), f.GroupLocked([]))
-        claimed_s = trio.current_time()
+        lock = f.LockGroup("t", "g", "token", 60_000, False)
+        responses = await nodes["n4"].mode.fanout.request_all(lock, f.GroupLocked)
+        assert responses == dict.fromkeys(("n1", "n2", "n3", "n4"), f.GroupLocked([]))
+        locked_s = trio.current_time()
         await nodes["n4"].kill()
         client = await nodes["n3"].connect()
         with pytest.raises(Overloaded, match="being changed"):
@@ -226,21 +217,19 @@ async def test_the_claims_of_a_node_that_was_removed_keep_nobody_out(clock: Mock
         while await db.cluster.remove("n4", force=True):  # noqa: ASYNC110 - as an operator does
             await trio.sleep(0.5)
         await client.subscribe("g")
-        assert trio.current_time() < claimed_s + 60
+        assert trio.current_time() < locked_s + 60
 
 
-async def test_a_change_whose_claim_has_ended_does_nothing(clock: MockClock) -> None:
-    """Somebody may have joined since."""
+async def test_a_change_with_an_expired_lock_is_rejected(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
-        await used(nodes)
+        await prepare_group(nodes)
         late = f.EndGroup("t", "g", "token", list(range(PARTITIONS)))
-        answers = await nodes["n1"].mode.fanout.request_all(late, f.GroupEnded)
-        assert [type(answer) for answer in answers.values()] == [Overloaded] * 3
+        responses = await nodes["n1"].mode.fanout.request_all(late, f.GroupEnded)
+        assert [type(response) for response in responses.values()] == [Overloaded] * 3
         assert {p.position for p in (await described(nodes, "n1")).partitions} == {1}
 
 
-async def test_a_group_that_was_deleted_under_its_member_is_made_again(clock: MockClock) -> None:
-    """Its node hears of the deletion late; the member goes on."""
+async def test_a_group_deleted_under_a_member_is_recreated(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         member = await attached(nodes, "a", mode="shared")
@@ -252,8 +241,7 @@ async def test_a_group_that_was_deleted_under_its_member_is_made_again(clock: Mo
         assert [d.message_id for d in await member.drain(500)] == ["e"]
 
 
-async def test_a_node_that_is_cut_off_does_not_answer_in_time(clock: MockClock) -> None:
-    """Whoever asks it hears that nothing is known, and may ask again."""
+async def test_a_request_to_an_isolated_node_times_out_as_retryable(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic()
         nodes.hosts.isolate("n2", ["n1", "n3"])
@@ -264,8 +252,7 @@ async def test_a_node_that_is_cut_off_does_not_answer_in_time(clock: MockClock) 
         nodes.hosts.heal()
 
 
-async def test_errors_of_another_node_are_the_errors_of_the_contract(clock: MockClock) -> None:
-    """Also of this node, asked the same way; and what nobody answers is no silence."""
+async def test_local_and_remote_requests_raise_the_same_errors(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         fanout = nodes["n1"].mode.fanout
         for node in ("n1", "n2"):
@@ -274,30 +261,29 @@ async def test_errors_of_another_node_are_the_errors_of_the_contract(clock: Mock
 
 
 @pytest.mark.slow
-async def test_a_deletion_waits_for_the_leader_that_needs_longest(
+async def test_a_deletion_waits_for_the_slowest_leader(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It refuses at first; then every partition has forgotten the group."""
     async with cluster(clock) as nodes:
-        await used(nodes)
+        await prepare_group(nodes)
         slow = nodes[nodes.any.view.topics["t"].leaders[0]].mode.fanout
         end = slow._handlers[f.EndGroup]
         tries = iter(range(2))
 
-        async def at_the_third_time(peer: str, message: f.EndGroup) -> m.Message:
+        async def fail_twice(peer: str, message: f.EndGroup) -> m.Message:
             if next(tries, None) is not None:
                 raise Overloaded("not yet")
             return await end(peer, message)
 
-        monkeypatch.setitem(slow._handlers, f.EndGroup, at_the_third_time)
-        await ask(nodes, "n1", m.DeleteGroup, "t", "g")
+        monkeypatch.setitem(slow._handlers, f.EndGroup, fail_twice)
+        await call(nodes, "n1", m.DeleteGroup, "t", "g")
         assert sorted(await names(nodes, "b")) == sorted(
             f"{letter}{p}" for p in range(PARTITIONS) for letter in "ef"
         )
 
 
 async def test_a_node_with_a_long_name_may_change_groups(clock: MockClock) -> None:
-    """The others understand who claims it."""
+    """The lock token contains the node's name."""
     names = [".".join([f"n{number}".ljust(60, "x")] * 4) for number in range(3)]
     async with cluster(clock, *names) as nodes:
         await nodes.topic()
@@ -305,4 +291,4 @@ async def test_a_node_with_a_long_name_may_change_groups(clock: MockClock) -> No
         await assigned(nodes, "a")
         await member.vanish()
         await trio.sleep(2)
-        assert await ask(nodes, names[0], m.DeleteGroup, "t", "g")
+        assert await call(nodes, names[0], m.DeleteGroup, "t", "g")

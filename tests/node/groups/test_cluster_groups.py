@@ -1,4 +1,4 @@
-"""Groups whose partitions are led by several nodes: who is sent what."""
+"""Delivery to groups whose partitions are led by several nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ PARTITIONS = 6
 
 
 async def publish_everywhere(nodes: Cluster, name: str) -> None:
-    """One event in each partition."""
     for partition in range(PARTITIONS):
         await publish(nodes, partition, event(f"{name}{partition}"))
 
@@ -26,13 +25,12 @@ def partitions_of(deliveries: list[Delivery]) -> list[int]:
 
 
 async def settle(nodes: Cluster) -> tuple[str, ...]:
-    """The assignment, when it has not changed for long."""
+    """Wait for rebalancing to finish and return the assignment."""
     await trio.sleep(2)
     return owners(nodes)
 
 
 async def test_the_partitions_of_all_nodes_are_shared_evenly_by_members(clock: MockClock) -> None:
-    """Each is sent those of its partitions by whoever leads them, and no other."""
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=PARTITIONS)
         members = [await attached(nodes, name) for name in ("a", "b", "c")]
@@ -48,7 +46,6 @@ async def test_the_partitions_of_all_nodes_are_shared_evenly_by_members(clock: M
 async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(
     clock: MockClock,
 ) -> None:
-    """They come one after the other; the metadata hear of it a few times."""
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=64)
         clients = {node.name: await node.connect() for node in nodes.running}
@@ -59,7 +56,7 @@ async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(
         for node in ("n2", "n3"):
             for number in range(100):
                 await ClusterConsumer(f"m{number:02d}", "g", clients).attach(node)
-        while len(set(owners(nodes))) < 64:  # noqa: ASYNC110 - no event says so
+        while len(set(owners(nodes))) < 64:  # noqa: ASYNC110 - no event to wait for
             await trio.sleep(0.05)
         assert trio.current_time() - started < 5
         named = await settle(nodes)
@@ -70,7 +67,7 @@ async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(
 async def test_members_with_names_too_long_for_one_command_share_all_partitions(
     clock: MockClock,
 ) -> None:
-    """As many of them as it can name; the others take over when one of those leaves."""
+    """Members that do not fit stay idle until an owner leaves."""
     async with cluster(clock, "n1") as nodes:
         await nodes.topic(partitions=150)
         clients = {"n1": await nodes["n1"].connect()}
@@ -91,8 +88,7 @@ async def test_members_with_names_too_long_for_one_command_share_all_partitions(
 
 
 @pytest.mark.slow
-async def test_what_a_member_that_vanishes_held_goes_to_the_others(clock: MockClock) -> None:
-    """In order, and before anything new."""
+async def test_deliveries_of_a_lost_member_go_to_the_others(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=PARTITIONS)
         a, b = await attached(nodes, "a"), await attached(nodes, "b")
@@ -109,7 +105,7 @@ async def test_what_a_member_that_vanishes_held_goes_to_the_others(clock: MockCl
 
 @pytest.mark.slow
 async def test_a_member_that_leaves_one_node_is_waited_for_there(clock: MockClock) -> None:
-    """It is in its group as long as it is at any node; nobody is sent its partitions meanwhile."""
+    """No other member receives its partitions during the grace period."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS)
         a, b = await attached(nodes, "a"), await attached(nodes, "b")
@@ -131,8 +127,8 @@ async def test_a_member_that_leaves_one_node_is_waited_for_there(clock: MockCloc
 
 
 @pytest.mark.slow
-async def test_who_never_comes_to_a_leader_does_not_keep_its_partitions(clock: MockClock) -> None:
-    """After a while they go to members that did come, and to nobody else (I16)."""
+async def test_a_member_that_never_comes_to_a_leader_loses_its_partitions(clock: MockClock) -> None:
+    """I16: after the grace period they go to members that did subscribe there."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS)
         leaders = set(info.leaders)
@@ -146,8 +142,7 @@ async def test_who_never_comes_to_a_leader_does_not_keep_its_partitions(clock: M
         assert await settle(nodes) == named
 
 
-async def test_an_old_client_is_sent_what_its_node_leads(clock: MockClock) -> None:
-    """It subscribes at one node, under no name."""
+async def test_an_unnamed_member_receives_the_partitions_its_node_leads(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS)
         client = await nodes[info.leaders[0]].connect()
@@ -157,7 +152,6 @@ async def test_an_old_client_is_sent_what_its_node_leads(clock: MockClock) -> No
 
 
 async def test_a_shared_group_sends_to_every_member_of_the_leader(clock: MockClock) -> None:
-    """Nobody assigns anything."""
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=1)
         members = [await attached(nodes, name, mode="shared", credit=5) for name in ("a", "b")]
@@ -167,8 +161,7 @@ async def test_a_shared_group_sends_to_every_member_of_the_leader(clock: MockClo
         assert owners(nodes) == ()
 
 
-async def test_a_member_that_comes_again_takes_its_own_place(clock: MockClock) -> None:
-    """Its old connection is dead, only nobody has noticed: what it held is delivered again."""
+async def test_a_reconnecting_member_replaces_its_stale_subscription(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=1)
         old = await attached(nodes, "a")
@@ -184,7 +177,6 @@ async def test_a_member_that_comes_again_takes_its_own_place(clock: MockClock) -
 
 @pytest.mark.slow
 async def test_assignments_stay_when_the_metadata_leader_changes(clock: MockClock) -> None:
-    """The new one waits until it has heard of all members, and moves nothing."""
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=PARTITIONS)
         for name, node in zip(("a", "b", "c"), nodes.nodes, strict=True):
@@ -201,8 +193,8 @@ async def test_assignments_stay_when_the_metadata_leader_changes(clock: MockCloc
         assert other.view.groups["t", "g"].generation == generation
 
 
-async def test_the_latest_events_are_those_since_the_group_was_made(clock: MockClock) -> None:
-    """Also of a partition whose leader hears of the group only after them."""
+async def test_latest_means_since_the_group_was_created(clock: MockClock) -> None:
+    """This holds even if the partition's leader learns of the group later."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         await publish(nodes, 0, event("before"))

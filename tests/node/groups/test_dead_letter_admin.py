@@ -1,4 +1,4 @@
-"""Dead letters as an operator handles them: listed, inspected, redriven, purged."""
+"""Listing, inspecting, redriving and purging dead letters."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ ONCE = {"max_attempts": 1, "backoff_ms": 0, "backoff_max_ms": 0}
 
 
 async def fail(client: RawClient, *rows: Row, group: str = "g", reason: str = "bad") -> None:
-    """Publishes events and lets a group fail at them."""
+    """Publish events and have a group nack them."""
     await client.publish(*rows)
     await fail_at(client, len(rows), group=group, reason=reason)
 
 
 async def fail_at(client: RawClient, n: int, *, group: str = "g", reason: str = "bad") -> None:
-    """Lets a group fail at the next `n` events; it has no members afterwards."""
+    """Subscribe, nack the next `n` events, and unsubscribe."""
     number = await client.subscribe(group)
     for delivery in await client.events(n):
         await client.nack(delivery, reason=reason)
-    await client.drain(1000)  # they are on their way to the dead-letter topic
+    await client.drain(1000)  # Let them reach the dead-letter topic.
     await client.unsubscribe(number)
 
 
@@ -43,7 +43,7 @@ async def ids(db: Client, topic: str = "t", **chosen: Any) -> list[str]:
 
 
 async def delivered(client: RawClient, group: str = "fresh") -> list[Delivery]:
-    """What a new group is sent of the topic, from the first event on."""
+    """Return all events that a new group receives."""
     number = await client.subscribe(group)
     got = await client.drain(1000)
     await client.unsubscribe(number)
@@ -53,7 +53,6 @@ async def delivered(client: RawClient, group: str = "fresh") -> list[Delivery]:
 async def test_a_letter_shows_the_event_as_it_was_published_and_why_it_failed(
     clock: MockClock,
 ) -> None:
-    """Found by its own id and by that of the event."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         headers = {"colour": "red", "reason": "mine", "original.x": 1}
         await fail(client, event("a", 5, b"payload", key=b"k", meta=headers), reason="no account")
@@ -71,7 +70,6 @@ async def test_a_letter_shows_the_event_as_it_was_published_and_why_it_failed(
 async def test_letters_are_listed_oldest_first_by_group_and_up_to_a_limit(
     clock: MockClock,
 ) -> None:
-    """Under the topic's name, and under that of its dead-letter topic."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a"), event("b"), group="g1")
         await client.publish(event("c"))
@@ -82,7 +80,6 @@ async def test_letters_are_listed_oldest_first_by_group_and_up_to_a_limit(
 
 
 async def test_a_topic_without_dead_letters_has_none(clock: MockClock) -> None:
-    """Its dead-letter topic need not exist; the topic must."""
     async with topic_broker(clock) as (node, _), node.library() as db:
         assert await ids(db) == []
         assert await db.dlq.redrive("t") == 0
@@ -90,8 +87,7 @@ async def test_a_topic_without_dead_letters_has_none(clock: MockClock) -> None:
             await ids(db, "nope")
 
 
-async def test_redriven_events_come_once_more_as_they_were(clock: MockClock) -> None:
-    """Under a new id, in order, due now; their letters are gone, also after a power cut."""
+async def test_redriven_events_are_republished_unchanged_under_new_ids(clock: MockClock) -> None:
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a", 5, b"one", key=b"k", meta={"group": "own"}), event("b"))
         assert await db.dlq.redrive("t") == 2
@@ -110,7 +106,6 @@ async def test_redriven_events_come_once_more_as_they_were(clock: MockClock) -> 
 
 
 async def test_headers_that_cannot_be_read_are_redriven_byte_for_byte(clock: MockClock) -> None:
-    """The list shows them as the bytes they are."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, Row(b"a", 1, b"", b"\xff\x00", b"payload"))
         [letter] = await letters(db)
@@ -120,7 +115,6 @@ async def test_headers_that_cannot_be_read_are_redriven_byte_for_byte(clock: Moc
 
 
 async def test_only_the_chosen_letters_are_redriven(clock: MockClock) -> None:
-    """By id, the letter's or the event's, and by group; the others stay."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a"), event("b"), event("c"))
         [first, *_] = await letters(db)
@@ -133,7 +127,6 @@ async def test_only_the_chosen_letters_are_redriven(clock: MockClock) -> None:
 
 
 async def test_an_event_that_fails_again_is_a_letter_again(clock: MockClock) -> None:
-    """Each time one, with the same event inside, and it can be redriven again."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a", meta={"n": 1}))
         seen = set()
@@ -146,10 +139,9 @@ async def test_an_event_that_fails_again_is_a_letter_again(clock: MockClock) -> 
         assert len(seen) == 3
 
 
-async def test_a_letter_that_its_readers_cannot_handle_is_one_letter_still(
+async def test_a_letter_nacked_in_the_dead_letter_topic_is_not_duplicated(
     clock: MockClock,
 ) -> None:
-    """Redriving publishes its event once, with the headers that were published."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await client.create_topic("t.dlq", **ONCE)
         await fail(client, event("a", meta={"reason": "mine"}))
@@ -164,10 +156,9 @@ async def test_a_letter_that_its_readers_cannot_handle_is_one_letter_still(
         assert [d.meta for d in await delivered(client)] == [{"reason": "mine"}] * 2
 
 
-async def test_an_event_that_a_user_put_there_is_a_letter_without_a_reason(
+async def test_a_directly_published_letter_has_no_reason_and_can_be_redriven(
     clock: MockClock,
 ) -> None:
-    """It is redriven like the others."""
     async with topic_broker(clock) as (node, client), node.library() as db:
         await client.create_topic("t.dlq")
         await client.publish(event("a", meta={"reason": 7}), topic="t.dlq")
@@ -177,7 +168,7 @@ async def test_an_event_that_a_user_put_there_is_a_letter_without_a_reason(
         assert [d.meta for d in await delivered(client)] == [{"reason": 7}]
 
 
-async def test_redriving_keeps_to_its_rate(clock: MockClock) -> None:
+async def test_redriving_respects_its_rate_limit(clock: MockClock) -> None:
     """20 events at 4 a second take 4.75 seconds from the first to the last."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, *(event(f"e{i}") for i in range(20)))
@@ -190,7 +181,7 @@ async def test_redriving_keeps_to_its_rate(clock: MockClock) -> None:
 
 
 async def redriven_twice(clock: MockClock, partitions: int, cut: int) -> bool:
-    """Redrives until the power is cut at this call of the disk, and again; whether it was not cut."""
+    """Cut power at disk call `cut` of a redrive, then retry; return whether the first finished."""
     async with topic_broker(clock, partitions=partitions, topic=ONCE) as (node, client):
         await fail(client, event("a", key=b"k1"), event("b", key=b"k2"))
         node.disk.cut_power_at(cut)
@@ -210,10 +201,10 @@ async def redriven_twice(clock: MockClock, partitions: int, cut: int) -> bool:
 
 
 @pytest.mark.parametrize("partitions", [1, 2])
-async def test_redriving_that_was_cut_short_loses_and_doubles_nothing(
+async def test_redriving_cut_short_loses_and_duplicates_nothing(
     clock: MockClock, partitions: int
 ) -> None:
-    """Power is cut at each disk call in turn; done again, each event is there once more, once."""
+    """Power is cut at each disk call in turn."""
     for cut in count(1):
         if await redriven_twice(clock, partitions, cut):
             assert cut > 8
@@ -221,7 +212,6 @@ async def test_redriving_that_was_cut_short_loses_and_doubles_nothing(
 
 
 async def test_purged_letters_are_gone_for_good(clock: MockClock) -> None:
-    """By id, by age, or all; nothing is delivered again, and a restart brings none back."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a"), event("b"))
         await node.advance(10_000)
@@ -240,7 +230,6 @@ async def test_purged_letters_are_gone_for_good(clock: MockClock) -> None:
 
 
 async def test_resetting_the_redrive_group_brings_all_letters_back(clock: MockClock) -> None:
-    """Nothing was deleted."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a"))
         await db.dlq.purge("t")
@@ -250,7 +239,6 @@ async def test_resetting_the_redrive_group_brings_all_letters_back(clock: MockCl
 
 
 async def test_letters_that_a_reset_brought_back_are_redriven_again(clock: MockClock) -> None:
-    """Each reset once more; the redrives before were no attempts at this one."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a"), event("b"))
         for times in (1, 2, 3):
@@ -260,7 +248,6 @@ async def test_letters_that_a_reset_brought_back_are_redriven_again(clock: MockC
 
 
 async def test_many_letters_are_read_page_by_page(clock: MockClock) -> None:
-    """None twice, none left out; what is large makes smaller pages."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await client.create_topic("t.dlq")
         for first in range(0, 2500, 500):
@@ -274,8 +261,7 @@ async def test_many_letters_are_read_page_by_page(clock: MockClock) -> None:
         assert await ids(db) == expected[::2]
 
 
-async def test_a_lost_connection_does_not_show(clock: MockClock) -> None:
-    """Every request about dead letters may be repeated."""
+async def test_dead_letter_requests_survive_a_lost_connection(clock: MockClock) -> None:
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a"), event("b"))
         await node.restart()
@@ -294,7 +280,6 @@ async def test_a_lost_connection_does_not_show(clock: MockClock) -> None:
 async def test_many_letters_are_read_off_the_event_loop(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each is a record of its own; after a restart none of them is in memory."""
     async with topic_broker(clock, record_cache_bytes=0) as (node, client), node.library() as db:
         await client.create_topic("t.dlq")
         for n in range(600):
@@ -304,10 +289,10 @@ async def test_many_letters_are_read_off_the_event_loop(
         assert reads.on_loop == 0 < reads.nbytes
 
 
-async def test_who_fails_again_after_a_reset_has_a_letter_again_also_while_the_clock_is_behind(
+async def test_failing_after_a_reset_creates_a_new_letter_despite_a_clock_step_back(
     clock: MockClock,
 ) -> None:
-    """The time of the log stands still until the clock has come there."""
+    """Log time does not advance until the wall clock has caught up."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await client.publish(event("a"))
         node.step_clock(-3_600_000)

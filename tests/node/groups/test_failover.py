@@ -1,4 +1,4 @@
-"""A node dies: groups, dead letters and schedules go on with those who lead then."""
+"""Groups, dead letters and schedules continue on the new leaders after a node fails."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from tests.support.raw_client import Delivery, RawClient, event
 PARTITIONS = 6
 
 
-async def took_over(nodes: Cluster, lost: str) -> None:
-    """Wait until others lead what `lost` led."""
+async def wait_for_failover(nodes: Cluster, lost: str) -> None:
+    """Wait until all partitions of node `lost` have failed over."""
     with trio.fail_after(30):
-        while lost in nodes.any.view.topics["t"].leaders:  # noqa: ASYNC110 - no event says so
+        while lost in nodes.any.view.topics["t"].leaders:  # noqa: ASYNC110 - no event to wait for
             await trio.sleep(0.05)
     await nodes.wait_for_leaders()
     await trio.sleep(1)
 
 
-async def dies(nodes: Cluster, lost: str, *members: ClusterConsumer) -> None:
-    """A node, and with it its connections to members."""
+async def kill_node(nodes: Cluster, lost: str, *members: ClusterConsumer) -> None:
+    """Kill a node, drop the members' connections to it, and wait for the failover."""
     await nodes[lost].kill()
     for member in members:
         del member.clients[lost]
-    await took_over(nodes, lost)
+    await wait_for_failover(nodes, lost)
 
 
 async def reset(client: RawClient) -> list[m.GroupMove]:
-    """Reset the group to its beginning, as often as it takes."""
+    """Reset the group to "earliest", retrying on retryable errors."""
     for _ in range(5):
         try:
             reply = await client.call(m.ResetGroup, "t", "g", "earliest", False, False)
@@ -45,7 +45,7 @@ async def reset(client: RawClient) -> list[m.GroupMove]:
             await trio.sleep(1)
         else:
             return list(reply.moves)
-    raise AssertionError("it never succeeds")
+    raise AssertionError("the reset never succeeded")
 
 
 def names(got: list[Delivery]) -> list[str]:
@@ -53,8 +53,9 @@ def names(got: list[Delivery]) -> list[str]:
 
 
 @pytest.mark.slow
-async def test_members_are_sent_what_the_next_leader_has(clock: MockClock) -> None:
-    """What was acked stays acked, what was leased is delivered again, and to the same member."""
+async def test_the_new_leader_redelivers_only_unacked_events_to_the_same_members(
+    clock: MockClock,
+) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS)
         members = {name: await attached(nodes, name) for name in ("a", "b")}
@@ -66,7 +67,7 @@ async def test_members_are_sent_what_the_next_leader_has(clock: MockClock) -> No
         for member in members.values():
             await member.ack(*(d for d in await member.drain(500) if d.message_id[0] == "e"))
         lost = info.leaders[0]
-        await dies(nodes, lost, *members.values())
+        await kill_node(nodes, lost, *members.values())
         assert owners(nodes) == named
         for name, member in members.items():
             again = [p for p in range(PARTITIONS) if (info.leaders[p], named[p]) == (lost, name)]
@@ -80,13 +81,12 @@ async def test_members_are_sent_what_the_next_leader_has(clock: MockClock) -> No
 
 @pytest.mark.slow
 async def test_a_node_that_returns_leads_and_sends_again(clock: MockClock) -> None:
-    """Its members come back to it, and keep their partitions."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS)
         a, b = await attached(nodes, "a"), await attached(nodes, "b")
         await assigned(nodes, "a", "b")
         lost = info.leaders[0]
-        await dies(nodes, lost, a, b)
+        await kill_node(nodes, lost, a, b)
         await nodes[lost].start()
         for member in (a, b):
             member.clients[lost] = await nodes[lost].connect()
@@ -102,7 +102,6 @@ async def test_a_node_that_returns_leads_and_sends_again(clock: MockClock) -> No
 
 
 async def test_a_reset_is_finished_by_the_next_leaders(clock: MockClock) -> None:
-    """It says that it may be tried again, or it succeeds; then every partition has moved."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS)
         member = await attached(nodes, "a")
@@ -123,8 +122,7 @@ async def test_a_reset_is_finished_by_the_next_leaders(clock: MockClock) -> None
         assert sorted(names(await again.drain(3000))) == [f"e{p}" for p in range(PARTITIONS)]
 
 
-async def test_dead_letters_survive_the_leader_of_their_topic(clock: MockClock) -> None:
-    """Each arrives once, whoever leads that topic by then."""
+async def test_dead_letters_survive_a_failover_of_their_topic(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic("t.dlq", partitions=1)
         await nodes.topic(partitions=PARTITIONS, max_attempts=1)
@@ -139,7 +137,7 @@ async def test_dead_letters_survive_the_leader_of_their_topic(clock: MockClock) 
             if node != lost:
                 await member.clients[node].nack(delivery)
         del member.clients[lost]
-        await took_over(nodes, lost)
+        await wait_for_failover(nodes, lost)
         for delivery in await member.drain(5000):
             await member.clients[member.sender[delivery.partition, delivery.position, 1]].nack(
                 delivery
@@ -150,9 +148,7 @@ async def test_dead_letters_survive_the_leader_of_their_topic(clock: MockClock) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moment_ms", [6_400, 8_700])
-async def test_schedules_go_on_when_the_node_that_makes_events_dies(
-    clock: MockClock, moment_ms: int
-) -> None:
+async def test_schedules_continue_when_the_scheduler_dies(clock: MockClock, moment_ms: int) -> None:
     """No occurrence is lost, none is stored twice."""
     async with cluster(clock, seed=moment_ms) as nodes:
         member = await begun(nodes)
@@ -167,8 +163,7 @@ async def test_schedules_go_on_when_the_node_that_makes_events_dies(
         assert_all_once(list(stored.values()))
 
 
-async def test_a_replay_that_follows_is_told_when_its_leader_is_another(clock: MockClock) -> None:
-    """It ends with an error that may be tried again, and goes on there."""
+async def test_a_following_replay_ends_with_not_leader_after_a_transfer(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         await publish(nodes, 0, event("e"))
@@ -188,13 +183,12 @@ async def test_a_replay_that_follows_is_told_when_its_leader_is_another(clock: M
 
 
 @pytest.mark.slow
-async def test_members_follow_a_leader_that_was_moved_in_order(clock: MockClock) -> None:
-    """Nothing is sent twice that was acked, and each event to the member that owns its partition."""
+async def test_members_follow_a_leadership_transfer_without_redelivery(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         a, b = await attached(nodes, "a"), await attached(nodes, "b")
         with trio.fail_after(10):
-            while not owners(nodes):  # noqa: ASYNC110 - no event says so
+            while not owners(nodes):  # noqa: ASYNC110 - no event to wait for
                 await trio.sleep(0.05)
         await trio.sleep(2)
         [owner] = owners(nodes)

@@ -1,4 +1,4 @@
-"""Groups as an operator handles them: described, reset, deleted; and what stale members may do."""
+"""Group administration on a standalone node, and the handling of stale deliveries."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from functools import partial
 from itertools import count
 
 import pytest
+import trio
 from trio.testing import MockClock
 
 from chronosdb.client import Client, Conflict, GroupInfo, NotFound
@@ -17,7 +18,7 @@ from chronosdb.wire.errors import LeaseLost
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
 
-PATIENT = {"ack_timeout_ms": 3_600_000, "backoff_ms": 60_000, "backoff_max_ms": 60_000}
+LONG_TIMEOUTS = {"ack_timeout_ms": 3_600_000, "backoff_ms": 60_000, "backoff_max_ms": 60_000}
 
 
 async def described(node: Broker) -> GroupInfo:
@@ -31,7 +32,7 @@ async def reset(node: Broker, to: str | int, *, force: bool = False) -> list[m.G
 
 
 async def settled_history(client: RawClient, *names: str) -> list[Delivery]:
-    """Events that group "g" has been sent and has acked; it has no members afterwards."""
+    """Publish events, and have group "g" ack them and unsubscribe."""
     await client.publish(*(event(name) for name in names))
     subscription = await client.subscribe()
     got = await client.events(len(names))
@@ -48,8 +49,8 @@ async def names(client: RawClient, ms: float = 100) -> list[str]:
 
 
 async def test_a_group_is_described_with_its_lag_leases_and_retries(clock: MockClock) -> None:
-    """Lag counts what has fired and is not settled; its age is that of the first of it."""
-    async with topic_broker(clock, topic=PATIENT) as (node, client):
+    """Lag counts fired, unsettled events; its age is that of the oldest one."""
+    async with topic_broker(clock, topic=LONG_TIMEOUTS) as (node, client):
         await client.publish(*(event(f"e{i}") for i in range(4)), event("later", START_MS + 10**9))
         number = await client.subscribe(credit=3)
         got = await client.events(3)
@@ -66,13 +67,13 @@ async def test_a_group_is_described_with_its_lag_leases_and_retries(clock: MockC
         assert (member.client, member.partitions) == ("test", [0])
         assert (member.leased, member.credits) == (1, 0)
         await client.unsubscribe(number)
-        alone = await described(node)
-        assert (alone.members, alone.generation) == ([], 0)
-        assert alone.partitions[0].leased == 0
+        empty = await described(node)
+        assert (empty.members, empty.generation) == ([], 0)
+        assert empty.partitions[0].leased == 0
 
 
 async def test_a_group_is_described_after_a_restart_before_anyone_joins(clock: MockClock) -> None:
-    """Its progress is durable; what was leased is not."""
+    """Progress is durable, but leases are not."""
     async with topic_broker(clock) as (node, client):
         await settled_history(client, "a", "b")
         await client.publish(event("c"))
@@ -84,8 +85,7 @@ async def test_a_group_is_described_after_a_restart_before_anyone_joins(clock: M
         assert found.partitions[0].since_ms < node.now_ms
 
 
-async def test_the_generation_grows_with_every_change_of_the_members(clock: MockClock) -> None:
-    """Joining, leaving, and beginning again are such changes."""
+async def test_the_generation_grows_on_join_leave_and_reset(clock: MockClock) -> None:
     async with topic_broker(clock, partitions=2) as (node, a):
         b = await node.connect()
         await a.subscribe(mode="ordered")
@@ -100,7 +100,6 @@ async def test_the_generation_grows_with_every_change_of_the_members(clock: Mock
 
 
 async def test_groups_are_listed_by_name_with_their_members_and_lag(clock: MockClock) -> None:
-    """Only those of the topic."""
     async with topic_broker(clock, partitions=2) as (node, client):
         await client.create_topic("u")
         await client.publish(event("a"), partition=0)
@@ -114,9 +113,8 @@ async def test_groups_are_listed_by_name_with_their_members_and_lag(clock: MockC
 
 
 async def test_unknown_groups_and_topics_are_not_found(clock: MockClock) -> None:
-    """By every request about them."""
     async with topic_broker(clock) as (node, _), node.library() as db:
-        for asked in (
+        for request in (
             db.groups("nope"),
             db.group("nope", "g"),
             db.group("t", "g"),
@@ -125,14 +123,13 @@ async def test_unknown_groups_and_topics_are_not_found(clock: MockClock) -> None
             db.delete_group("t", "g"),
         ):
             with pytest.raises(NotFound):
-                await asked
+                await request
 
 
 # ---- reset ---------------------------------------------------------------------------------------
 
 
-async def test_a_group_begins_again_where_it_is_told(clock: MockClock) -> None:
-    """At the first event, at what fired from a time on, or at the next one; attempts begin at 1."""
+async def test_reset_moves_the_cursor_and_restarts_attempts(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await settled_history(client, "a", "b")
         await node.advance(1000)
@@ -150,7 +147,6 @@ async def test_a_group_begins_again_where_it_is_told(clock: MockClock) -> None:
 
 
 async def test_a_dry_run_changes_nothing(clock: MockClock) -> None:
-    """It says what would be, also while there are members."""
     async with topic_broker(clock) as (node, client), node.library() as db:
         await settled_history(client, "a", "b")
         await client.subscribe()
@@ -161,8 +157,8 @@ async def test_a_dry_run_changes_nothing(clock: MockClock) -> None:
 
 
 async def test_a_reset_survives_a_power_cut(clock: MockClock) -> None:
-    """With what was settled after it, and without what was settled or tried before it (I7)."""
-    async with topic_broker(clock, topic=PATIENT) as (node, client):
+    """I7: acks after the reset count; acks and attempts before it do not."""
+    async with topic_broker(clock, topic=LONG_TIMEOUTS) as (node, client):
         await settled_history(client, "a", "b", "c")
         await reset(node, "earliest")
         number = await client.subscribe(credit=2)
@@ -182,8 +178,7 @@ async def test_a_reset_survives_a_power_cut(clock: MockClock) -> None:
 
 
 async def test_a_group_with_members_is_reset_only_by_force(clock: MockClock) -> None:
-    """Then its members go on from there, though they hold deliveries of before."""
-    async with topic_broker(clock, topic=PATIENT) as (node, client):
+    async with topic_broker(clock, topic=LONG_TIMEOUTS) as (node, client):
         await client.publish(event("a"), event("b"))
         await client.subscribe()
         old = await client.events(2)
@@ -197,9 +192,10 @@ async def test_a_group_with_members_is_reset_only_by_force(clock: MockClock) -> 
         assert (await described(node)).lag == 0
 
 
-async def test_what_was_sent_before_a_reset_does_not_count_after_it(clock: MockClock) -> None:
-    """Neither its ack, as long as it was not sent again, nor its nack or extension."""
-    async with topic_broker(clock, topic=PATIENT) as (node, client):
+async def test_deliveries_from_before_a_reset_cannot_be_acked_nacked_or_extended(
+    clock: MockClock,
+) -> None:
+    async with topic_broker(clock, topic=LONG_TIMEOUTS) as (node, client):
         await client.publish(event("a"), event("b"))
         await client.subscribe(credit=2)
         old = await client.events(2)
@@ -214,11 +210,10 @@ async def test_what_was_sent_before_a_reset_does_not_count_after_it(clock: MockC
         assert await names(client) == ["a", "b"]
 
 
-async def test_an_ack_that_waits_for_the_disk_with_a_reset_does_not_count(
+async def test_acks_and_nacks_queued_behind_a_reset_are_ignored(
     clock: MockClock,
 ) -> None:
-    """Whichever is in the log first; nor does an attempt that failed meanwhile."""
-    async with topic_broker(clock, topic=PATIENT) as (node, client):
+    async with topic_broker(clock, topic=LONG_TIMEOUTS) as (node, client):
         await client.publish(event("a"), event("b"))
         await client.subscribe(credit=2)
         old = await client.events(2)
@@ -240,9 +235,8 @@ async def test_an_ack_that_waits_for_the_disk_with_a_reset_does_not_count(
         assert (await described(node)).partitions[0].retrying == 0
 
 
-async def test_a_dead_letter_of_before_a_reset_settles_nothing_after_it(clock: MockClock) -> None:
-    """The event is a dead letter, and is sent again; failing again it is a second one."""
-    async with topic_broker(clock, topic={**PATIENT, "max_attempts": 1}) as (node, client):
+async def test_a_dead_letter_from_before_a_reset_settles_nothing_after_it(clock: MockClock) -> None:
+    async with topic_broker(clock, topic={**LONG_TIMEOUTS, "max_attempts": 1}) as (node, client):
         await client.publish(event("a"))
         await client.create_topic("t.dlq")
         await client.subscribe(credit=1)
@@ -266,8 +260,8 @@ async def test_a_dead_letter_of_before_a_reset_settles_nothing_after_it(clock: M
 
 
 @pytest.mark.parametrize("how", ["at once", "restart", "crash"])
-async def test_a_deleted_group_is_gone_and_its_name_begins_anew(clock: MockClock, how: str) -> None:
-    """In service, after a restart, which saves the views, and after a power cut, which loses them."""
+async def test_a_deleted_group_starts_over_when_recreated(clock: MockClock, how: str) -> None:
+    """A restart saves the views, whereas a power cut loses them."""
     async with topic_broker(clock, partitions=2) as (node, client), node.library() as db:
         await settled_history(client, "a", "b")
         await node.restart()  # a row of the group is in the views now
@@ -285,7 +279,6 @@ async def test_a_deleted_group_is_gone_and_its_name_begins_anew(clock: MockClock
 
 
 async def test_a_group_with_members_is_not_deleted(clock: MockClock) -> None:
-    """It goes on as if nobody had asked."""
     async with topic_broker(clock) as (node, client), node.library() as db:
         await client.subscribe()
         with pytest.raises(Conflict, match="stop them first"):
@@ -294,8 +287,8 @@ async def test_a_group_with_members_is_not_deleted(clock: MockClock) -> None:
         await client.ack(await client.next_event())
 
 
-async def test_a_deletion_that_was_cut_short_can_be_done_again(clock: MockClock) -> None:
-    """Power is cut at each disk call in turn: the group is there, or half there, or gone."""
+async def test_an_interrupted_deletion_can_be_retried(clock: MockClock) -> None:
+    """Power is cut at each disk call in turn."""
     async with topic_broker(clock, partitions=2) as (node, client):
         cuts = count(1)
         whole = False
@@ -315,14 +308,13 @@ async def test_a_deletion_that_was_cut_short_can_be_done_again(clock: MockClock)
 
 
 async def _try_to_delete(node: Broker) -> None:
-    """Asks for it, and looks no further: the machine may be about to lose its power."""
+    """Request the deletion without awaiting a response, because power may be cut."""
     operator = await node.connect()
     await operator.post(m.DeleteGroup(1, "t", "g"))
     await node.advance(1)
 
 
-async def test_whoever_joins_while_a_group_is_deleted_joins_a_new_one(clock: MockClock) -> None:
-    """One after the other: nobody is in a group that is not there."""
+async def test_a_join_during_a_deletion_waits_and_creates_a_new_group(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await settled_history(client, "a")
         operator = await node.connect()
@@ -337,13 +329,37 @@ async def test_whoever_joins_while_a_group_is_deleted_joins_a_new_one(clock: Moc
         assert (await described(node)).mode == "ordered"
 
 
+async def test_standalone_changes_queue_up_and_never_time_out(clock: MockClock) -> None:
+    async with topic_broker(clock) as (node, client):
+        await settled_history(client, "a")
+        operators = [await node.connect() for _ in range(2)]
+        with node.threads.held("_write"):
+            await client.post(m.ResetGroup(90, "t", "g", "earliest", False, False))
+            for operator in operators:
+                await trio.sleep(10)
+                await operator.post(m.DeleteGroup(1, "t", "g"))
+            await trio.sleep(1)
+        await client.reply(90)
+        await operators[0].reply(1)
+        with pytest.raises(NotFound):
+            await operators[1].reply(1)
+
+
 # ---- members -------------------------------------------------------------------------------------
+
+
+async def test_standalone_members_keep_their_ids(clock: MockClock) -> None:
+    async with topic_broker(clock) as (node, client):
+        first = await client.subscribe()
+        await client.subscribe()
+        await client.unsubscribe(first)
+        assert [member.id for member in (await described(node)).members] == [2]
 
 
 async def moved_partition(
     node: Broker, old: RawClient, new: RawClient
 ) -> tuple[Delivery, RawClient]:
-    """A delivery that `old` holds of a partition that has moved to `new`."""
+    """Return a delivery that `old` holds from a partition now assigned to `new`."""
     await old.subscribe(mode="ordered")
     for partition in range(2):
         await old.publish(event(f"e{partition}"), partition=partition)
@@ -355,9 +371,9 @@ async def moved_partition(
     return held[moved], new
 
 
-async def test_what_a_member_holds_of_a_moved_partition_stays_with_it(clock: MockClock) -> None:
-    """No second lease; its ack still counts (I8)."""
-    async with topic_broker(clock, partitions=2, topic=PATIENT) as (node, old):
+async def test_a_member_keeps_its_leases_on_a_reassigned_partition(clock: MockClock) -> None:
+    """I8: there is no second lease, and the old owner's ack still counts."""
+    async with topic_broker(clock, partitions=2, topic=LONG_TIMEOUTS) as (node, old):
         held, new = await moved_partition(node, old, await node.connect())
         assert await new.drain(60_000) == []
         await old.ack(held)
@@ -365,7 +381,7 @@ async def test_what_a_member_holds_of_a_moved_partition_stays_with_it(clock: Moc
 
 
 async def test_a_moved_delivery_comes_to_the_new_owner_when_it_times_out(clock: MockClock) -> None:
-    """It cannot be extended: the partition is another's."""
+    """The old owner cannot extend the lease."""
     settings = {"ack_timeout_ms": 30_000, "backoff_ms": 0, "backoff_max_ms": 0}
     async with topic_broker(clock, partitions=2, topic=settings) as (node, old):
         held, new = await moved_partition(node, old, await node.connect())
@@ -378,15 +394,13 @@ async def test_a_moved_delivery_comes_to_the_new_owner_when_it_times_out(clock: 
 
 
 async def test_a_moved_delivery_that_is_nacked_comes_to_the_new_owner(clock: MockClock) -> None:
-    """Giving back early spares everybody the timeout."""
-    async with topic_broker(clock, partitions=2, topic=PATIENT) as (node, old):
+    async with topic_broker(clock, partitions=2, topic=LONG_TIMEOUTS) as (node, old):
         held, new = await moved_partition(node, old, await node.connect())
         await old.nack(held, delay_ms=0)
         assert (await new.next_event(within_ms=100)).position == held.position
 
 
 async def test_a_member_may_begin_without_credit(clock: MockClock) -> None:
-    """It is sent nothing until it grants some, and then exactly so much."""
     async with topic_broker(clock) as (_, client):
         number = await client.subscribe(credit=0)
         await client.publish(*(event(f"e{i}") for i in range(5)))
@@ -395,8 +409,9 @@ async def test_a_member_may_begin_without_credit(clock: MockClock) -> None:
         assert await names(client) == ["e0", "e1", "e2"]
 
 
-async def test_the_library_speaks_of_groups_as_the_protocol_does(clock: MockClock) -> None:
-    """Names are checked before anything is sent; a restart in between does not show."""
+async def test_the_client_library_validates_group_requests_and_survives_a_restart(
+    clock: MockClock,
+) -> None:
 
     async def consume(db: Client) -> None:
         async with db.consume("t", group="g") as events:
@@ -417,10 +432,10 @@ async def test_the_library_speaks_of_groups_as_the_protocol_does(clock: MockCloc
             await db.reset_group("t", "g", to="yesterday")
 
 
-async def test_who_joins_a_group_just_when_its_late_end_is_committed_is_served(
+async def test_a_member_joining_while_a_delayed_deletion_commits_is_served(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An end that was given up, for want of a replica, comes while the group begins in another partition."""
+    """A deletion that timed out commits in one partition while the group is created in another."""
     partitions: dict[int, Partition] = {}
     late: list[Partition] = []
     create = Partition.create_group

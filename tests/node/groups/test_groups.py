@@ -1,4 +1,4 @@
-"""Who is sent what: groups, their modes, their members' coming and going, and where they start."""
+"""Group modes, membership changes and start positions on a standalone node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tests.support.raw_client import Delivery, RawClient, event
 
 
 async def publish_everywhere(client: RawClient, name: str, partitions: int) -> None:
-    """One event in each partition."""
     for partition in range(partitions):
         await client.publish(event(f"{name}{partition}"), partition=partition)
 
@@ -25,7 +24,7 @@ def partitions_of(deliveries: list[Delivery]) -> set[int]:
 
 
 async def test_an_ordered_group_gives_each_partition_to_one_member(clock: MockClock) -> None:
-    """Evenly; and a member that comes takes as few from the others as it can."""
+    """The assignment is even, and a join moves as few partitions as possible."""
     async with topic_broker(clock, partitions=6) as (node, a):
         b, c = await node.connect(), await node.connect()
         await a.subscribe(mode="ordered")
@@ -46,7 +45,7 @@ async def test_an_ordered_group_gives_each_partition_to_one_member(clock: MockCl
 async def test_the_partitions_of_an_ordered_member_that_leaves_go_to_the_others(
     clock: MockClock,
 ) -> None:
-    """With what it had not acked, in order, before anything new (I6)."""
+    """I6: its unacked events are redelivered in order."""
     async with topic_broker(clock, partitions=2) as (node, a):
         b = await node.connect()
         await a.subscribe(mode="ordered")
@@ -64,8 +63,9 @@ async def test_the_partitions_of_an_ordered_member_that_leaves_go_to_the_others(
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-async def test_a_member_that_comes_back_takes_its_own_place(clock: MockClock, mode: str) -> None:
-    """Its old connection broke in silence: the node would take it for another member for a minute."""
+async def test_a_reconnecting_member_replaces_its_stale_subscription(
+    clock: MockClock, mode: str
+) -> None:
     async with topic_broker(clock) as (node, old):
         await old.subscribe(mode=mode, member="m")
         await old.publish(event("held"))
@@ -78,8 +78,8 @@ async def test_a_member_that_comes_back_takes_its_own_place(clock: MockClock, mo
         assert await old.drain() == []
 
 
-async def test_what_a_member_could_not_keep_is_no_failure(clock: MockClock) -> None:
-    """It waited in a buffer when its partition moved: with one attempt it would be a dead letter, unseen."""
+async def test_a_delivery_lost_to_a_rebalance_is_not_a_failed_attempt(clock: MockClock) -> None:
+    """With one attempt allowed, it would otherwise become a dead letter without being handled."""
     async with topic_broker(clock, partitions=2, topic={"max_attempts": 1}) as (node, old):
         await old.subscribe(mode="ordered")
         await publish_everywhere(old, "e", 2)
@@ -89,8 +89,8 @@ async def test_what_a_member_could_not_keep_is_no_failure(clock: MockClock) -> N
         assert (await new.next_event()).attempt == 2
 
 
-async def test_events_for_a_consumer_that_vanished_are_no_dead_letters(clock: MockClock) -> None:
-    """Its host has lost power: each attempt there ends with the ack timeout, and nobody sees any."""
+async def test_events_for_a_vanished_consumer_are_not_dead_lettered(clock: MockClock) -> None:
+    """Its host lost power, so every attempt sent there would time out unseen."""
     topic = {"ack_timeout_ms": 1000}
     async with topic_broker(clock, topic=topic, idle_timeout_ms=60_000) as (node, vanished):
         await vanished.call(m.Ping)
@@ -103,7 +103,6 @@ async def test_events_for_a_consumer_that_vanished_are_no_dead_letters(clock: Mo
 
 
 async def test_a_consumer_that_seldom_pings_is_sent_its_events_in_time(clock: MockClock) -> None:
-    """It may be there all the same, and answers when it is asked."""
     async with topic_broker(clock, idle_timeout_ms=60_000) as (node, client):
         await client.call(m.Ping)
         await client.subscribe()
@@ -113,7 +112,6 @@ async def test_a_consumer_that_seldom_pings_is_sent_its_events_in_time(clock: Mo
 
 
 async def test_a_shared_group_has_more_workers_than_partitions(clock: MockClock) -> None:
-    """Every member gets work, and no position is with two of them at a time."""
     async with topic_broker(clock) as (node, client):
         workers = [await node.connect() for _ in range(5)]
         for worker in workers:
@@ -124,7 +122,7 @@ async def test_a_shared_group_has_more_workers_than_partitions(clock: MockClock)
 
 
 async def test_a_member_without_credit_leaves_its_share_to_others(clock: MockClock) -> None:
-    """Nobody waits for the slow (I16)."""
+    """I16: a slow member does not delay the others."""
     async with topic_broker(clock) as (node, slow):
         quick = await node.connect()
         await slow.subscribe(credit=1)
@@ -143,10 +141,9 @@ async def test_a_member_without_credit_leaves_its_share_to_others(clock: MockClo
         (START_MS + 10**12, ["new"]),
     ],
 )
-async def test_a_new_group_starts_where_it_is_told(
+async def test_a_new_group_starts_at_the_requested_position(
     clock: MockClock, start: str | int, expected: list[str]
 ) -> None:
-    """At the first event, at the next one, or at what fired from a time on."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("old", START_MS + 1000), event("middle", START_MS + 3000))
         await node.advance(1000)
@@ -156,8 +153,8 @@ async def test_a_new_group_starts_where_it_is_told(
         assert [d.message_id for d in await client.drain(1000)] == expected
 
 
-async def test_a_group_that_exists_stays_where_it_is_whatever_start_says(clock: MockClock) -> None:
-    """Also after a restart (I7)."""
+async def test_an_existing_group_ignores_the_requested_start(clock: MockClock) -> None:
+    """I7: this also holds after a restart."""
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("b"))
         await client.subscribe(start="latest")
@@ -169,7 +166,6 @@ async def test_a_group_that_exists_stays_where_it_is_whatever_start_says(clock: 
 
 
 async def test_a_group_keeps_its_mode(clock: MockClock) -> None:
-    """The other one is a Conflict, also after a restart."""
     async with topic_broker(clock) as (node, client):
         await client.subscribe(mode="ordered")
         with pytest.raises(Conflict, match="ordered"):
@@ -200,8 +196,7 @@ async def test_two_members_that_create_a_group_together_create_it_once(clock: Mo
         assert [d.message_id for d in got] == ["between"]
 
 
-async def test_ending_a_subscription_that_has_not_begun_leaves_no_ghost(clock: MockClock) -> None:
-    """The partition goes to who is there, not to who left while joining (I16)."""
+async def test_unsubscribing_during_a_join_leaves_no_stale_member(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, hasty):
         patient = await node.connect()
         with node.threads.held("_write"):
@@ -210,7 +205,7 @@ async def test_ending_a_subscription_that_has_not_begun_leaves_no_ghost(clock: M
             await hasty.post(m.Ack(91, 1, 0, memoryview(bytes(8) + b"\1" + bytes(7))))
             await hasty.post(m.Unsubscribe(92, 1))
             await hasty.drain(1)
-        with pytest.raises(NotFound, match="ended before it had begun"):
+        with pytest.raises(NotFound, match="closed before it joined"):
             await hasty.reply(90)
         with pytest.raises(NotFound, match="no subscription 1"):
             await hasty.reply(91)
@@ -221,10 +216,10 @@ async def test_ending_a_subscription_that_has_not_begun_leaves_no_ghost(clock: M
         assert await hasty.drain() == []
 
 
-async def test_ending_a_subscription_right_behind_its_beginning_leaves_no_ghost(
+async def test_unsubscribing_while_the_partition_opens_leaves_no_stale_member(
     clock: MockClock,
 ) -> None:
-    """Also while the first use of the topic opens its log; the number is free for another at once."""
+    """The subscription number can be reused at once."""
     async with broker(clock) as node:
         hasty, patient = await node.connect(), await node.connect()
         await hasty.create_topic("t")
@@ -233,7 +228,7 @@ async def test_ending_a_subscription_right_behind_its_beginning_leaves_no_ghost(
             await hasty.post(m.Unsubscribe(91, 1))
             await hasty.post(m.Subscribe(92, 1, "t", "other", "ordered", "earliest", 10))
             await hasty.drain(1)
-        with pytest.raises(NotFound, match="ended before it had begun"):
+        with pytest.raises(NotFound, match="closed before it joined"):
             await hasty.reply(90)
         await hasty.reply(91)
         await hasty.reply(92)
@@ -247,7 +242,6 @@ async def test_ending_a_subscription_right_behind_its_beginning_leaves_no_ghost(
 
 
 async def test_one_connection_may_have_many_subscriptions(clock: MockClock) -> None:
-    """To several groups and topics; a number in use is a Conflict, and free again after its end."""
     async with topic_broker(clock) as (_, client):
         await client.create_topic("u")
         first = await client.subscribe("g1")
@@ -262,8 +256,7 @@ async def test_one_connection_may_have_many_subscriptions(clock: MockClock) -> N
         await client.call(m.Subscribe, first, "t", "g3", "shared", "earliest", 1)
 
 
-async def test_what_a_member_lost_it_may_not_nack(clock: MockClock) -> None:
-    """A lease that went to another is not taken away from it."""
+async def test_a_member_cannot_nack_a_lease_it_has_lost(clock: MockClock) -> None:
     async with topic_broker(clock, partitions=1) as (node, a):
         number = await a.subscribe(mode="ordered")
         await a.publish(event("a"))

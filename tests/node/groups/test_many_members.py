@@ -1,5 +1,4 @@
-"""64 members share one partition, fail, dawdle and die at random: everything is settled, and no event
-is ever in two living hands at once."""
+"""Randomized test of 64 members that share a partition and nack, stall and disconnect."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ SETTINGS = {
 
 @dataclass(slots=True)
 class Lease:
-    """One delivery, and the time from which its holder, for all the node knows, has it no more."""
+    """One delivery, and the time at which its lease ended."""
 
     member: int
     attempt: int
@@ -43,33 +42,33 @@ class Lease:
 @final
 @dataclass
 class Ledger:
-    """Every delivery that a member read, and every ack. Members read late: order is by attempt."""
+    """All deliveries and acks, ordered by attempt because members may read them late."""
 
     leases: defaultdict[int, dict[int, Lease]] = field(default_factory=lambda: defaultdict(dict))
     #: When the first ack of each position was sent, and when it was answered.
     acks: dict[int, tuple[int, int]] = field(default_factory=dict)
 
-    def took(self, member: int, delivery: Delivery) -> None:
+    def delivered(self, member: int, delivery: Delivery) -> None:
         leases = self.leases[delivery.position]
-        assert delivery.attempt not in leases, "no two attempts are alike"
+        assert delivery.attempt not in leases, "duplicate attempt number"
         end_ms = delivery.sent_ms + ACK_TIMEOUT_MS
         leases[delivery.attempt] = Lease(member, delivery.attempt, delivery.sent_ms, end_ms)
 
-    def gives_back(self, delivery: Delivery, now_ms: int) -> None:
+    def nacked(self, delivery: Delivery, now_ms: int) -> None:
         lease = self.leases[delivery.position][delivery.attempt]
         lease.end_ms = min(lease.end_ms, now_ms)
 
     def acked(self, delivery: Delivery, sent_ms: int, answered_ms: int) -> None:
         self.acks.setdefault(delivery.position, (sent_ms, answered_ms))
 
-    def dies(self, member: int, now_ms: int) -> None:
+    def disconnected(self, member: int, now_ms: int) -> None:
         for leases in self.leases.values():
             for lease in leases.values():
                 if lease.member == member:
                     lease.end_ms = min(lease.end_ms, now_ms)
 
     def check(self) -> int:
-        """Each lease began when the one before had ended, and none after the ack; how many moved on."""
+        """Check that leases never overlap or follow the ack; count the changes of holder."""
         moved = 0
         for position, leases in self.leases.items():
             sent_ms, answered_ms = self.acks[position]
@@ -82,8 +81,8 @@ class Ledger:
 
 
 @final
-class Crowd:
-    """The members; each one that dies is replaced."""
+class MemberPool:
+    """A pool of members in which each one that disconnects is replaced."""
 
     def __init__(self, node: Broker, ledger: Ledger, rng: Random) -> None:
         self.node = node
@@ -96,25 +95,25 @@ class Crowd:
     def done(self) -> bool:
         return len(self.ledger.acks) == EVENTS
 
-    async def seat(self) -> None:
-        """One member after the other, until everything is acked."""
+    async def run_slot(self) -> None:
+        """Run one member after another until all events are acked."""
         while not self.done:
             member = next(self._numbers)
             client = await self.node.connect()
-            await self._live(client, member)
-            self.ledger.dies(member, self.node.now_ms)
+            await self._consume(client, member)
+            self.ledger.disconnected(member, self.node.now_ms)
             self.deaths += not self.done
             await client.close()
 
-    async def _live(self, client: RawClient, member: int) -> None:
+    async def _consume(self, client: RawClient, member: int) -> None:
         credit = self.rng.choice((1, 4, 16, 100))
         number = await client.subscribe(credit=credit)
         while not self.done and self.rng.random() > 0.03:
             got = await client.drain(self.rng.uniform(0.1, 40))
             for delivery in got:
-                self.ledger.took(member, delivery)
+                self.ledger.delivered(member, delivery)
             if self.rng.random() < 0.02:
-                await trio.sleep(2 * ACK_TIMEOUT_MS / 1000)  # so slow that all of it times out
+                await trio.sleep(2 * ACK_TIMEOUT_MS / 1000)  # All its leases time out.
             for delivery in got:
                 await self._handle(client, delivery)
             if got:
@@ -122,7 +121,7 @@ class Crowd:
 
     async def _handle(self, client: RawClient, delivery: Delivery) -> None:
         if self.rng.random() < 0.1:
-            self.ledger.gives_back(delivery, self.node.now_ms)
+            self.ledger.nacked(delivery, self.node.now_ms)
             with suppress(LeaseLost):
                 await client.nack(delivery, delay_ms=0)
         elif self.rng.random() < 0.9:  # else it is forgotten, and times out
@@ -133,21 +132,21 @@ class Crowd:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-async def test_no_event_is_in_two_hands_and_all_are_settled(clock: MockClock, seed: int) -> None:
-    """I8 and I16, with members killed at random; seeds repeat exactly."""
+async def test_leases_never_overlap_and_all_events_are_settled(clock: MockClock, seed: int) -> None:
+    """I8 and I16, with members killed at random."""
     rng = Random(seed)
     async with topic_broker(clock, topic=SETTINGS, seed=seed) as (node, client):
-        crowd = Crowd(node, Ledger(), rng)
+        pool = MemberPool(node, Ledger(), rng)
         with trio.fail_after(600):
             async with trio.open_nursery() as nursery:
                 for _ in range(MEMBERS):
-                    nursery.start_soon(crowd.seat)
+                    nursery.start_soon(pool.run_slot)
                 for first in range(0, EVENTS, 300):
                     await client.publish(*(event(f"e{i}") for i in range(first, first + 300)))
                     await trio.sleep(0.2)
-        assert crowd.ledger.acks.keys() == set(range(EVENTS))
-        assert crowd.ledger.check() > 100
-        assert crowd.deaths > MEMBERS
+        assert pool.ledger.acks.keys() == set(range(EVENTS))
+        assert pool.ledger.check() > 100
+        assert pool.deaths > MEMBERS
         await node.crash()
         await node.start()
         await client.reconnect()

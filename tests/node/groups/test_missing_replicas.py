@@ -1,4 +1,4 @@
-"""A partition that waits for a lost replica takes nothing in: what a node does for others goes on."""
+"""A partition that is blocked by a missing replica must not hold up the rest of its node."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.support.in_cluster import Cluster, Node, cluster
 from tests.support.raw_client import Delivery, event
 from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrence, spec
 
-#: So many that each node leads some.
+#: Enough for every node to lead some.
 PARTITIONS = 16
 
 
-async def careful(nodes: Cluster, name: str, leader: Node) -> tuple[bytes, Node]:
-    """A topic that wants both its copies; a key that `leader` has, and who has the other copy of it."""
+async def strict_topic(nodes: Cluster, name: str, leader: Node) -> tuple[bytes, Node]:
+    """Create a topic that needs both replicas; return a key led by `leader`, and its follower."""
     info = await nodes.topic(name, partitions=PARTITIONS, replication=2, min_insync=2)
     index = info.leaders.index(leader.name)
     keys = (b"%d" % n for n in range(1000))
@@ -29,43 +29,41 @@ async def careful(nodes: Cluster, name: str, leader: Node) -> tuple[bytes, Node]
     return key, nodes[other]
 
 
-async def new(member: ClusterConsumer, ms: float) -> list[Delivery]:
-    """What comes for the first time."""
+async def first_attempts(member: ClusterConsumer, ms: float) -> list[Delivery]:
+    """Return only first delivery attempts."""
     return [delivery for delivery in await member.drain(ms) if delivery.attempt == 1]
 
 
 @pytest.mark.slow
-async def test_other_schedules_go_on(clock: MockClock) -> None:
-    """They fire punctually and can be changed; that of the partition is made up when all are back."""
+async def test_other_schedules_fire_on_time_and_can_be_changed(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic(replication=3)
         raft_leader = await nodes.raft_leader()
-        key, lost = await careful(nodes, "careful", raft_leader)
+        key, lost = await strict_topic(nodes, "strict", raft_leader)
         client = await raft_leader.connect()
-        stuck = msgspec.structs.replace(spec(every_ms=SECOND_MS, key=key), topic="careful")
+        stuck = msgspec.structs.replace(spec(every_ms=SECOND_MS, key=key), topic="strict")
         await client.call(m.PutSchedule, "stuck", stuck, False)
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
         await lost.kill()
         await nodes.wait_for_leaders()
         await trio.sleep(10)
         member = await attached(nodes, "a", mode="shared")
-        await new(member, SECOND_MS)
-        got = await new(member, MINUTE_MS)
+        await first_attempts(member, SECOND_MS)
+        got = await first_attempts(member, MINUTE_MS)
         assert {d.sent_ms - d.schedule_ts for d in got} == {0}
         assert len(got) == 60
         with pytest.raises(Timeout):
             await client.call(m.PauseSchedule, "stuck", True)
         await client.call(m.PauseSchedule, "s", True)
-        await new(member, 0)
-        assert await new(member, 10 * SECOND_MS) == []
+        await first_attempts(member, 0)
+        assert await first_attempts(member, 10 * SECOND_MS) == []
 
 
 @pytest.mark.slow
-async def test_what_waited_is_stored_once(clock: MockClock) -> None:
-    """However often it was tried meanwhile."""
+async def test_blocked_occurrences_are_stored_once(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         raft_leader = await nodes.raft_leader()
-        key, lost = await careful(nodes, "t", raft_leader)
+        key, lost = await strict_topic(nodes, "t", raft_leader)
         client = await raft_leader.connect()
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS, key=key), False)
         await trio.sleep(5)
@@ -81,10 +79,9 @@ async def test_what_waited_is_stored_once(clock: MockClock) -> None:
 
 @pytest.mark.slow
 async def test_dead_letters_of_other_topics_arrive(clock: MockClock) -> None:
-    """One that cannot be stored does not keep them."""
     async with cluster(clock) as nodes:
         one = await nodes.raft_leader()
-        key, lost = await careful(nodes, "t.dlq", one)
+        key, lost = await strict_topic(nodes, "t.dlq", one)
         for name in ("t", "u"):
             await nodes.topic(name, PARTITIONS, replication=3, max_attempts=1)
         await nodes.topic("u.dlq", 1, replication=3)
@@ -101,11 +98,11 @@ async def test_dead_letters_of_other_topics_arrive(clock: MockClock) -> None:
 
 
 @pytest.mark.slow
-async def test_who_joins_a_group_that_could_not_be_deleted_is_sent_events(clock: MockClock) -> None:
-    """From where the group was, also when its end, which waited for the replica, is committed after that."""
+async def test_a_member_joining_after_a_failed_deletion_receives_events(clock: MockClock) -> None:
+    """The group keeps its position, even though the blocked deletion commits later."""
     async with cluster(clock) as nodes:
         one = await nodes.raft_leader()
-        key, lost = await careful(nodes, "t", one)
+        key, lost = await strict_topic(nodes, "t", one)
         partition = partition_for(key, b"", PARTITIONS)
         client = await one.connect()
         subscription = await client.subscribe()
@@ -128,11 +125,10 @@ async def test_who_joins_a_group_that_could_not_be_deleted_is_sent_events(clock:
 
 
 @pytest.mark.slow
-async def test_a_new_group_is_sent_what_other_partitions_have(clock: MockClock) -> None:
-    """Though its node leads one that cannot take the group in; that follows when the replica is back."""
+async def test_a_new_group_receives_from_unblocked_partitions(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         one = await nodes.raft_leader()
-        key, lost = await careful(nodes, "t", one)
+        key, lost = await strict_topic(nodes, "t", one)
         await lost.kill()
         await trio.sleep(10)
         info = await nodes.wait_for_leaders()
@@ -154,11 +150,12 @@ async def test_a_new_group_is_sent_what_other_partitions_have(clock: MockClock) 
 
 
 @pytest.mark.slow
-async def test_who_joins_such_a_group_need_not_own_the_partition(clock: MockClock) -> None:
-    """Its owner is attached elsewhere when the end is committed; who is here leaves in order, and returns."""
+async def test_a_delayed_deletion_is_harmless_when_the_owner_is_attached_elsewhere(
+    clock: MockClock,
+) -> None:
     async with cluster(clock) as nodes:
         one = await nodes.raft_leader()
-        key, lost = await careful(nodes, "t", one)
+        key, lost = await strict_topic(nodes, "t", one)
         partition = partition_for(key, b"", PARTITIONS)
         [other] = {*nodes.nodes} - {one.name, lost.name}
         before = await attached(nodes, "before", at=[one.name, other])

@@ -1,4 +1,4 @@
-"""A leader that stood still for a while (SIGSTOP): others lead by then, and it has not heard of it."""
+"""A leader that resumes after SIGSTOP, unaware that it has been replaced."""
 
 from __future__ import annotations
 
@@ -14,25 +14,24 @@ from tests.support.stopped_tasks import Process
 
 @pytest.fixture
 def processes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Process]:
-    """Those of the nodes, by name, as they are started."""
+    """Record each node's simulated process by name as it starts."""
     started: dict[str, Process] = {}
     launch = Node.launch
 
-    def bear(node: Node) -> None:
+    def launch_in_process(node: Node) -> None:
         started[node.name] = Process()
         with started[node.name].bearing():
             launch(node)
 
-    monkeypatch.setattr(Node, "launch", bear)
+    monkeypatch.setattr(Node, "launch", launch_in_process)
     return started
 
 
-# Which of its tasks comes first when it wakes up is a matter of chance.
+# The order in which its tasks resume depends on the seed.
 @pytest.mark.parametrize("seed", [1, 2, 3])
-async def test_what_was_acked_meanwhile_is_not_sent_again(
+async def test_a_resumed_leader_does_not_redeliver_events_acked_meanwhile(
     clock: MockClock, processes: dict[str, Process], seed: int
 ) -> None:
-    """It was to be sent again while the leader stood still, and the next one has done that."""
     async with cluster(clock, seed=seed) as nodes:
         leader = (await nodes.topic(partitions=1)).leaders[0]
         member = await attached(nodes, "a", mode="shared")

@@ -1,4 +1,4 @@
-"""A node that was alone becomes a cluster while consumers go on."""
+"""Growing a standalone node into a cluster while consumers keep running."""
 
 from __future__ import annotations
 
@@ -14,15 +14,14 @@ PARTITIONS = 4
 _FIRST = (("n1", Address("n1", 9001)),)
 
 
-async def start_alone(nodes: Cluster) -> None:
-    """Start n1 as a node of no cluster."""
+async def start_standalone(nodes: Cluster) -> None:
     for name in ("initial_cluster", "peer_listen", "cluster_secret_file"):
         del nodes["n1"].settings[name]
     await nodes["n1"].start()
 
 
-async def found(nodes: Cluster) -> None:
-    """Make n1 the first of a cluster, as docs/operations.md says."""
+async def restart_as_cluster(nodes: Cluster) -> None:
+    """Restart n1 as the first node of a cluster, as docs/operations.md describes."""
     n1 = nodes["n1"]
     await n1.stop()
     n1.settings |= {
@@ -34,7 +33,7 @@ async def found(nodes: Cluster) -> None:
 
 
 async def grow(nodes: Cluster, db: Client) -> None:
-    """Let n2 and n3 in."""
+    """Add n2 and n3, and wait until topic "t" has three in-sync replicas."""
     n1 = nodes["n1"]
     for name in ("n2", "n3"):
         await db.cluster.add(name, f"{name}:9001")
@@ -44,24 +43,23 @@ async def grow(nodes: Cluster, db: Client) -> None:
         await node.start()
     await db.cluster.set_replication("t", 3)
     with trio.fail_after(60):
-        while any(len(isr) < 3 for isr in n1.view.topics["t"].isrs):  # noqa: ASYNC110 - no event says so
+        while any(len(isr) < 3 for isr in n1.view.topics["t"].isrs):  # noqa: ASYNC110 - no event to wait for
             await trio.sleep(0.1)
 
 
 @pytest.mark.usefixtures("clock")
-async def test_a_consumer_from_before_is_one_member_at_all_nodes() -> None:
-    """It is sent what any of them leads, at once."""
+async def test_an_existing_consumer_becomes_one_member_on_all_nodes() -> None:
     schedule_by(0)
     async with trio.open_nursery() as nursery:
         nodes = Cluster(nursery, ("n1", "n2", "n3"), 0, {"idle_timeout_ms": 24 * 3_600_000})
-        await start_alone(nodes)
+        await start_standalone(nodes)
         async with nodes.library() as db:
             await db.create_topic("t", partitions=PARTITIONS)
             async with db.consume("t", group="g") as events:
-                await found(nodes)
+                await restart_as_cluster(nodes)
                 await grow(nodes, db)
                 await db.cluster.transfer("n2", topic="t", partition=1)
-                while (await nodes.wait_for_leaders()).leaders[1] != "n2":  # noqa: ASYNC110 - no event says so
+                while (await nodes.wait_for_leaders()).leaders[1] != "n2":  # noqa: ASYNC110 - no event to wait for
                     await trio.sleep(0.1)
                 await trio.sleep(1)
                 for number in range(4 * PARTITIONS):
@@ -72,14 +70,14 @@ async def test_a_consumer_from_before_is_one_member_at_all_nodes() -> None:
 
 
 @pytest.mark.usefixtures("clock")
-async def test_a_topic_from_before_is_confirmed_as_it_is() -> None:
-    """Programs create theirs at every start, and need not say how many copies there are."""
+async def test_creating_an_existing_standalone_topic_still_succeeds() -> None:
+    """Applications create their topics at every start, usually without a replication factor."""
     async with trio.open_nursery() as nursery:
         nodes = Cluster(nursery, ("n1",), 0, {})
-        await start_alone(nodes)
+        await start_standalone(nodes)
         async with nodes.library() as db:
             made = await db.create_topic("t", partitions=2, max_attempts=3)
-            await found(nodes)
+            await restart_as_cluster(nodes)
             assert (
                 await db.create_topic("t", partitions=2, max_attempts=3)
             ).settings == made.settings

@@ -1,4 +1,4 @@
-"""The event loop wakes between two milliseconds."""
+"""Sub-millisecond wakeups of the event loop."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def _lateness_s(alarm: Alarm) -> float:
 
 
 async def test_a_deadline_is_kept_to_less_than_a_millisecond() -> None:
-    """At best, that is: a busy machine is late whatever one does. Without the alarm the best is 0.95 ms."""
+    """Takes the best of many tries, to tolerate load. Without the alarm the best is 0.95 ms."""
     alarm = Alarm()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(alarm.run)
@@ -28,8 +28,7 @@ async def test_a_deadline_is_kept_to_less_than_a_millisecond() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_each_of_several_deadlines_rings() -> None:
-    """In whatever order they are said."""
+async def test_deadlines_added_in_any_order_all_wake_the_loop() -> None:
     alarm = Alarm()
     best_s = [1.0] * 3
 
@@ -51,8 +50,7 @@ async def test_each_of_several_deadlines_rings() -> None:
     assert max(best_s) < 0.0006
 
 
-async def test_who_has_no_alarm_running_waits_as_ever() -> None:
-    """Also after it ran: nothing of it is left."""
+async def test_waits_work_while_the_alarm_is_not_running() -> None:
     alarm = Alarm()
     assert await _lateness_s(alarm) >= 0
     async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""The clock by itself: what it shows, whom it wakes, and how often a decision reads it (I3, I17)."""
+"""Clock readings and wakeups under drift (I3, I17)."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.support.raw_client import event
 
 
 @pytest.mark.parametrize(("wall_ns", "shown_ms"), [(1_999_999, 1), (2_000_000, 2), (2_000_001, 2)])
-def test_a_millisecond_is_shown_when_it_has_come(wall_ns: int, shown_ms: int) -> None:
+def test_now_ms_rounds_down(wall_ns: int, shown_ms: int) -> None:
     assert Clock(lambda: wall_ns).now_ms() == shown_ms
 
 
-async def test_drift_adds_up_until_who_waits_is_woken(clock: MockClock) -> None:
-    """A wall clock that gains a millisecond between two looks: each gain alone is below notice."""
+async def test_accumulated_drift_wakes_waiters(clock: MockClock) -> None:
+    """The wall clock gains 1 ms per check, which by itself is below the step threshold."""
     del clock
     gaining = Clock(lambda: round(trio.current_time() * 1.002e9))
     async with trio.open_nursery() as nursery:
@@ -33,8 +33,8 @@ async def test_drift_adds_up_until_who_waits_is_woken(clock: MockClock) -> None:
     assert late_ms <= 6
 
 
-async def test_who_waits_long_is_woken_in_time_and_never_late(clock: MockClock) -> None:
-    """Whether or not somebody watches; early is allowed, once."""
+async def test_a_long_wait_never_ends_late(clock: MockClock) -> None:
+    """With `watch` running, the wait returns early exactly once."""
     del clock
     wall = Clock(lambda: round(trio.current_time() * 1e9))
     signal = Signal()
@@ -53,8 +53,8 @@ async def test_who_waits_long_is_woken_in_time_and_never_late(clock: MockClock) 
             nursery.cancel_scope.cancel()
 
 
-async def test_what_is_due_is_due_at_the_time_of_its_record(clock: MockClock) -> None:
-    """Also when the clock goes on between any two readings: a write group is decided by one."""
+async def test_no_event_is_due_later_than_its_fire_record(clock: MockClock) -> None:
+    """The clock advances between any two readings, so a write group must read it only once."""
     async with broker(clock, start=False) as node:
         readings = count()
         node._make_clock = lambda wall: Clock(lambda: wall() + next(readings) * 1_000_000)

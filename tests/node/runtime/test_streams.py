@@ -1,4 +1,4 @@
-"""Real sockets as the node uses them: what goes at once, and how each side hears of the end."""
+"""TCP streams: non-blocking sends, end of stream and errors."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import trio.testing
 from chronosdb.node.runtime.environment import TcpNetwork, bound_address
 from chronosdb.node.runtime.streams import Stream
 
-#: More than the buffers of a connection take.
-_MUCH = b"0123456789abcdef" * 1024 * 1024
+#: Larger than the socket buffers.
+_LARGE = b"0123456789abcdef" * 1024 * 1024
 
 
 @asynccontextmanager
 async def connection() -> AsyncIterator[tuple[Stream, trio.abc.HalfCloseableStream]]:
-    """What the node has, and what its client has."""
+    """Yield the server and client ends of a TCP connection."""
     network = TcpNetwork()
     [listener] = await network.listen("127.0.0.1", 0)
     host, _, port = bound_address(listener, "").rpartition(":")
@@ -41,31 +41,28 @@ async def _read(stream: trio.abc.ReceiveStream, nbytes: int) -> bytes:
 @pytest.mark.parametrize(
     ("host", "port"), [("n4..lan", 9001), ("n" * 64, 9001), ("\u2028", 9001), ("127.0.0.1", 10**20)]
 )
-async def test_an_address_that_cannot_be_dialled_is_one_where_nobody_answers(
-    host: str, port: int
-) -> None:
-    """Whoever dials has it from the metadata, and bears no other error than those of the network."""
+async def test_a_malformed_address_raises_os_error(host: str, port: int) -> None:
+    """Addresses come from the metadata, and callers handle only network errors."""
     # Python 3.14 passes a huge port on to getaddrinfo, which refuses it.
-    with pytest.raises(OSError, match=r"cannot be dialled|Servname not supported"):
+    with pytest.raises(OSError, match=r"cannot connect to host|Servname not supported"):
         await TcpNetwork().open_stream(host, port)
 
 
-async def test_a_short_message_goes_at_once() -> None:
+async def test_send_now_sends_a_short_message_whole() -> None:
     async with connection() as (served, client):
         assert served.send_now(b"hello") == 5
         assert await client.receive_some() == b"hello"
 
 
-async def test_of_much_goes_what_finds_room_and_the_rest_when_it_does() -> None:
-    """Nothing is lost or doubled between the two ways to send."""
+async def test_send_all_completes_a_partial_send_now() -> None:
     async with connection() as (served, client), trio.open_nursery() as nursery:
-        sent = served.send_now(_MUCH)
-        assert 0 < sent < len(_MUCH)
-        nursery.start_soon(served.send_all, _MUCH[sent:])
-        assert await _read(client, len(_MUCH)) == _MUCH
+        sent = served.send_now(_LARGE)
+        assert 0 < sent < len(_LARGE)
+        nursery.start_soon(served.send_all, _LARGE[sent:])
+        assert await _read(client, len(_LARGE)) == _LARGE
 
 
-async def test_a_client_that_ends_is_heard_out() -> None:
+async def test_data_sent_before_eof_is_received() -> None:
     async with connection() as (served, client):
         await client.send_all(b"bye")
         await client.send_eof()
@@ -76,16 +73,15 @@ async def test_a_client_that_ends_is_heard_out() -> None:
         assert await client.receive_some() == b""
 
 
-async def test_a_broken_connection_is_an_error_to_who_can_wait() -> None:
-    """Whoever sends at once hears nothing: it answers for somebody else."""
+async def test_a_broken_connection_fails_send_all_but_not_send_now() -> None:
     async with connection() as (served, client):
         await client.aclose()
         with pytest.raises(trio.BrokenResourceError):
-            await served.send_all(_MUCH)
+            await served.send_all(_LARGE)
         assert served.send_now(b"x") == 0
 
 
-async def test_who_waits_hears_that_the_stream_is_closed_here() -> None:
+async def test_closing_the_stream_wakes_a_waiting_reader() -> None:
     async with connection() as (served, _):
         async with trio.open_nursery() as nursery:
 

@@ -1,4 +1,4 @@
-"""The node's own threads: what is handed over comes back, whatever becomes of who waits."""
+"""The thread pool: results, errors, cancellation and cleanup."""
 
 from __future__ import annotations
 
@@ -13,32 +13,30 @@ from trio.testing import wait_all_tasks_blocked
 
 from chronosdb.node.runtime.threads import _THREADS, WorkerThreads
 
-#: Beyond any wait of these tests: one that hangs fails.
+#: Timeout that turns a hang into a failure.
 WAIT_S = 10
 
 
-def in_trio(story: Callable[[WorkerThreads], Awaitable[None]]) -> None:
+def in_trio(scenario: Callable[[WorkerThreads], Awaitable[None]]) -> None:
     async def bounded() -> None:
         with trio.fail_after(WAIT_S):
-            await story(WorkerThreads())
+            await scenario(WorkerThreads())
 
     trio.run(bounded)
 
 
-def test_a_call_runs_beside_the_event_loop_and_its_result_comes_back() -> None:
-    """Another thread computes it."""
+def test_a_call_runs_in_another_thread_and_returns_its_result() -> None:
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         assert await threads.run(divmod, 17, 5) == (3, 2)
         assert await threads.run(threading.get_ident) != threading.get_ident()
 
-    in_trio(story)
+    in_trio(scenario)
 
 
-def test_an_error_of_any_kind_is_raised_where_the_call_was_made() -> None:
-    """The very exception; and the thread goes on."""
+def test_any_exception_is_raised_in_the_caller() -> None:
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         error = SystemExit(3)
 
         def fail() -> None:
@@ -49,22 +47,20 @@ def test_an_error_of_any_kind_is_raised_where_the_call_was_made() -> None:
         assert caught.value is error
         assert await threads.run(int) == 0
 
-    in_trio(story)
+    in_trio(scenario)
 
 
-def test_calls_one_after_the_other_share_a_thread() -> None:
-    """The last used is used next."""
+def test_sequential_calls_share_a_thread() -> None:
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         assert len({await threads.run(threading.get_ident) for _ in range(10)}) == 1
 
-    in_trio(story)
+    in_trio(scenario)
 
 
-def test_who_is_cancelled_waits_for_the_end_of_the_call() -> None:
-    """An fsync that is under way is not abandoned: what it came to is known."""
+def test_a_cancelled_caller_waits_for_the_running_call() -> None:
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         began, may_end = trio.Event(), threading.Event()
         token = trio.lowlevel.current_trio_token()
         ended: list[bool] = []
@@ -87,13 +83,12 @@ def test_who_is_cancelled_waits_for_the_end_of_the_call() -> None:
             may_end.set()
         assert ended == [True]
 
-    in_trio(story)
+    in_trio(scenario)
 
 
-def test_who_is_cancelled_already_begins_nothing() -> None:
-    """Cancellation is heard before a call, not in it."""
+def test_an_already_cancelled_caller_starts_no_call() -> None:
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         begun: list[int] = []
         with trio.CancelScope() as scope:
             scope.cancel()
@@ -101,13 +96,12 @@ def test_who_is_cancelled_already_begins_nothing() -> None:
         assert scope.cancelled_caught
         assert not begun
 
-    in_trio(story)
+    in_trio(scenario)
 
 
 def test_calls_beyond_the_limit_wait_for_a_thread() -> None:
-    """However much is asked for, there are so many threads."""
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         full = threading.Barrier(_THREADS)
         idents: set[int] = set()
 
@@ -120,34 +114,32 @@ def test_calls_beyond_the_limit_wait_for_a_thread() -> None:
                 nursery.start_soon(threads.run, work)
         assert len(idents) == _THREADS
 
-    in_trio(story)
+    in_trio(scenario)
 
 
-def test_threads_end_with_what_they_belong_to() -> None:
-    """A process that makes many environments does not gather threads."""
+def test_threads_exit_when_the_pool_is_collected() -> None:
     found: list[threading.Thread] = []
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         found.append(await threads.run(threading.current_thread))
 
-    in_trio(story)
+    in_trio(scenario)
     gc.collect()
     found[0].join(WAIT_S)
     assert not found[0].is_alive()
 
 
 def test_an_idle_thread_keeps_nothing_alive() -> None:
-    """What a call was given and gave is gone with who asked."""
 
     class Thing:
         pass
 
-    async def story(threads: WorkerThreads) -> None:
+    async def scenario(threads: WorkerThreads) -> None:
         thing = Thing()
         last = weakref.ref(thing)
         await threads.run(id, thing)
         del thing
-        await threads.run(int)  # the thread has come back for this one: it let go of the other
+        await threads.run(int)  # By now the thread has dropped the first call.
         assert last() is None
 
-    in_trio(story)
+    in_trio(scenario)

@@ -1,4 +1,4 @@
-"""Recurring schedules of a cluster: asked of any node, carried out by one, into partitions of all."""
+"""Recurring schedules in a cluster: managed through any node, run by the Raft leader."""
 
 from __future__ import annotations
 
@@ -26,13 +26,12 @@ PARTITIONS = 4
 
 
 async def followers(nodes: Cluster) -> list[Node]:
-    """The nodes that do not lead the metadata."""
     raft_leader = await nodes.raft_leader()
     return [node for node in nodes.running if node is not raft_leader]
 
 
 async def begun(nodes: Cluster) -> ClusterConsumer:
-    """A schedule of every second, put at a node that does not carry it out; and a member."""
+    """Create a once-a-second schedule through a Raft follower, and return a consumer."""
     await nodes.topic(partitions=PARTITIONS)
     client = await (await followers(nodes))[0].connect()
     await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
@@ -40,8 +39,8 @@ async def begun(nodes: Cluster) -> ClusterConsumer:
     return await attached(nodes, "a", mode="shared")
 
 
-async def paused_or_not(client: RawClient, *, paused: bool) -> None:
-    """The schedule is paused, or resumed, once there is a node to do it."""
+async def set_paused(client: RawClient, *, paused: bool) -> None:
+    """Pause or resume the schedule, retrying until a scheduler is available."""
     while True:
         try:
             await client.call(m.PauseSchedule, "s", paused)
@@ -51,19 +50,29 @@ async def paused_or_not(client: RawClient, *, paused: bool) -> None:
             return
 
 
+def _fail_progress_commits(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    change = node.mode.metadata.change
+
+    async def failing(command: Command) -> Result:
+        if isinstance(command, AdvanceSchedules):
+            raise Overloaded("injected failure")
+        return await change(command)
+
+    monkeypatch.setattr(node.mode.metadata, "change", failing)
+
+
 def occurrences(got: list[Delivery]) -> list[int]:
     return sorted(occurrence(delivery) for delivery in got)
 
 
 def assert_all_once(got: list[Delivery]) -> None:
-    """Every second from the first to the last, once."""
+    """Assert that every second from the first to the last occurs exactly once."""
     found = occurrences(got)
     assert found == list(range(found[0], found[-1] + 1, SECOND_MS))
 
 
 @pytest.mark.slow
 async def test_occurrences_go_to_partitions_of_all_nodes(clock: MockClock) -> None:
-    """One every second, on its millisecond, whoever leads the partition."""
     async with cluster(clock) as nodes:
         member = await begun(nodes)
         got = await member.drain(20_000)
@@ -74,8 +83,7 @@ async def test_occurrences_go_to_partitions_of_all_nodes(clock: MockClock) -> No
         assert len({leaders[d.partition] for d in got}) > 1
 
 
-async def test_any_node_is_asked_and_all_see_what_was_done(clock: MockClock) -> None:
-    """Put, get, list, pause, resume, delete."""
+async def test_schedules_can_be_managed_through_any_node(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await begun(nodes)
         clients = [await node.connect() for node in nodes.running]
@@ -94,8 +102,7 @@ async def test_any_node_is_asked_and_all_see_what_was_done(clock: MockClock) -> 
 
 
 @pytest.mark.slow
-async def test_a_pause_withdraws_what_was_made_in_partitions_of_all_nodes(clock: MockClock) -> None:
-    """Nothing fires after it was answered."""
+async def test_a_pause_cancels_pending_events_on_all_nodes(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         member = await begun(nodes)
         await member.drain(10_500)
@@ -105,8 +112,7 @@ async def test_a_pause_withdraws_what_was_made_in_partitions_of_all_nodes(clock:
 
 
 @pytest.mark.slow
-async def test_another_node_goes_on_where_the_last_one_stopped(clock: MockClock) -> None:
-    """Leadership of the metadata moves twice; no occurrence is lost, none comes twice."""
+async def test_a_new_scheduler_continues_without_gaps_or_duplicates(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         member = await begun(nodes)
         got = await member.drain(5_300)
@@ -119,22 +125,15 @@ async def test_another_node_goes_on_where_the_last_one_stopped(clock: MockClock)
 
 
 @pytest.mark.slow
-async def test_what_was_made_and_not_noted_is_made_once_by_the_next(
+async def test_a_new_scheduler_does_not_duplicate_unrecorded_occurrences(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last one loses the lead between the logs and the metadata."""
     async with cluster(clock) as nodes:
         member = await begun(nodes)
         got = await member.drain(5_300)
         raft_leader = await nodes.raft_leader()
-        change = raft_leader.mode.metadata.change
 
-        async def not_noted(command: Command) -> Result:
-            if isinstance(command, AdvanceSchedules):
-                raise Overloaded("no")
-            return await change(command)
-
-        monkeypatch.setattr(raft_leader.mode.metadata, "change", not_noted)
+        _fail_progress_commits(raft_leader, monkeypatch)
         got += await member.drain(10_000)
         other = (await followers(nodes))[0]
         await other.mode.metadata.transfer(other.name)
@@ -142,13 +141,12 @@ async def test_what_was_made_and_not_noted_is_made_once_by_the_next(
         assert_all_once(got)
 
 
-async def test_a_node_whose_turn_has_passed_makes_nothing_elsewhere(clock: MockClock) -> None:
-    """Leaders of partitions take occurrences only from whom they know to lead the metadata."""
+async def test_partition_leaders_reject_a_deposed_scheduler(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         impostor = next(n for n in await followers(nodes) if n.name != info.leaders[0])
         batch = memoryview(encode_batch([event("s/1/1")]))
-        with pytest.raises(Overloaded, match="does not lead"):
+        with pytest.raises(Overloaded, match="not the known Raft leader"):
             await impostor.mode.fanout.request(
                 info.leaders[0], PublishOccurrence("t", 0, batch), m.Done
             )
@@ -157,8 +155,7 @@ async def test_a_node_whose_turn_has_passed_makes_nothing_elsewhere(clock: MockC
 
 
 @pytest.mark.slow
-async def test_changes_wait_until_the_last_node_makes_nothing_any_more(clock: MockClock) -> None:
-    """But they are answered; and events go on being made meanwhile."""
+async def test_changes_wait_out_the_grace_period_of_a_new_scheduler(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         member = await begun(nodes)
         await member.drain(5_300)
@@ -173,10 +170,9 @@ async def test_changes_wait_until_the_last_node_makes_nothing_any_more(clock: Mo
 
 
 @pytest.mark.slow
-async def test_an_outage_longer_than_the_dedup_window_doubles_nothing(
+async def test_an_outage_longer_than_the_dedup_window_duplicates_nothing(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was made and not noted is found in the partitions before their ids are forgotten."""
     async with cluster(clock, seed=3) as nodes:
         await nodes.topic(partitions=PARTITIONS, dedup_window_ms=0)
         raft_leader = await nodes.raft_leader()
@@ -184,14 +180,7 @@ async def test_an_outage_longer_than_the_dedup_window_doubles_nothing(
         await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
         member = await attached(nodes, "a", mode="shared")
         got = await member.drain(5_000)
-        change = raft_leader.mode.metadata.change
-
-        async def not_noted(command: Command) -> Result:
-            if isinstance(command, AdvanceSchedules):
-                raise Overloaded("no")
-            return await change(command)
-
-        monkeypatch.setattr(raft_leader.mode.metadata, "change", not_noted)
+        _fail_progress_commits(raft_leader, monkeypatch)
         got += await member.drain(4_200)
         await member.ack(*got)
         for node in nodes.running:
@@ -208,10 +197,9 @@ async def test_an_outage_longer_than_the_dedup_window_doubles_nothing(
 
 
 @pytest.mark.slow
-async def test_a_partition_without_a_leader_keeps_only_its_own_occurrences(
+async def test_a_leaderless_partition_delays_only_its_own_occurrences(
     clock: MockClock,
 ) -> None:
-    """The others come punctually; once it is led again the rest is made up, each once."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS, replication=1)
         raft_leader = await nodes.raft_leader()
@@ -235,8 +223,10 @@ async def test_a_partition_without_a_leader_keeps_only_its_own_occurrences(
 
 
 @pytest.mark.slow
-async def test_what_was_made_beside_a_partition_that_is_away_is_made_once(clock: MockClock) -> None:
-    """Also when another node goes on, and the partitions have forgotten the ids by then."""
+async def test_occurrences_stored_while_a_partition_is_down_are_not_duplicated(
+    clock: MockClock,
+) -> None:
+    """The scheduler changes after the other partitions' ids have expired."""
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=PARTITIONS, replication=1, dedup_window_ms=0)
         raft_leader = await nodes.raft_leader()
@@ -257,10 +247,9 @@ async def test_what_was_made_beside_a_partition_that_is_away_is_made_once(clock:
 
 
 @pytest.mark.slow
-async def test_a_change_that_was_asked_of_a_node_that_is_cut_off_does_not_come_late(
+async def test_a_change_sent_to_an_isolated_scheduler_is_not_applied_late(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its owner has paused the schedule by way of another node meanwhile, and resumed it: it goes on."""
     async with cluster(clock) as nodes:
         await begun(nodes)
         raft_leader = await nodes.raft_leader()
@@ -277,14 +266,14 @@ async def test_a_change_that_was_asked_of_a_node_that_is_cut_off_does_not_come_l
         await trio.sleep(0.1)
         client = await nodes[others[0]].connect()
         for paused in (True, False):
-            await paused_or_not(client, paused=paused)
+            await set_paused(client, paused=paused)
         nodes.hosts.heal()
         await trio.sleep(10)
         assert not (await client.call(m.GetSchedule, "s")).schedule.paused
 
 
-def _unsure_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When the metadata are this node's, it does not reach the others at first."""
+def _fail_first_read(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the node's first metadata read as Raft leader fail."""
     metadata = node.mode.metadata
     read, failed = metadata.read, False
 
@@ -302,22 +291,24 @@ def _slow_elections(monkeypatch: pytest.MonkeyPatch) -> None:
     hold = Elections.hold
 
     async def later(
-        elections: Elections, seats: Sequence[PartitionLeadership], eligibility: LeaderEligibility
+        elections: Elections,
+        partitions: Sequence[PartitionLeadership],
+        eligibility: LeaderEligibility,
     ) -> None:
         await trio.sleep(0.5)
-        await hold(elections, seats, eligibility)
+        await hold(elections, partitions, eligibility)
 
     monkeypatch.setattr(Elections, "hold", later)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sure", [True, False])
-async def test_what_is_replaced_just_when_its_node_dies_is_withdrawn_by_the_next(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch, *, sure: bool
+@pytest.mark.parametrize("reads_succeed", [True, False])
+async def test_a_new_scheduler_finishes_an_interrupted_replacement(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch, *, reads_succeed: bool
 ) -> None:
-    """No occurrence comes for the schedule as it was and as it is."""
+    """No occurrence fires for both the old and the new definition."""
     async with cluster(clock) as nodes:
-        # It leads the partition, too.
+        # Make the partition's leader the Raft leader too.
         raft_leader = nodes[(await nodes.topic(partitions=1)).leaders[0]]
         await raft_leader.mode.metadata.transfer(raft_leader.name)
         start_ms = raft_leader.now_ms
@@ -329,20 +320,20 @@ async def test_what_is_replaced_just_when_its_node_dies_is_withdrawn_by_the_next
         await trio.sleep(5.3)
         change, replaced = raft_leader.mode.metadata.change, trio.Event()
 
-        async def nothing_more(command: Command, **options: Any) -> Result:
+        async def hang_after_put(command: Command, **options: Any) -> Result:
             result = await change(command, **options)
             if isinstance(command, PutSchedule):
                 replaced.set()
                 await trio.sleep_forever()
             return result
 
-        monkeypatch.setattr(raft_leader.mode.metadata, "change", nothing_more)
+        monkeypatch.setattr(raft_leader.mode.metadata, "change", hang_after_put)
         await client.post(m.PutSchedule(client.number(), "s", new, False))
         await replaced.wait()
         _slow_elections(monkeypatch)
         for node in nodes.nodes.values():
-            if node is not raft_leader and not sure:
-                _unsure_once(node, monkeypatch)
+            if node is not raft_leader and not reads_succeed:
+                _fail_first_read(node, monkeypatch)
         await raft_leader.kill()
         await nodes.wait_for_leaders()
         member = await attached(nodes, "a", mode="shared")

@@ -1,4 +1,4 @@
-"""Recurring schedules as their owners handle them: paused, changed, deleted, listed, previewed, refused."""
+"""Pausing, replacing, deleting, listing, previewing and validating schedules."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ from tests.support.schedule_owner import (
 )
 
 
-async def test_a_pause_stops_what_was_made_already(clock: MockClock) -> None:
-    """After the answer nothing fires; resuming goes on from then, with what is still to come."""
+async def test_a_pause_cancels_pending_events_and_resume_continues_from_now(
+    clock: MockClock,
+) -> None:
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
         await one.receive_for(10 * SECOND_MS + 500)
@@ -43,10 +44,10 @@ async def test_a_pause_stops_what_was_made_already(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("change", ["replaced", "paused"])
-async def test_what_was_due_before_a_change_comes_although_it_was_late(
+async def test_occurrences_due_before_a_change_are_still_published(
     clock: MockClock, change: str
 ) -> None:
-    """Its disk took no events for twenty seconds, and the change comes as soon as there is room again."""
+    """The disk is full for twenty seconds, and the change arrives as soon as there is space."""
     async with owner(clock, segment_bytes=150_000, disk_reserve_bytes=300 * 1024) as one:
         await one.put(every_ms=SECOND_MS, catch_up="all", payload=bytes(12 * 1024))
         got = await one.receive_for(2 * SECOND_MS + 500)
@@ -59,8 +60,7 @@ async def test_what_was_due_before_a_change_comes_although_it_was_late(
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 23)]
 
 
-async def test_what_a_pause_cancelled_comes_when_it_is_resumed_in_time(clock: MockClock) -> None:
-    """The occurrence is two seconds away, was made, cancelled, and is made again."""
+async def test_a_cancelled_occurrence_fires_if_resumed_in_time(clock: MockClock) -> None:
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS)
         await one.receive_for(MINUTE_MS - 2 * SECOND_MS)
@@ -70,7 +70,6 @@ async def test_what_a_pause_cancelled_comes_when_it_is_resumed_in_time(clock: Mo
 
 
 async def test_a_deleted_schedule_fires_no_more(clock: MockClock) -> None:
-    """Neither what was made, nor after a restart; its name is free again."""
     async with owner(clock) as one:
         first = await one.put(every_ms=SECOND_MS)
         await one.receive_for(3 * SECOND_MS + 500)
@@ -84,8 +83,7 @@ async def test_a_deleted_schedule_fires_no_more(clock: MockClock) -> None:
         assert second.generation > first.generation
 
 
-async def test_a_changed_schedule_replaces_what_was_made(clock: MockClock) -> None:
-    """No occurrence comes in both versions, and none is lost in between."""
+async def test_a_replacement_neither_repeats_nor_loses_occurrences(clock: MockClock) -> None:
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", payload=b"old")
         got = await one.receive_for(10 * SECOND_MS + 500)
@@ -97,24 +95,23 @@ async def test_a_changed_schedule_replaces_what_was_made(clock: MockClock) -> No
 
 @pytest.fixture
 def refused_cancels(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """So many of the next events that are to be cancelled have no leader just then."""
-    coming = [0]
+    """Return a one-item list holding the number of upcoming cancellations that will fail."""
+    remaining = [0]
     change = Router.change
 
-    async def perhaps(self: Router, *event: Any) -> Change:
-        if coming[0]:
-            coming[0] -= 1
+    async def flaky_change(self: Router, *event: Any) -> Change:
+        if remaining[0]:
+            remaining[0] -= 1
             raise Overloaded("no leader now; try again")
         return await change(self, *event)
 
-    monkeypatch.setattr(Router, "change", perhaps)
-    return coming
+    monkeypatch.setattr(Router, "change", flaky_change)
+    return remaining
 
 
 async def test_a_change_that_failed_half_way_is_finished_when_it_is_repeated(
     clock: MockClock, refused_cancels: list[int]
 ) -> None:
-    """Some of what the schedule before had made could not be cancelled; no occurrence comes for both."""
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", payload=b"old")
         got = await one.receive_for(10 * SECOND_MS + 500)
@@ -127,10 +124,9 @@ async def test_a_change_that_failed_half_way_is_finished_when_it_is_repeated(
         assert [d.payload for d in got] == [b"old"] * 10 + [b"new"] * 10
 
 
-async def test_what_jitter_delays_comes_although_its_schedule_was_replaced(
+async def test_jittered_events_survive_a_replacement_but_not_a_deletion(
     clock: MockClock,
 ) -> None:
-    """It had occurred before: the new one does not make it. Who deletes that wants nothing more of either."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS, jitter_ms=MINUTE_MS)
         got = await one.receive_for(2 * MINUTE_MS + 500)
@@ -144,10 +140,9 @@ async def test_what_jitter_delays_comes_although_its_schedule_was_replaced(
         assert await one.receive_for(2 * MINUTE_MS) == []
 
 
-async def test_a_pause_that_failed_half_way_may_be_given_up(
+async def test_resuming_after_a_failed_pause_duplicates_nothing(
     clock: MockClock, refused_cancels: list[int]
 ) -> None:
-    """Resumed instead of repeated, the schedule does not make again what could not be cancelled."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
         got = await one.receive_for(10 * SECOND_MS + 500)
@@ -162,7 +157,6 @@ async def test_a_pause_that_failed_half_way_may_be_given_up(
 async def test_a_deletion_that_failed_half_way_is_finished_when_it_is_repeated(
     clock: MockClock, refused_cancels: list[int]
 ) -> None:
-    """Until then the schedule is there, and makes nothing more."""
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", jitter_ms=MINUTE_MS)
         await one.receive_for(2 * MINUTE_MS)
@@ -176,8 +170,7 @@ async def test_a_deletion_that_failed_half_way_is_finished_when_it_is_repeated(
             await one.delete()
 
 
-async def test_an_equal_schedule_put_again_goes_on(clock: MockClock) -> None:
-    """A client that missed the answer may repeat itself."""
+async def test_putting_an_identical_schedule_is_idempotent(clock: MockClock) -> None:
     async with owner(clock) as one:
         first = await one.put(every_ms=MINUTE_MS)
         got = await one.receive_for(90 * SECOND_MS)
@@ -187,7 +180,7 @@ async def test_an_equal_schedule_put_again_goes_on(clock: MockClock) -> None:
 
 
 async def test_a_paused_schedule_put_again_stays_paused(clock: MockClock) -> None:
-    """Its program puts it at every start; whoever paused it did not mean until the next one."""
+    """Applications put their schedules at every start, which must not undo an operator's pause."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
         await one.pause()
@@ -198,7 +191,6 @@ async def test_a_paused_schedule_put_again_stays_paused(clock: MockClock) -> Non
 
 
 async def test_a_schedule_may_begin_paused(clock: MockClock) -> None:
-    """And runs once it is resumed."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS, paused=True)
         assert await one.receive_for(MINUTE_MS) == []
@@ -206,8 +198,7 @@ async def test_a_schedule_may_begin_paused(clock: MockClock) -> None:
         assert len(await one.receive_for(10 * SECOND_MS + 500)) == 10
 
 
-async def test_a_paused_schedule_with_jitter_fires_nothing_more(clock: MockClock) -> None:
-    """Events whose occurrence is past and whose jitter is not are cancelled too."""
+async def test_a_pause_cancels_events_delayed_by_jitter(clock: MockClock) -> None:
     async with owner(clock) as one:
         await one.put(cron="* * * * * *", jitter_ms=60_000)
         await one.receive_for(2 * MINUTE_MS)
@@ -215,10 +206,9 @@ async def test_a_paused_schedule_with_jitter_fires_nothing_more(clock: MockClock
         assert await one.receive_for(5 * MINUTE_MS) == []
 
 
-async def test_a_schedule_whose_zone_is_given_up_stands_still(
+async def test_a_schedule_whose_time_zone_was_removed_stops_but_can_be_deleted(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node starts, the others go on, and this one can be seen and deleted."""
     async with owner(clock) as one:
         await one.put("lost", cron="* * * * *", tz="Europe/Uzhgorod")
         await one.put("fine", cron="* * * * *", tz="Europe/Kiev")
@@ -230,8 +220,7 @@ async def test_a_schedule_whose_zone_is_given_up_stands_still(
         await one.delete("lost")
 
 
-async def test_schedules_go_with_their_topic(clock: MockClock) -> None:
-    """Deleting the topic deletes them."""
+async def test_schedules_are_deleted_with_their_topic(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         one = ScheduleOwner(node, client)
         await one.put(every_ms=SECOND_MS)
@@ -242,8 +231,7 @@ async def test_schedules_go_with_their_topic(clock: MockClock) -> None:
         await one.node.wait(MINUTE_MS)
 
 
-async def test_they_are_listed_in_pages_by_name(clock: MockClock) -> None:
-    """Each once, in order."""
+async def test_schedules_are_listed_in_pages_by_name(clock: MockClock) -> None:
     async with owner(clock) as one:
         names = [f"s{n:03}" for n in range(230)]
         for name in names:
@@ -257,8 +245,7 @@ async def test_they_are_listed_in_pages_by_name(clock: MockClock) -> None:
         assert found == names
 
 
-async def test_a_preview_shows_what_will_come(clock: MockClock) -> None:
-    """Of a schedule, and of a timetable that nobody has put."""
+async def test_a_preview_matches_the_actual_occurrences(clock: MockClock) -> None:
     async with owner(clock) as one:
         schedule = await one.put(cron="*/5 * * * * *", end_ms=START_MS + 12 * SECOND_MS)
         preview = await one.client.call(m.PreviewSchedule, "s", None, 10)
@@ -289,10 +276,9 @@ async def test_a_preview_shows_what_will_come(clock: MockClock) -> None:
         ({"cron": "0 0 * * *", "catch_up": "some"}, "catch_up is 'some'"),
     ],
 )
-async def test_what_is_no_schedule_is_refused_with_the_reason(
+async def test_an_invalid_schedule_is_rejected_with_the_reason(
     clock: MockClock, facts: dict[str, Any], complaint: str
 ) -> None:
-    """And leaves nothing behind."""
     async with owner(clock) as one:
         with pytest.raises(InvalidArgument, match=complaint):
             await one.put(**facts)
@@ -300,22 +286,21 @@ async def test_what_is_no_schedule_is_refused_with_the_reason(
 
 
 async def test_a_schedule_that_never_occurs_holds_up_nothing(clock: MockClock) -> None:
-    """It takes seconds to find that out of an hour which the clocks skip each year."""
+    """Searching for an hour that daylight saving skips every year takes seconds."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
         never, request = spec(cron="30 2 * 3 0L", tz="Europe/Berlin"), one.client.number()
         with one.node.threads.held("next"):
             await one.client.post(m.PutSchedule(request, "never", never, False))
-            with trio.move_on_after(1) as patience:  # It is looked for beside the event loop.
+            with trio.move_on_after(1) as timeout:  # The search runs in a thread.
                 await one.client.reply(request)
-            assert patience.cancelled_caught
+            assert timeout.cancelled_caught
             assert len(await one.receive_for(10 * SECOND_MS + 500)) == 11
         with pytest.raises(InvalidArgument, match="never occurs"):
             await one.client.reply(request)
 
 
 async def test_a_schedule_needs_its_topic(clock: MockClock) -> None:
-    """And says so by name."""
     async with owner(clock) as one:
         strayed = m.ScheduleSpec("gone", b"", None, b"", spec(every_ms=SECOND_MS).timetable, "all")
         with pytest.raises(NotFound, match="gone"):

@@ -1,4 +1,4 @@
-"""Recurring schedules on a real node: each occurrence is one event, through crashes, downtimes and clock steps."""
+"""Each occurrence becomes exactly one event, across crashes, downtime and clock steps."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ from tests.support.schedule_owner import (
 
 
 async def test_an_interval_fires_on_the_millisecond(clock: MockClock) -> None:
-    """First one interval after it was put, then each interval, with the payload and a telling id."""
     async with owner(clock) as one:
         schedule = await one.put(every_ms=MINUTE_MS, key=b"k")
         got = await one.receive_for(5 * MINUTE_MS + 500)
@@ -49,8 +48,7 @@ async def test_cron_fires_by_the_clock_of_its_zone(clock: MockClock) -> None:
         assert got.arrived_ms % DAY_MS == 3 * HOUR_MS
 
 
-async def test_events_are_made_shortly_before_they_are_due(clock: MockClock) -> None:
-    """What lies further ahead than the lead is still open."""
+async def test_events_are_published_shortly_before_they_are_due(clock: MockClock) -> None:
     async with owner(clock) as one:
         schedule = await one.put(every_ms=HOUR_MS)
         first = f"s/{schedule.generation}/{START_MS + HOUR_MS}"
@@ -62,7 +60,6 @@ async def test_events_are_made_shortly_before_they_are_due(clock: MockClock) -> 
 
 @pytest.mark.parametrize("moment_ms", [0, LEAD_MS // 2, LEAD_MS + 500])
 async def test_a_crash_repeats_and_loses_nothing(clock: MockClock, moment_ms: int) -> None:
-    """Whatever was made and fired before: each occurrence is stored once and delivered."""
     async with owner(clock) as one:
         await one.put(every_ms=SECOND_MS)
         got = await one.receive_for(moment_ms + 10 * SECOND_MS)
@@ -76,20 +73,20 @@ async def test_a_crash_repeats_and_loses_nothing(clock: MockClock, moment_ms: in
 
 @pytest.mark.parametrize("window_ms", [0, 7 * DAY_MS])
 @pytest.mark.parametrize("away_ms", [SECOND_MS, 8 * DAY_MS])
-async def test_what_was_stored_and_not_noted_is_not_stored_again(
+async def test_an_unrecorded_occurrence_is_not_stored_again(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch, away_ms: int, window_ms: int
 ) -> None:
-    """The crash comes between the log and the metadata, and the dedup window passes by meanwhile."""
+    """The node crashes after the publish but before recording progress in the metadata."""
     submit = Metadata.submit
 
-    async def never_notes(self: Metadata, command: Command, **options: bool) -> Result:
+    async def hang_on_progress(self: Metadata, command: Command, **options: bool) -> Result:
         if isinstance(command, AdvanceSchedules):
             await trio.sleep_forever()
         return await submit(self, command, **options)
 
     async with owner(clock, topic={"dedup_window_ms": window_ms}) as one:
         await one.put(every_ms=MINUTE_MS, end_ms=START_MS + 3 * MINUTE_MS)
-        monkeypatch.setattr(Metadata, "submit", never_notes)
+        monkeypatch.setattr(Metadata, "submit", hang_on_progress)
         got = await one.receive_for(MINUTE_MS)
         monkeypatch.undo()
         await one.crash_and_restart(away_ms)
@@ -101,13 +98,13 @@ async def test_what_was_stored_and_not_noted_is_not_stored_again(
     ("catch_up", "made_up"),
     [("all", 60), ("latest", 1), ("none", 0), (10 * MINUTE_MS, 10), (0, 0), (DAY_MS, 60)],
 )
-async def test_what_was_missed_is_made_up_by_policy(
+async def test_missed_occurrences_follow_the_catch_up_policy(
     clock: MockClock, catch_up: str | int, made_up: int
 ) -> None:
-    """The node was away for an hour, and a schedule of every minute has 60 occurrences in it."""
+    """The node is down for an hour and misses 60 occurrences."""
     async with owner(clock) as one:
         await one.put(cron="* * * * *", catch_up=catch_up)
-        # 20 seconds to the minute: away from every event that might have been made already.
+        # Stop 20 seconds before the minute, when the next event is not published yet.
         await one.receive_for(MINUTE_MS - START_MS % MINUTE_MS + MINUTE_MS - 20 * SECOND_MS)
         before_ms = one.node.now_ms
         await one.crash_and_restart(HOUR_MS)
@@ -119,8 +116,7 @@ async def test_what_was_missed_is_made_up_by_policy(
         assert [ms for ms in got if ms > back_ms] == [newest + MINUTE_MS, newest + 2 * MINUTE_MS]
 
 
-async def test_a_great_backlog_goes_in_pieces_and_holds_up_no_other(clock: MockClock) -> None:
-    """An hour of seconds is made up in order, while another schedule stays punctual."""
+async def test_a_large_backlog_does_not_delay_other_schedules(clock: MockClock) -> None:
     async with owner(clock) as one:
         await one.put("busy", cron="* * * * * *", end_ms=START_MS + HOUR_MS)
         await one.put("other", cron="*/10 * * * * *", catch_up="none")
@@ -135,10 +131,9 @@ async def test_a_great_backlog_goes_in_pieces_and_holds_up_no_other(clock: MockC
         assert len(other) == 3
 
 
-async def test_a_node_that_comes_back_looks_only_for_what_can_have_been_made(
+async def test_recall_skips_occurrences_missed_during_the_downtime(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of what it missed meanwhile nothing can be in a partition: going through that takes minutes."""
     looked = [0]
     recall, wanted = Scheduler.recall, Plan.wanted
 
@@ -163,7 +158,7 @@ async def test_a_node_that_comes_back_looks_only_for_what_can_have_been_made(
 
 
 class Steps(trio.abc.Instrument):
-    """The most that was looked at in one step of the event loop."""
+    """Tracks the most schedules examined in one step of the event loop."""
 
     def __init__(self) -> None:
         self.most = self._now = 0
@@ -176,10 +171,10 @@ class Steps(trio.abc.Instrument):
         self.most = max(self.most, self._now)
 
 
-async def test_a_node_that_comes_back_does_other_things_between_its_schedules(
+async def test_a_restarted_node_yields_between_schedules(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To look at ten thousand takes seconds, and a leader's lease is one."""
+    """Examining ten thousand schedules takes longer than a node lease lasts."""
     steps, plan_of, wanted = Steps(), Plan.of, Plan.wanted
 
     def planned(info: ScheduleInfo) -> Plan:
@@ -203,8 +198,7 @@ async def test_a_node_that_comes_back_does_other_things_between_its_schedules(
         assert 0 < steps.most <= 2
 
 
-async def test_start_and_end_bound_it(clock: MockClock) -> None:
-    """The start is the first occurrence of an interval, the end is none."""
+async def test_start_is_inclusive_and_end_is_exclusive(clock: MockClock) -> None:
     start_ms, end_ms = START_MS + HOUR_MS, START_MS + HOUR_MS + 3 * MINUTE_MS
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS, start_ms=start_ms, end_ms=end_ms)
@@ -213,15 +207,13 @@ async def test_start_and_end_bound_it(clock: MockClock) -> None:
         assert (await one.get()).next_ms is None
 
 
-async def test_nothing_is_made_up_from_before_it_was_put(clock: MockClock) -> None:
-    """A start in the past only places the interval."""
+async def test_a_start_in_the_past_only_aligns_the_interval(clock: MockClock) -> None:
     async with owner(clock) as one:
         await one.put(every_ms=HOUR_MS, start_ms=START_MS - DAY_MS - MINUTE_MS)
         assert occurrences(await one.receive_for(HOUR_MS)) == [START_MS + HOUR_MS - MINUTE_MS]
 
 
 async def test_jitter_delays_each_event_and_is_the_same_after_a_crash(clock: MockClock) -> None:
-    """Never early, never by more than it says, and not redrawn."""
     async with owner(clock) as one:
         await one.put(cron="* * * * *", jitter_ms=30_000)
         await one.receive_for(5 * MINUTE_MS)
@@ -232,8 +224,7 @@ async def test_jitter_delays_each_event_and_is_the_same_after_a_crash(clock: Moc
         assert len(set(delays)) > 10
 
 
-async def test_a_clock_set_forward_is_a_downtime(clock: MockClock) -> None:
-    """What lies in between was missed: the policy decides."""
+async def test_a_clock_step_forward_counts_as_downtime(clock: MockClock) -> None:
     async with owner(clock) as one:
         await one.put(cron="0 * * * *", catch_up="latest")
         await one.receive_for(MINUTE_MS)
@@ -243,7 +234,6 @@ async def test_a_clock_set_forward_is_a_downtime(clock: MockClock) -> None:
 
 
 async def test_a_clock_set_back_fires_nothing_twice(clock: MockClock) -> None:
-    """What was done is done; it goes on when the clock is there again."""
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS)
         got = await one.receive_for(10 * MINUTE_MS + 500)
@@ -253,7 +243,6 @@ async def test_a_clock_set_back_fires_nothing_twice(clock: MockClock) -> None:
 
 
 async def test_many_schedules_share_rounds(clock: MockClock) -> None:
-    """A few hundred of them at the same instant all fire at it, over several partitions."""
     async with topic_broker(clock, partitions=3) as (node, client):
         await client.subscribe()
         one = ScheduleOwner(node, client)
@@ -266,10 +255,9 @@ async def test_many_schedules_share_rounds(clock: MockClock) -> None:
         assert len({d.message_id for d in got}) == len(got) == 300
 
 
-async def test_what_is_refused_is_tried_again(
+async def test_rejected_publishes_and_progress_commits_are_retried(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While partitions or the metadata take nothing, events come late; none is lost or doubled."""
 
     def nothing(*_: object) -> Partition:
         raise Overloaded("busy")
@@ -289,6 +277,6 @@ async def test_what_is_refused_is_tried_again(
         got += await one.receive_for(10 * SECOND_MS + 500)
         assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 36)]
         assert len({d.offset for d in got}) == 35
-        # Partitions that took nothing made events late; metadata that noted nothing did not.
+        # Rejected publishes delay events; rejected progress commits do not.
         late = [d.schedule_ts for d in got if d.arrived_ms > d.schedule_ts]
         assert START_MS + 5 * SECOND_MS < min(late) <= max(late) <= START_MS + 15 * SECOND_MS

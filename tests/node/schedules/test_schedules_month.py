@@ -1,7 +1,7 @@
 """Two months of schedules, through all four clock changes of Paris and New York, on a real node.
 
-What fires is compared with what a wall clock shows that is looked at every minute
-(`tests/support/wall_clock_reference.py`), occurrence by occurrence.
+The fired occurrences are compared with a reference that reads a wall clock every minute
+(`tests/support/wall_clock_reference.py`).
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from tests.support.in_process import Broker, broker
 from tests.support.raw_client import RawClient
 from tests.support.wall_clock_reference import Times, WallClock
 
-#: Clocks go forward on 10 March in New York and on 31 March in Paris; back on 27 October in Paris and on
-#: 3 November in New York.
+#: Clocks go forward on 10 March in New York and 31 March in Paris, and back on 27 October in Paris
+#: and 3 November in New York.
 MONTHS = [("2030-03-06", "2030-04-05"), ("2030-10-10", "2030-11-09")]
 ZONES = ("Europe/Paris", "America/New_York")
 TIMES = {
@@ -34,8 +34,9 @@ POLICIES = [("skip", "first"), ("shift", "last"), ("skip", "both")]
 @pytest.mark.slow
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize(("first", "last"), MONTHS)
-async def test_a_month_fires_as_a_wall_clock_shows(clock: MockClock, first: str, last: str) -> None:
-    """Times, zones and policies: each occurrence once, on its millisecond, and nothing else."""
+async def test_a_month_of_occurrences_matches_the_wall_clock_reference(
+    clock: MockClock, first: str, last: str
+) -> None:
     start, stop = (dt.datetime.fromisoformat(day).replace(tzinfo=dt.UTC) for day in (first, last))
     expected: dict[str, list[int]] = {}
     async with broker(clock, start=False) as node:
@@ -60,7 +61,7 @@ async def _put(client: RawClient, name: str, when: m.Timetable) -> None:
 
 
 async def _fired(node: Broker, client: RawClient, until_ms: int) -> dict[str, list[int]]:
-    """The occurrences of each schedule, as they are delivered."""
+    """Collect the delivered occurrences by schedule name."""
     fired: dict[str, list[int]] = {}
     await client.subscribe(credit=1_000_000)
     with trio.move_on_after((until_ms - node.now_ms) / 1000):

@@ -1,4 +1,4 @@
-"""What the HTTP port of a supervisor answers, with workers that do and do not."""
+"""The supervisor's HTTP endpoints, with healthy and failed workers."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ OK = b"HTTP/1.1 200 \r\ncontent-type: text/plain\r\n\r\n"
 LEASELESS = b"HTTP/1.1 503 \r\n\r\nNO LEASE"
 
 
-class Answers:
-    """A network on which each address has one answer to everything. Implements `Network`."""
+class FakeNetwork:
+    """A `Network` on which each host returns one fixed response."""
 
     def __init__(self, **by_host: bytes) -> None:
         self.by_host = by_host
@@ -27,7 +27,7 @@ class Answers:
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
         assert port == 80
         if host not in self.by_host:
-            raise OSError("nobody is there")
+            raise OSError("connection refused")
         here, there = memory_stream_pair()
         await there.send_all(self.by_host[host])
         await there.send_eof()
@@ -35,29 +35,26 @@ class Answers:
 
 
 def worker(name: str, *, serves: bool = True) -> WorkerProcess:
-    """A worker whose pages are at a host of its name."""
+    """Return a worker whose HTTP host is its name."""
     one = WorkerProcess(name, lambda _before: (), 0.0)
     one.serving = ReadyMessage(f"{name}:1", f"{name}:80") if serves else None
     return one
 
 
-def pages(network: Answers, *workers: WorkerProcess) -> WorkerEndpoints:
-    """The pages of these workers."""
+def pages(network: FakeNetwork, *workers: WorkerProcess) -> WorkerEndpoints:
     return WorkerEndpoints(workers, network)
 
 
-async def test_ready_needs_all_and_says_who_is_not() -> None:
-    """One that is down, one without a lease, one that does not answer."""
-    network = Answers(a=OK + b"READY", b=LEASELESS)
+async def test_ready_needs_all_workers_and_lists_those_that_fail() -> None:
+    network = FakeNetwork(a=OK + b"READY", b=LEASELESS)
     assert (await pages(network, worker("a")).respond("/ready"))[::2] == (200, b"READY")
     them = [worker("a"), worker("b"), worker("c"), worker("d", serves=False)]
     status, _, body = await pages(network, *them).respond("/ready")
     assert (status, body) == (503, b"b: NO LEASE\nc: NO ANSWER\nd: DOWN\n")
 
 
-async def test_metrics_are_of_those_that_answer() -> None:
-    """Who does not is seen by that."""
-    network = Answers(a=OK + b"# HELP x X.\n# TYPE x gauge\nx 1.0\n")
+async def test_metrics_include_reachable_workers_and_mark_the_rest_down() -> None:
+    network = FakeNetwork(a=OK + b"# HELP x X.\n# TYPE x gauge\nx 1.0\n")
     them = pages(network, worker("a"), worker("b", serves=False))
     status, _, body = await them.respond("/metrics")
     assert status == 200
@@ -67,15 +64,13 @@ async def test_metrics_are_of_those_that_answer() -> None:
     assert 'chronosdb_worker_up{worker="b"} 0.0' in lines
 
 
-async def test_health_is_the_supervisors_and_other_pages_are_not_there() -> None:
-    """Nobody is asked."""
-    them = pages(Answers(), worker("a"))
+async def test_health_and_unknown_paths_do_not_contact_workers() -> None:
+    them = pages(FakeNetwork(), worker("a"))
     assert (await them.respond("/health"))[::2] == (200, b"OK")
     assert (await them.respond("/"))[0] == 404
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP", b"HTTP/1.1 200", b"HTTP/1.1 two\r\n\r\n"])
-async def test_what_is_no_http_is_refused(answer: bytes) -> None:
-    """A page is whole or not there."""
-    with pytest.raises(ValueError, match=r"no HTTP|invalid literal"):
-        await fetch(Answers(a=answer), "a:80", "/")
+async def test_a_malformed_http_response_is_rejected(answer: bytes) -> None:
+    with pytest.raises(ValueError, match=r"an HTTP response|invalid literal"):
+        await fetch(FakeNetwork(a=answer), "a:80", "/")

@@ -1,4 +1,4 @@
-"""Pages of metrics, put together."""
+"""Merging of the workers' metrics pages."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ lag 0.5
 """
 
 
-def test_each_sample_says_whose_it_is() -> None:
-    """Labels and values stay as they were."""
+def test_each_sample_gets_a_worker_label() -> None:
     families = list(text_string_to_metric_families(merged({"worker-1": PAGE, "worker-2": PAGE})))
     samples = [(s.name, s.labels, s.value) for family in families for s in family.samples]
     assert samples == [
@@ -28,8 +27,7 @@ def test_each_sample_says_whose_it_is() -> None:
     ]
 
 
-def test_a_metric_that_one_worker_has_stands_once() -> None:
-    """With its help, which nobody repeats."""
+def test_each_metric_has_one_help_header() -> None:
     more = PAGE + "# HELP led Led.\n# TYPE led gauge\nled 1.0\n"
     text = merged({"worker-1": PAGE, "worker-2": more})
     assert text.count("# HELP lag Lag.") == 1
@@ -37,5 +35,4 @@ def test_a_metric_that_one_worker_has_stands_once() -> None:
 
 
 def test_no_pages_are_an_empty_page() -> None:
-    """While all workers start."""
     assert merged({}) == ""

@@ -1,4 +1,4 @@
-"""Real supervisors with real workers: all cores, one address; whatever ends, nothing is lost."""
+"""Real supervisor and worker processes: routing, crashes and changes of the worker count."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NAMES = ["worker-1", "worker-2"]
 
 
 class Workers(NodeProcess):
-    """A supervisor, and what can be seen of its workers from outside."""
+    """A supervisor process, with helpers for observing its workers."""
 
     def __init__(self, home: Path) -> None:
         self.peers = f"127.0.0.1:{_free_ports(3)}"
@@ -32,12 +32,12 @@ class Workers(NodeProcess):
         self.ask_for(2)
 
     def ask_for(self, workers: int) -> None:
-        """How many the next start shall have."""
+        """Set the number of workers for the next start."""
         places = ("--workers-port", "0", "--peer-listen", self.peers, "--http", self.http)
         self.options = ("--workers", str(workers), *places)
 
     def pids(self) -> dict[str, int]:
-        """The processes that work on this data directory, by the worker's name."""
+        """Return the process ids of this data directory's workers, by name."""
         found = {}
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
@@ -49,7 +49,7 @@ class Workers(NodeProcess):
     async def gone(self) -> None:
         """Wait until no worker is left."""
         with trio.fail_after(5):
-            while self.pids():  # noqa: ASYNC110 - nobody tells us about grandchildren
+            while self.pids():  # noqa: ASYNC110 - grandchildren cannot be awaited
                 await trio.sleep(0.01)
 
     async def until_ready(self, *, no: bool = False) -> None:
@@ -60,7 +60,7 @@ class Workers(NodeProcess):
 
 
 def _free_ports(count: int) -> int:
-    """The first of so many free ports in a row."""
+    """Return the first of `count` consecutive free ports."""
     while True:
         first = free_port()
         with suppress(OSError, OverflowError):
@@ -71,7 +71,7 @@ def _free_ports(count: int) -> int:
 
 @pytest.fixture
 async def two(tmp_path: Path) -> AsyncIterator[Workers]:
-    """Two workers that serve."""
+    """Start a supervisor with two workers."""
     async with AsyncExitStack() as stack:
         workers = await stack.enter_async_context(Workers(tmp_path))
         await workers.start()
@@ -81,7 +81,7 @@ async def two(tmp_path: Path) -> AsyncIterator[Workers]:
 
 
 def batch(first: int, count: int, due_ms: int) -> list[Event]:
-    """Events with ids of their own, which spread them over the partitions."""
+    """Build events whose distinct ids spread them over the partitions."""
     return [
         Event(payload=f"event {n}".encode(), message_id=f"event-{n}", schedule_ts=due_ms)
         for n in range(first, first + count)
@@ -89,7 +89,7 @@ def batch(first: int, count: int, due_ms: int) -> list[Event]:
 
 
 async def read_back(db: Client, count: int) -> None:
-    """Consume and ack everything; each event once, as it was."""
+    """Consume and ack `count` events, and check their ids and payloads."""
     got: dict[str, bytes] = {}
     with trio.fail_after(20):
         async with db.consume(TOPIC, group="billing") as deliveries:
@@ -102,8 +102,7 @@ async def read_back(db: Client, count: int) -> None:
 
 
 @pytest.mark.slow
-async def test_what_two_workers_took_is_read_back_and_counted(two: Workers) -> None:
-    """One address is enough, partitions are spread, pages are merged, and SIGTERM ends all in order."""
+async def test_two_workers_share_partitions_merge_metrics_and_stop_cleanly(two: Workers) -> None:
     async with connect(two.address) as db:
         await db.create_topic(TOPIC, partitions=PARTITIONS)
         led = {state.leader for state in await db.cluster.topic(TOPIC)}
@@ -135,12 +134,12 @@ async def until_led_by(db: Client, worker: str) -> None:
 
 
 async def publish_one(db: Client, key: bytes) -> int:
-    """Publish one event for much later; its partition."""
+    """Publish one event due in an hour and return its partition."""
     return (await db.publish(TOPIC, b"", key=key, at=now_ms() + 3_600_000)).partition
 
 
 async def key_away_from(db: Client, worker: str) -> bytes:
-    """A key whose events are with the other worker."""
+    """Return a key whose partition is not led by `worker`."""
     leaders = {state.partition: state.leader for state in await db.cluster.topic(TOPIC)}
     for key in (f"key-{n}".encode() for n in range(1000)):
         if leaders[await publish_one(db, key)] != worker:
@@ -149,7 +148,7 @@ async def key_away_from(db: Client, worker: str) -> bytes:
 
 
 async def kill_and_go_on(two: Workers, db: Client, victim: str, first: int) -> None:
-    """Publish to both while one is killed; the other one serves before the killed one is back."""
+    """Kill a worker, and check that the other keeps serving until it has restarted."""
     before = two.pids()
     async with connect(two.address) as other:
         key = await key_away_from(other, victim)
@@ -169,8 +168,7 @@ async def kill_and_go_on(two: Workers, db: Client, victim: str, first: int) -> N
 
 
 @pytest.mark.slow
-async def test_a_worker_that_is_killed_comes_back_alone(two: Workers) -> None:
-    """The other's partitions take events all the while; what was acked is there when it is back."""
+async def test_a_killed_worker_restarts_without_affecting_the_other(two: Workers) -> None:
     async with connect(two.address, timeout=30) as db:
         await db.create_topic(TOPIC, partitions=PARTITIONS)
         await db.publish_many(TOPIC, batch(0, 200, now_ms()))
@@ -184,7 +182,7 @@ async def test_a_worker_that_is_killed_comes_back_alone(two: Workers) -> None:
 
 @pytest.mark.slow
 async def test_workers_end_with_their_supervisor_and_grow_in_number(two: Workers) -> None:
-    """After `kill -9` nobody is left, a start with fewer is refused, one with more moves partitions."""
+    """After `kill -9`, a start with fewer workers is rejected, and one with more rebalances."""
     async with connect(two.address) as db:
         await db.create_topic(TOPIC, partitions=PARTITIONS)
         await db.publish_many(TOPIC, batch(0, 200, now_ms()))
@@ -203,8 +201,7 @@ async def test_workers_end_with_their_supervisor_and_grow_in_number(two: Workers
 
 @pytest.mark.slow
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
-async def test_workers_at_every_ipv6_address_find_each_other(tmp_path: Path) -> None:
-    """The supervisor lets them in by way of worker 1, which is at no IPv4 address then."""
+async def test_workers_start_on_the_ipv6_wildcard_address(tmp_path: Path) -> None:
     first = _free_ports(3)
     async with Workers(tmp_path) as workers:
         workers.options = (
@@ -220,7 +217,7 @@ async def test_workers_at_every_ipv6_address_find_each_other(tmp_path: Path) -> 
 
 @pytest.mark.slow
 async def test_a_worker_is_not_removed_but_drained(two: Workers) -> None:
-    """Removed, its name would never be accepted again, and no later start would succeed."""
+    """A removed worker's name would be rejected forever, breaking every later start."""
     async with connect(two.address) as db:
         await db.create_topic(TOPIC, partitions=PARTITIONS)
         await db.publish_many(TOPIC, batch(0, 200, now_ms()))

@@ -531,7 +531,7 @@ def _duration_problems(config: Config) -> Iterator[str]:
     if 0 < config.retention_ms < config.dedup_window_ms:
         yield (
             f"retention ({format_duration(config.retention_ms)}) is shorter than dedup_window "
-            f"({format_duration(config.dedup_window_ms)}), but deduplication needs the events; raise "
+            f"({format_duration(config.dedup_window_ms)}), but dedup needs the events; raise "
             "retention, or shorten dedup_window too"
         )
     for smaller, larger in (("backoff", "backoff_max"), ("handshake_timeout", "idle_timeout")):
@@ -579,7 +579,7 @@ def _worker_problems(config: Config) -> Iterator[str]:
         unsupported.append("replication")
     if unsupported:
         yield (
-            f"{', '.join(foreign)} cannot be set with workers, which run on one machine without"
+            f"{', '.join(unsupported)} cannot be set with workers, which run on one machine without"
             " replication; remove the setting, or run one node on each of several machines"
         )
     if not config.peer_listen.is_loopback or not config.peer_listen.port:

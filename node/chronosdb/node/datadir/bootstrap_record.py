@@ -61,7 +61,7 @@ def write_bootstrap_record(
         raise ConfigError([f"node {node_id} cannot be its own peer"])
     if joins and not peers:
         raise ConfigError(["a joining node needs the address of an existing node: set join"])
-    birth = f"{random.getrandbits(_BIRTH_BITS):032x}"
+    birth = f"{random.getrandbits(_DIRECTORY_ID_BITS):032x}"
     record = BootstrapRecord(_FORMAT, cluster_id, node_id, birth, address, dict(peers), joins)
     disk.write_file_atomic(path, msgspec.json.encode(record))
     return record
