@@ -65,4 +65,4 @@ def test_a_client_can_tell_a_failed_read_from_corruption():
     unreadable = errors.from_log_error(UnreadableRecord(84, "the disk cannot be read: I/O error"))
     corrupt = errors.from_log_error(CorruptRecord(84, "its checksum does not match its bytes"))
     assert str(unreadable).startswith("reading the log failed: no valid record at lsn 84")
-    assert str(corrupt).startswith("the log is damaged: no valid record at lsn 84")
+    assert str(corrupt).startswith("the log is corrupt: no valid record at lsn 84")

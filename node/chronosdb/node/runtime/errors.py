@@ -62,4 +62,4 @@ def check(outcome: Outcome) -> Result:
         case RefusedError():
             raise Overloaded(f"the metadata cannot be changed now: {outcome}")
         case _:
-            raise Timeout(f"the metadata change may or may not have been applied: {outcome}")
+            raise Timeout(f"the outcome of the metadata change is not known: {outcome}")
