@@ -9,6 +9,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.wal import Record
+from tests.support.timers import timers_between
 
 #: Later than every due time.
 _NEVER_MS: Final = 2**61
@@ -146,7 +147,7 @@ class Model:
         """The views of a partition say the same at this time (I5, I7, I13)."""
         rows = [
             (offset, due_ms)
-            for due in state.timers.between(0, _NEVER_MS)
+            for due in timers_between(state.timers, 0, _NEVER_MS)
             for offset, due_ms in zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True)
         ]
         assert len(rows) == len(dict(rows)), "I13: an event is pending twice"

@@ -21,6 +21,7 @@ from tests.support.checking_client import node_may_die
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.partition_log import FIRST, open_log
 from tests.support.raw_client import RawClient, event
+from tests.support.timers import timers_between
 
 TOPIC = {"dedup_window_ms": HOUR_MS, "retention_ms": 2 * HOUR_MS}
 NODE: dict[str, Any] = {"segment_bytes": 8 * 1024, "idle_timeout_ms": 1000 * HOUR_MS}
@@ -42,7 +43,7 @@ class Snapshot:
     @classmethod
     def of(cls, state: PartitionState, log: Log) -> Snapshot:
         reader = EventReader(log, state.carried)
-        due = list(state.timers.between(0, 1 << 45))
+        due = list(timers_between(state.timers, 0, 1 << 45))
         pending = {
             offset: due_ms
             for rows in due

@@ -20,6 +20,7 @@ from chronosdb.wal import Draft, Log, LogOptions, MemoryKV
 from chronosdb.wire import EventBatch, encode_batch
 from tests.node.partition.support import columns, rows_of
 from tests.support.raw_client import event
+from tests.support.timers import timers_between
 
 LOG_ID = b"a log of 16 byte"
 START_MS = 1_900_000_000_000
@@ -263,7 +264,9 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
     @invariant()
     def pending_events_match(self) -> None:
         timers = self.state.timers
-        shown = [row for due in timers.between(START_MS, 2 * END_MS) for row in rows_of(due)]
+        shown = [
+            row for due in timers_between(timers, START_MS, 2 * END_MS) for row in rows_of(due)
+        ]
         assert shown == sorted((due_ms, offset) for offset, due_ms in self.pending.items())
         assert len(timers.pending) == len(self.pending)
         assert [o for o in range(len(self.ids)) if o in timers.cancelled] == sorted(self.cancelled)

@@ -9,12 +9,15 @@ import numpy as np
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.wal import MemoryKV
+from tests.support.timers import timers_between
 
 NOW_MS = 1_900_000_000_000
 
 
 def listed(timers: Timers) -> list[int]:
-    return [o for due in timers.between(NOW_MS, NOW_MS + 10**6) for o in due.offsets.tolist()]
+    return [
+        o for due in timers_between(timers, NOW_MS, NOW_MS + 10**6) for o in due.offsets.tolist()
+    ]
 
 
 def test_a_running_checkpoint_shows_every_timer_once():

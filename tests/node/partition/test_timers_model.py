@@ -14,6 +14,7 @@ from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.wal import MemoryKV
 from tests.node.partition.support import columns, rows_of
+from tests.support.timers import timers_between
 
 START_MS = 1_900_000_000_000
 SLICE_MS = 1 << 14
@@ -192,7 +193,9 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
 
     @invariant()
     def pending_events_match(self) -> None:
-        shown = [row for due in self.timers.between(0, START_MS * 2) for row in rows_of(due)]
+        shown = [
+            row for due in timers_between(self.timers, 0, START_MS * 2) for row in rows_of(due)
+        ]
         assert shown == sorted((due_ms, offset) for offset, due_ms in self.pending.items())
 
     @invariant()

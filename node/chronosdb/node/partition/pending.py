@@ -7,20 +7,19 @@ so that a range of millions does not block the event loop.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import numpy as np
-import trio
 
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.stored.page import Page as EventPage
 
-#: Candidates whose keys are compared at a time. The number doubles, because larger reads are cheaper.
+#: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
 _STEP: Final = 4096
-_STEP_MAX: Final = 64 * _STEP
+_STEP_MAX: Final = 16 * _STEP
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,17 +49,12 @@ async def page(
     """
     start_ms = wanted.start_ms if after is None else max(wanted.start_ms, after[0])
     found: list[Due] = []
-    missing, step = limit + 1, _STEP
-    steps = _steps(partition, Range(start_ms, wanted.end_ms, wanted.key))
-    if after is not None:
-        steps = (_after(due, after) for due in steps)
-    while (due := await _next(steps, missing if wanted.key is None else step)).size:
-        rows = await _with_key(partition, due, wanted.key)
+    missing = limit + 1
+    scan = _Scan(partition, start_ms, wanted.end_ms, max(_STEP, 2 * limit))
+    while missing > 0 and (due := await scan.next()) is not None:
+        rows = await _with_key(partition, due if after is None else _after(due, after), wanted.key)
         found.append(Due(rows.due_ms[:missing], rows.offsets[:missing]))
         missing -= found[-1].size
-        if missing <= 0:
-            break
-        step = min(2 * step, _STEP_MAX)
     rows = joined(found)
     if rows.size <= limit:
         return Page(rows, None)
@@ -71,34 +65,30 @@ async def page(
 async def count(partition: Partition, wanted: Range) -> int:
     """Count the pending events that match a filter."""
     total = 0
-    steps = _steps(partition, wanted)
-    while (due := await _next(steps, _STEP_MAX)).size:
+    scan = _Scan(partition, wanted.start_ms, wanted.end_ms, _STEP_MAX)
+    while (due := await scan.next()) is not None:
         total += (await _with_key(partition, due, wanted.key)).size
     return total
 
 
-async def _next(steps: Iterator[Due], size: int) -> Due:
-    """Collect batches from `steps` until they hold at least `size` rows or run out."""
-    found: list[Due] = []
-    for due in steps:
-        await trio.lowlevel.checkpoint()
-        found.append(due)
-        size -= due.size
-        if size <= 0:
-            break
-    return joined(found)
+class _Scan:
+    """Reads the pending timers of a time range in order, in a worker thread."""
 
+    def __init__(self, partition: Partition, start_ms: int, end_ms: int, step: int) -> None:
+        self._partition = partition
+        self._next_ms: int | None = start_ms
+        self._end_ms = end_ms
+        self._step = step
 
-def _steps(partition: Partition, wanted: Range) -> Iterator[Due]:
-    """Yield the pending timers of a time range in ordered batches, without filtering by key."""
-    for due in partition.state.timers.between(wanted.start_ms, wanted.end_ms):
-        yield from [due] if wanted.key is None else _parts(due)
-
-
-def _parts(due: Due) -> Iterator[Due]:
-    for start in range(0, due.size, _STEP):
-        span = slice(start, start + _STEP)
-        yield Due(due.due_ms[span], due.offsets[span])
+    async def next(self) -> Due | None:
+        """Return the next batch, which may be empty; None after the last."""
+        if self._next_ms is None or self._next_ms >= self._end_ms:
+            return None
+        timers = self._partition.state.timers
+        view = timers.view(self._next_ms, self._end_ms)
+        portion = await self._partition.events.in_thread(partial(view.listing, self._step))
+        self._next_ms, self._step = portion.end_ms, min(2 * self._step, _STEP_MAX)
+        return timers.valid(portion.due)
 
 
 async def _with_key(partition: Partition, due: Due, key: bytes | None) -> Due:

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, pairwise
+from math import inf
 from typing import Final
 
 import numpy as np
@@ -30,8 +31,6 @@ _ROWS: Final = b"row:"
 _ROWS_END: Final = b"row;"
 #: A large slice is reread for each part loaded from it, so the number of parts is limited.
 _PARTS_MAX: Final = 8
-#: Timers listed per batch.
-_LIST_BATCH: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,10 +69,11 @@ class View:
     recent: Sequence[Due]
     hidden_lsn: int | None
 
-    def first(self, wanted: int) -> Portion:
+    def first(self, wanted: int, parts_max: float = _PARTS_MAX) -> Portion:
         """Return the stored timers of the earliest time range with about `wanted` timers.
 
-        In-memory timers count towards `wanted` but are not returned.
+        In-memory timers count towards `wanted` but are not returned. A dense slice is split into
+        at most `parts_max` ranges, because each call reads all of it.
         """
         rows: list[bytes] = []
         count = 0
@@ -89,12 +89,22 @@ class View:
         stored = _between(joined(list(map(timer_row.unpacked, rows))), self.start_ms, self.stop_ms)
         recent = self.recent if end_ms is None else [_until(run, end_ms) for run in self.recent]
         dues_ms = np.concatenate([stored.due_ms, *(run.due_ms for run in recent)])
-        wanted = max(wanted, count // _PARTS_MAX)
+        wanted = max(wanted, int(count / parts_max))
         if len(dues_ms) > wanted:
             # Never split within a millisecond.
             end_ms = max(int(np.partition(dues_ms, wanted)[wanted]), int(dues_ms.min()) + 1)
             stored = stored.where(stored.due_ms < end_ms)
         return Portion(stored, self.start_ms, end_ms)
+
+    def listing(self, wanted: int) -> Portion:
+        """Return about the first `wanted` timers, in-memory ones included, in (due, offset) order."""
+        portion = self.first(wanted, parts_max=inf)
+        end_ms = NEVER_MS if portion.end_ms is None else portion.end_ms
+        due = joined([portion.due, *(_until(run, end_ms) for run in self.recent)]).ordered()
+        # A checkpoint that began after this view was taken may have stored the in-memory timers.
+        distinct = np.ones(due.size, np.bool_)
+        distinct[1:] = (np.diff(due.offsets) != 0) | (np.diff(due.due_ms) != 0)
+        return Portion(due.where(distinct), portion.start_ms, portion.end_ms)
 
     def _slices(self) -> Iterator[tuple[int, list[bytes]]]:
         """Yield the number and rows of each non-empty time slice."""
@@ -131,15 +141,6 @@ class Slices:
         """Return a view of the timers due in [start_ms, stop_ms)."""
         recent = self.recent(start_ms, stop_ms)
         return View(self._store, start_ms, stop_ms, recent, self._saving_lsn)
-
-    def between(self, start_ms: int, end_ms: int) -> Iterator[Due]:
-        """Yield the timers due in [start_ms, end_ms), reading each batch on demand."""
-        next_ms: int | None = start_ms
-        while next_ms is not None and next_ms < end_ms:
-            portion = self.view(next_ms, end_ms).first(_LIST_BATCH)
-            stop_ms = end_ms if portion.end_ms is None else min(portion.end_ms, end_ms)
-            yield joined([portion.due, *self.recent(next_ms, stop_ms)])
-            next_ms = portion.end_ms
 
     def in_memory(self) -> list[Due]:
         """Return the timers that may not be in a row yet, in no order."""
@@ -235,7 +236,7 @@ def _rows(parts: list[Due], lsn: int, since_ms: int) -> Iterator[tuple[bytes, by
 
 
 def _between(due: Due, start_ms: int, stop_ms: int) -> Due:
-    return due.where((due.due_ms >= start_ms) & (due.due_ms < stop_ms))
+    return due.where(np.flatnonzero((due.due_ms >= start_ms) & (due.due_ms < stop_ms)))
 
 
 def _by_time(due: Due) -> Due:

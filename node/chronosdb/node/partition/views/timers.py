@@ -129,7 +129,7 @@ class Timers:
     def place(self) -> None:
         """Insert new and rescheduled timers into the slices and the wheel, unless they fired."""
         for due in self._incoming:
-            valid = self._valid(due)
+            valid = self.valid(due)
             if valid.size:
                 self._slices.add(valid)
                 self._insert(valid)
@@ -148,7 +148,7 @@ class Timers:
         while (left := limit - sum(due.size for due in taken)) and self._is_past_horizon(now_ms):
             self._load_at_once()
             taken.append(Due(*self.wheel.expire(now_ms, left)))
-        due = self._valid(joined(taken))
+        due = self.valid(joined(taken))
         self._taken_ms = int(due.due_ms[0]) if due.size else None
         return due
 
@@ -163,7 +163,7 @@ class Timers:
         waiting: list[Due] = []
         while True:
             due = Due(*self.wheel.expire(now_ms, _STEP))
-            waiting.append(self._valid(due))
+            waiting.append(self.valid(due))
             if due.size == _STEP:
                 continue
             if sum(due.size for due in waiting) >= self._low_mark or not self._is_past_horizon(
@@ -192,12 +192,9 @@ class Timers:
         mask = self.pending.filter(due.offsets) if len(self.cancelled) else None
         return due if mask is None else due.where(mask)
 
-    def between(self, start_ms: int, end_ms: int) -> Iterator[Due]:
-        """Yield batches of pending timers due in [start_ms, end_ms), in (due, offset) order.
-
-        Each batch reflects the state when it is read. Do not iterate after the partition closes.
-        """
-        return (self._valid(due).ordered() for due in self._slices.between(start_ms, end_ms))
+    def view(self, start_ms: int, end_ms: int) -> View:
+        """Return a view of the timers due in [start_ms, end_ms). Filter its rows with `valid`."""
+        return self._slices.view(start_ms, end_ms)
 
     @contextmanager
     def audit(self) -> Iterator[tuple[PendingSet, list[Due]]]:
@@ -221,7 +218,7 @@ class Timers:
         unfired_ms = self._unfired_ms()
         if unfired_ms is not None:
             due = due.where(due.due_ms >= unfired_ms)
-            self._unconfirmed.discard_many((self._valid(due) if self.moved else due).offsets)
+            self._unconfirmed.discard_many((self.valid(due) if self.moved else due).offsets)
 
     @property
     def has_capacity(self) -> bool:
@@ -251,7 +248,7 @@ class Timers:
         self._horizon_ms = portion.end_ms
         end_ms = NEVER_MS if portion.end_ms is None else portion.end_ms
         due = joined([portion.due, *self._slices.recent(start_ms, end_ms)])
-        self._insert(self._valid(due))
+        self._insert(self.valid(due))
 
     def load(self) -> None:
         """Load the last checkpoint, if any. The wheel stays empty until `fill`."""
@@ -312,7 +309,7 @@ class Timers:
             for offset in self.moved.keys() & set(offsets.tolist()):
                 self._ended[offset] = self.moved.pop(offset)
 
-    def _valid(self, due: Due) -> Due:
+    def valid(self, due: Due) -> Due:
         """Keep the timers that are pending at their current due time, without duplicates."""
         mask = self.pending.filter(due.offsets)
         if mask is not None:
