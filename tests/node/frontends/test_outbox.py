@@ -19,7 +19,7 @@ def overheard(stream: MemoryStream) -> list[bytes]:
 async def test_a_frame_that_is_alone_needs_nobody_to_send_it() -> None:
     stream, client = stream_pair()
     outbox = Outbox(stream)
-    outbox.add(b"one", alone=True)
+    outbox.add(b"one", immediate=True)
     assert await client.receive_some() == b"one"
 
 
@@ -31,9 +31,9 @@ async def test_frames_that_others_join_leave_in_one_write(clock: MockClock) -> N
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outbox.pump, lambda _: None)
         await wait_all_tasks_blocked()
-        outbox.add(b"one", alone=False)
-        outbox.add(b"two", alone=False)
-        outbox.add(b"three", alone=True)
+        outbox.add(b"one", immediate=False)
+        outbox.add(b"two", immediate=False)
+        outbox.add(b"three", immediate=True)
         outbox.close()
     assert writes == [b"onetwothree"]
 
@@ -44,8 +44,8 @@ async def test_what_finds_no_room_follows_when_there_is() -> None:
     frame = bytes(range(256)) * (BUFFER_BYTES // 128)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outbox.pump, lambda _: None)
-        outbox.add(frame, alone=True)
-        outbox.add(b"end", alone=True)
+        outbox.add(frame, immediate=True)
+        outbox.add(b"end", immediate=True)
         received = b""
         while not received.endswith(b"end"):
             received += await client.receive_some(None)

@@ -1,1 +1,1 @@
-"""The operations that clients can request."""
+"""The service API: every client operation, independent of the protocol that requests it."""

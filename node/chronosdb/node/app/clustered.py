@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 import trio
 
-from chronosdb.node.api.cluster_requests import Administration
+from chronosdb.node.api.backend import Administration
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.replicated_partitions import ReplicatedPartitions, assignment_of
 from chronosdb.node.configuration.config import Config

@@ -3,31 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 import trio
 
-from chronosdb.node.api.cluster_requests import Administration
+from chronosdb.node.api.backend import Administration
 from chronosdb.node.broker.partition_manager import PartitionManager
-from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.owners import Owners
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.schedules.leadership import SchedulerLeadership
-from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.targets import ScrubTarget
-
-
-@dataclass(frozen=True, slots=True)
-class NodeServices:
-    """What is done for clients with the partitions that are led here."""
-
-    consumers: Consumers
-    groups: GroupAdmin
-    schedules: Schedules
 
 
 class NodeMode(Protocol):

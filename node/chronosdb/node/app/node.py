@@ -9,10 +9,12 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.api.cluster_requests import Administration
-from chronosdb.node.api.requests import Services
+from chronosdb.node.api.access import Policy
+from chronosdb.node.api.backend import Backend
+from chronosdb.node.api.events import Forwarder
+from chronosdb.node.api.service import Service
 from chronosdb.node.app.clustered import ClusterMode
-from chronosdb.node.app.mode import NodeMode, NodeServices
+from chronosdb.node.app.mode import NodeMode
 from chronosdb.node.app.standalone import StandaloneMode
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
@@ -88,6 +90,8 @@ class Node:
         self._http_address: str | None = None
         #: None until the node knows whether it is alone.
         self.mode: NodeMode | None = None
+        #: The client operations; None until startup has built them.
+        self.service: Service | None = None
         #: Whether there is anything to stop in order.
         self._serving = False
 
@@ -154,30 +158,25 @@ class Node:
         bound = bound_address(listeners[0], str(config.listen))
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
-        consumers = Consumers(broker, mode.owners)
-        node_services = NodeServices(
-            consumers,
-            GroupAdmin(broker, consumers, mode.fanout, self._env.clock),
-            Schedules(self._env, mode.metadata, broker, mode.fanout, mode.scheduler_leadership),
-        )
-        scheduler = node_services.schedules.scheduler
-        admin = mode.administration()
-        server = self._server(identity, mode, broker, node_services, address, admin=admin)
-        scrubber = self._scrubber(mode, admin.overview)
+        server = self._server(identity, "" if mode.fanout.standalone else address)
+        backend = self._backend(identity, mode, broker, server)
+        self.service = Service(backend, Policy())
+        scheduler, overview = backend.schedules.scheduler, backend.admin.overview
+        scrubber = self._scrubber(mode, overview)
         retention = Retention(self._env, broker)
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
-        _connect(broker.hooks, node_services, settings, server)
+        _connect(broker.hooks, backend, settings, server)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retention.run)
             nursery.start_soon(settings.run)
             if config.http is not None:
-                nursery.start_soon(self._measure, mode, broker, server, admin.overview, scrubber)
+                nursery.start_soon(self._measure, mode, broker, server, overview, scrubber)
             drained = trio.Event()
             await mode.register_incarnation(address)
             await nursery.start(_run_broker, broker, drained)
             await mode.start_heartbeats()
             nursery.start_soon(scheduler.run)
-            nursery.start_soon(mode.run_services, consumers)
+            nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(scrubber.run)
             ended = trio.Event()
             nursery.start_soon(_run_server, server, listeners, ended)
@@ -239,16 +238,25 @@ class Node:
         overview.add_check(scrubber.problems)
         return scrubber
 
-    def _server(
-        self,
-        identity: Identity,
-        mode: NodeMode,
-        broker: Broker,
-        node_services: NodeServices,
-        address: str,
-        *,
-        admin: Administration,
-    ) -> Server:
+    def _backend(
+        self, identity: Identity, mode: NodeMode, broker: Broker, server: Server
+    ) -> Backend:
+        env, metadata, fanout = self._env, mode.metadata, mode.fanout
+        consumers = Consumers(broker, mode.owners)
+        facts = NodeFacts(identity, self._config.data_dir, env.clock.now_ms())
+        return Backend(
+            broker,
+            Forwarder(broker, metadata, fanout),
+            consumers,
+            GroupAdmin(broker, consumers, fanout, env.clock),
+            Schedules(env, metadata, broker, fanout, mode.scheduler_leadership),
+            Stats(env, broker, facts, server.traffic),
+            mode.administration(),
+            Exporter(identity.cluster_id, metadata, broker, env.threads),
+        )
+
+    def _server(self, identity: Identity, address: str) -> Server:
+        """Build the native listener. An empty `address` tells clients the node is standalone."""
         config = self._config
         options = ConnectionOptions(
             config.max_inflight_bytes,
@@ -263,45 +271,31 @@ class Node:
                 identity.node_id,
                 self._env.clock.now_ms(),
                 MAX_FRAME_BYTES,
-                # A client of a cluster has a choice of nodes.
-                "" if mode.fanout.standalone else address,
+                address,
                 self._env.supported_level,
             )
 
         def connect(stream: Stream) -> Connection:
-            return Connection(stream, services, options)
+            assert self.service is not None
+            return Connection(stream, self.service, welcome, options)
 
-        server = Server(connect, config.max_connections)
-        facts = NodeFacts(identity, config.data_dir, self._env.clock.now_ms())
-        stats = Stats(self._env, broker, facts, server.traffic)
-        services = Services(
-            broker,
-            node_services.consumers,
-            node_services.groups,
-            node_services.schedules,
-            stats,
-            self._env.clock,
-            welcome,
-            admin,
-            Exporter(identity.cluster_id, mode.metadata, broker, self._env.threads),
-        )
-        return server
+        return Server(connect, config.max_connections)
 
 
 def _connect(
-    hooks: PartitionHooks, node_services: NodeServices, settings: LiveSettings, server: Server
+    hooks: PartitionHooks, backend: Backend, settings: LiveSettings, server: Server
 ) -> None:
     """Who is told of what happens to partitions."""
 
     def led(partition: Partition) -> None:
         settings.add(partition)
-        node_services.consumers.led(partition)
+        backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:
         settings.remove(partition)
-        node_services.consumers.deposed(partition)
+        backend.consumers.deposed(partition)
 
-    hooks.on_opened = node_services.schedules.scheduler.recall
+    hooks.on_opened = backend.schedules.scheduler.recall
     hooks.on_led = led
     hooks.on_deposed = deposed
     hooks.on_leaders_changed = server.leaders_changed

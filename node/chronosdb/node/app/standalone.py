@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import trio
 
-from chronosdb.node.api.cluster_requests import Administration
+from chronosdb.node.api.backend import Administration
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.standalone_partitions import StandalonePartitions
 from chronosdb.node.configuration.config import Config

@@ -5,9 +5,9 @@ A backup pins nothing on the node. Disk reads, checksums and encoding run in wor
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -43,22 +43,8 @@ class Exporter:
         #: The version and bytes of the metadata image that is being sent.
         self._image: tuple[int, bytes] | None = None
 
-    def handlers(
-        self, respond: Callable[[m.Message], None]
-    ) -> dict[type, Callable[[Any], Awaitable[None]]]:
-        """Return the request handlers for one connection."""
-        methods: dict[type, Callable[[Any], Awaitable[m.Message]]] = {
-            m.ReadMetadata: self._read_metadata,
-            m.DescribeLog: self._describe_log,
-            m.ReadLog: self._read_log,
-        }
-
-        async def handle(request: m.Message) -> None:
-            respond(await methods[type(request)](request))
-
-        return dict.fromkeys(methods, handle)
-
-    async def _read_metadata(self, request: m.ReadMetadata) -> m.MetadataPage:
+    async def read_metadata(self, request: m.ReadMetadata) -> m.MetadataPage:
+        """Return a page of a metadata image. Raises Conflict if the image has expired."""
         if request.version is None:
             # A standalone node needs no read barrier, and on a full disk could not write one.
             view = await self._metadata.read() if self._broker.addresses() else self._metadata.view
@@ -71,7 +57,8 @@ class Exporter:
         page = _page(image, request.skip)
         return m.MetadataPage(request.request, self._cluster_id, version, len(image), page)
 
-    async def _describe_log(self, request: m.DescribeLog) -> m.LogRange:
+    async def describe_log(self, request: m.DescribeLog) -> m.LogRange:
+        """Return the committed range of a partition's log."""
         name = request.log
         await self._check_topic(name)
         if self._broker.unopened(name.topic, name.partition):
@@ -91,7 +78,8 @@ class Exporter:
             raise Overloaded(f"the log changed while it was read: {error}") from None
         return m.LogRange(request.request, log_point(start, 0), log_point(end, epoch), digest)
 
-    async def _read_log(self, request: m.ReadLog) -> m.LogPage:
+    async def read_log(self, request: m.ReadLog) -> m.LogPage:
+        """Return a page of committed log records."""
         await self._check_topic(request.log)
         history = self._leader(request.log).history()
         end_lsn = history.end_lsn

@@ -23,8 +23,8 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded, Timeout
 
-#: Questions to other nodes at one time: a peer answers 512 at a time, and has others to answer.
-_ASKED_AT_ONCE: Final = 64
+#: Questions to other nodes at one time: a peer answers 512 at a time, and has others to response.
+_CONCURRENT_REQUESTS: Final = 64
 
 A = TypeVar("A", bound=m.Message)
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class Topics(Protocol):
         """One topic; raises NotFound."""
         ...
 
-    def partition(self, topic: str, index: int) -> Partition:
+    def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
         """One that this node leads; raises NotFound, NotLeader, Overloaded."""
         ...
 
@@ -52,11 +52,13 @@ class Router:
     def __init__(self, topics: Topics, fanout: Fanout) -> None:
         self._topics = topics
         self._fanout = fanout
-        self._asking = trio.CapacityLimiter(_ASKED_AT_ONCE)
+        # Separate limits keep client traffic from delaying schedules and dead letters.
+        self._internal = trio.CapacityLimiter(_CONCURRENT_REQUESTS)
+        self._forwarded = trio.CapacityLimiter(_CONCURRENT_REQUESTS)
         fanout.serve(m.Publish, self._serve_publish)
         fanout.serve(m.Change, self._serve_change)
 
-    def here(self, topic: str, index: int) -> Partition | None:
+    def here(self, topic: str, index: int, expected_count: int = 0) -> Partition | None:
         """The partition if this node leads it; None: another does.
 
         Raises:
@@ -64,7 +66,7 @@ class Router:
             Overloaded: nobody leads it now.
         """
         try:
-            return self._topics.partition(topic, index)
+            return self._topics.partition(topic, index, expected_count)
         except NotLeader:
             return None
 
@@ -87,8 +89,8 @@ class Router:
     ) -> None:
         """As `publish`, where this node leads; `outcome` is told how it ended."""
         settings = self._topics.topic(partition.id.topic).settings
-        hasty = settings.get("acks") == Acks.LEADER
-        partition.publish(batch, outcome, Acks.QUORUM if hasty else None)
+        leader_only = settings.get("acks") == Acks.LEADER
+        partition.publish(batch, outcome, Acks.QUORUM if leader_only else None)
 
     async def published(self, partition: Partition, batch: EventBatch) -> Placement:
         """As `publish_here`; where the batch is, or raises ChronosError."""
@@ -107,13 +109,25 @@ class Router:
             return cast("Change", reply.outcome)
         return await await_callback_in_time(partial(partition.change, message_id, due_ms))
 
-    async def request(self, topic: str, index: int, message: m.Message, answer: type[A]) -> A:
+    async def request(self, topic: str, index: int, message: m.Message, response: type[A]) -> A:
         """What the leader of a partition, another node, answers; raises ChronosError."""
+        leader = self._remote_leader(topic, index)
+        async with self._internal:
+            return await self._fanout.request(leader, message, response)
+
+    async def forward(self, message: f.ForwardPublish | m.Get | m.Change, response: type[A]) -> A:
+        """Send a client's request to a remote leader. The timeout includes time spent queued."""
+        leader = self._remote_leader(message.topic, message.partition)
+        with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
+            async with self._forwarded:
+                return await self._fanout.request(leader, message, response)
+        raise timeout_error()
+
+    def _remote_leader(self, topic: str, index: int) -> str:
         leader = self._topics.topic(topic).leaders[index]
         if leader in {"", self._fanout.me}:
             raise Overloaded(f"partition {index} of topic {topic!r} has no leader now; try again")
-        async with self._asking:
-            return await self._fanout.request(leader, message, answer)
+        return leader
 
     async def _serve_publish(self, _peer: str, message: m.Publish) -> m.Published:
         # The limits are for publishers: a dead letter has more headers than its event.
@@ -122,14 +136,14 @@ class Router:
         return m.Published(f.NO_REQUEST, 0)
 
     async def _serve_change(self, _peer: str, message: m.Change) -> m.Changed:
-        partition = self._topics.partition(message.topic, message.partition)
+        partition = self._topics.partition(message.topic, message.partition, message.partitions)
         outcome = await await_callback(
             partial(partition.change, message.message_id, message.due_ms)
         )
         return m.Changed(f.NO_REQUEST, outcome)
 
 
-async def await_callback_in_time(ask: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
+async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
     """As `await_callback`, by a partition that is led here: it has as long as another node would have.
 
     One that lacks replicas waits until they are back, and whoever asks has others to see to.
@@ -138,12 +152,12 @@ async def await_callback_in_time(ask: Callable[[Callable[[T | ChronosError], Non
         Timeout: it may be done yet.
     """
     with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
-        return await await_callback(ask)
+        return await await_callback(submit)
     raise timeout_error()
 
 
 def timeout_error() -> Timeout:
     """What is said when a partition that is led here needs longer."""
     return Timeout(
-        f"a partition did not answer within {RESPONSE_TIMEOUT_MS} ms; are its replicas there?"
+        f"a partition did not respond within {RESPONSE_TIMEOUT_MS} ms; check its replicas"
     )

@@ -1,7 +1,7 @@
-"""What nodes ask each other for a client: some of the client's own messages, and parts of an answer.
+"""Requests and responses that nodes exchange on behalf of clients.
 
-On the wire a message is as in `chronosdb.wire.messages`: a msgpack array that begins with its tag. Tags of
-what only nodes say begin at 200. Nothing here but these can be asked, and nothing but these answered.
+As in `chronosdb.wire.messages`, a message is a msgpack array that starts with its tag. Peer-only
+tags start at 200. Only the types in `PeerRequest` and `PeerResponse` are accepted.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.messages import Message, Millis, Name, PartitionId
+from chronosdb.wire.messages.base import ChosenOf
+from chronosdb.wire.messages.events import Acks
 from chronosdb.wire.unreadable import UNREADABLE
 
 T = TypeVar("T")
 
-#: Names one change of a group, from its claim to its release: begins with the name of a node.
+#: Identifies one group change, from lock to unlock. Starts with a node name.
 Token: TypeAlias = Annotated[str, Meta(min_length=1, max_length=300)]
 Partitions: TypeAlias = Annotated[list[PartitionId], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)]
 GroupStart: TypeAlias = Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
@@ -27,7 +29,7 @@ Limit: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
 
 
 class PublishOccurrence(Message, frozen=True, array_like=True, tag=200):
-    """Store the event of a schedule; only the node that leads the metadata may ask. Done."""
+    """Store a schedule's event. Accepted only from the Raft leader. Response: `Done`."""
 
     topic: Name
     partition: PartitionId
@@ -35,13 +37,13 @@ class PublishOccurrence(Message, frozen=True, array_like=True, tag=200):
 
 
 class ListGroupParts(Message, frozen=True, array_like=True, tag=201):
-    """Ask what a node has of each group of a topic."""
+    """Request a node's local view of every group of a topic. Response: `GroupParts`."""
 
     topic: Name
 
 
 class GroupPart(Struct, frozen=True, array_like=True):
-    """One group: who takes part in it on a node, and its lag in the partitions that node leads."""
+    """A group's members on one node, and its lag in the partitions that the node leads."""
 
     name: str
     members: list[str]
@@ -49,14 +51,14 @@ class GroupPart(Struct, frozen=True, array_like=True):
 
 
 class GroupParts(Message, frozen=True, array_like=True, tag=202):
-    """By name; `partitions` are those of the topic that the node leads."""
+    """The partitions of a topic that a node leads, and its view of the groups, sorted by name."""
 
     partitions: list[int]
     groups: list[GroupPart]
 
 
 class LockGroup(Message, frozen=True, array_like=True, tag=203):
-    """Nobody is to join this group here for `for_ms`, unless it has members and not `force`."""
+    """Block joins to a group for `for_ms`. A group with members is locked only with `force`."""
 
     topic: Name
     group: Name
@@ -66,13 +68,13 @@ class LockGroup(Message, frozen=True, array_like=True, tag=203):
 
 
 class GroupLocked(Message, frozen=True, array_like=True, tag=204):
-    """Who takes part here. If anyone, and there was no `force`, the group is not claimed."""
+    """The group's members on this node. If there are any, only a forced lock was granted."""
 
     members: list[str]
 
 
 class UnlockGroup(Message, frozen=True, array_like=True, tag=205):
-    """That change of the group is over. Done."""
+    """Release a group lock. Response: `Done`."""
 
     topic: Name
     group: Name
@@ -80,9 +82,9 @@ class UnlockGroup(Message, frozen=True, array_like=True, tag=205):
 
 
 class ResetCursors(Message, frozen=True, array_like=True, tag=206):
-    """Let a claimed group begin again in those of `partitions` that are led here. GroupMoved.
+    """Reset a locked group in those `partitions` that the receiver leads. Response: `GroupMoved`.
 
-    With `dry_run` it need not be claimed, and nothing moves.
+    A dry run needs no lock and changes nothing.
     """
 
     topic: Name
@@ -94,7 +96,7 @@ class ResetCursors(Message, frozen=True, array_like=True, tag=206):
 
 
 class EndGroup(Message, frozen=True, array_like=True, tag=207):
-    """Forget a claimed group in those of `partitions` that are led here."""
+    """Delete a locked group from those `partitions` that the receiver leads."""
 
     topic: Name
     group: Name
@@ -103,19 +105,32 @@ class EndGroup(Message, frozen=True, array_like=True, tag=207):
 
 
 class GroupEnded(Message, frozen=True, array_like=True, tag=208):
-    """The partitions in which it is forgotten, on disk."""
+    """The partitions from which the group has been durably deleted."""
 
     partitions: list[int]
 
 
+class ForwardPublish(Message, frozen=True, array_like=True, tag=209):
+    """Store a client's validated batch. Needs feature level 1. Response: `Published`.
+
+    Unlike `Publish` between nodes, this request honors `acks` and returns the offsets.
+    """
+
+    topic: Name
+    partition: PartitionId
+    batch: memoryview
+    acks: Acks | None
+    partitions: ChosenOf
+
+
 class ReadNode(Message, frozen=True, array_like=True, tag=220):
-    """Ask what only a node itself knows; with a topic, also of the partitions of it that it leads."""
+    """Request a node's local status, including replica lag for `topic` if given."""
 
     topic: Name | None
 
 
 class HeartbeatStatus(Struct, frozen=True, array_like=True):
-    """What the controller heard of a node: how long ago, and by how much its clock is ahead."""
+    """The age of a node's last heartbeat and its clock skew, as seen by the controller."""
 
     node: str
     silent_ms: int
@@ -123,7 +138,7 @@ class HeartbeatStatus(Struct, frozen=True, array_like=True):
 
 
 class Lag(Struct, frozen=True, array_like=True):
-    """By how much of the log a copy is behind its leader."""
+    """The number of log bytes by which a replica trails its leader."""
 
     partition: int
     node: str
@@ -131,20 +146,21 @@ class Lag(Struct, frozen=True, array_like=True):
 
 
 class NodeReading(Message, frozen=True, array_like=True, tag=221):
-    """What it knows; `heard` is empty unless it leads the metadata."""
+    """A node's local status. `heard` is empty unless the node is the Raft leader."""
 
     version: str
     heard: list[HeartbeatStatus]
     lags: list[Lag]
     #: The problems that only this node can see.
     problems: tuple[m.Problem, ...] = ()
-    #: (topic id, partition) that it should lead, but does not serve.
+    #: (topic id, partition) pairs that the node should lead but does not serve.
     unserved: tuple[tuple[int, int], ...] = ()
     calendar: str = ""
 
 
 PeerRequest: TypeAlias = (
     m.Publish
+    | m.Get  # Needs feature level 1.
     | m.Change
     | m.DescribeGroup
     | m.PutSchedule
@@ -156,12 +172,14 @@ PeerRequest: TypeAlias = (
     | UnlockGroup
     | ResetCursors
     | EndGroup
+    | ForwardPublish
     | ReadNode
 )
 PeerResponse: TypeAlias = (
     m.Done
     | m.Failed
     | m.Published
+    | m.GetReply
     | m.Changed
     | m.GroupReply
     | m.GroupMoved
@@ -172,34 +190,34 @@ PeerResponse: TypeAlias = (
     | NodeReading
 )
 
-#: Where a client's message has the number of its request, between nodes: the call has one of its own.
+#: The request number of a client message used within the cluster. RPCs have their own ids.
 NO_REQUEST: Final = 0
 
 
 class RequestEnvelope(Struct, frozen=True, array_like=True):
-    """A message, and for how long whoever asks will wait for its answer."""
+    """A request, and the time for which its sender waits for the response."""
 
     within_ms: Limit
     message: PeerRequest
 
 
 encode = msgspec.msgpack.Encoder().encode
-_question = msgspec.msgpack.Decoder(RequestEnvelope)
-_answer: Final[msgspec.msgpack.Decoder[m.Message]] = msgspec.msgpack.Decoder(PeerResponse)
+_request_decoder = msgspec.msgpack.Decoder(RequestEnvelope)
+_response_decoder: Final[msgspec.msgpack.Decoder[m.Message]] = msgspec.msgpack.Decoder(PeerResponse)
 
 
 def decode_request(node: str, body: bytes) -> RequestEnvelope:
-    """What a node asks. Raises ProtocolError: these bytes ask nothing."""
-    return _decoded(_question, node, body)
+    """Decode a peer's request. Raises ProtocolError if it is malformed."""
+    return _decoded(_request_decoder, node, body)
 
 
 def decode_response(node: str, body: bytes) -> m.Message:
-    """What a node answers. Raises ProtocolError: these bytes are no answer."""
-    return _decoded(_answer, node, body)
+    """Decode a peer's response. Raises ProtocolError if it is malformed."""
+    return _decoded(_response_decoder, node, body)
 
 
 def _decoded(decoder: msgspec.msgpack.Decoder[T], node: str, body: bytes) -> T:
     try:
         return decoder.decode(body)
     except UNREADABLE as error:
-        raise ProtocolError(f"node {node} says what is not understood here: {error}") from None
+        raise ProtocolError(f"cannot decode a message from node {node}: {error}") from None

@@ -1,4 +1,4 @@
-"""The streams of one connection: flow control, and how each begins and ends."""
+"""The lifecycle and flow control of a session's replay streams."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from chronosdb.wire.limits import MAX_REPLAYS
 
 logger = logging.getLogger(__name__)
 
-#: A frame is closed before it grows past this; one event may be larger. Small, because whoever
-#: publishes meanwhile waits for it.
+#: The maximum frame size, unless a single event is larger. It is small because building a frame
+#: delays concurrent publishes.
 _FRAME_BYTES: Final = 64 * 1024
 
 Send = Callable[[m.Message], None]
@@ -32,7 +32,7 @@ Spawn = Callable[[Callable[[], Awaitable[None]]], None]
 
 
 class Replays:
-    """The replays of one connection."""
+    """The replay streams of one session."""
 
     def __init__(
         self, broker: Broker, send: Send, has_capacity: Callable[[], bool], spawn: Spawn
@@ -44,48 +44,53 @@ class Replays:
         #: Invariant: exactly the streams that were opened and have not ended.
         self._streams: dict[int, _Stream] = {}
 
-    def open(self, message: m.Replay) -> m.ReplayOpened:
-        """Begin a stream; the answer, which is sent before its first event.
+    def open(self, message: m.Replay) -> m.ReplayPlace:
+        """Start a stream in a background task and return its starting place.
 
         Raises:
-            Conflict: the number is in use.
-            Overloaded: the connection has as many streams as it may.
-            NotFound: no such topic or partition, or the beginning is not stored any more.
+            Conflict: the stream number is in use.
+            Overloaded: the session has reached its stream limit.
+            NotFound: the topic or partition does not exist, or retention has deleted the start.
             NotLeader: another node leads the partition.
-            InvalidArgument: what is asked does not go together.
+            InvalidArgument: the options are inconsistent.
         """
         if message.stream in self._streams:
-            raise Conflict(f"this connection has a stream {message.stream} already")
+            raise Conflict(f"replay stream {message.stream} already exists; choose another number")
         if len(self._streams) >= MAX_REPLAYS:
             raise Overloaded(f"this connection has {MAX_REPLAYS} replays open; end one first")
         partition = self._broker.partition(message.topic, message.partition)
         history = partition.history()
         place = first_place(history, message, partition.id.topic_id)
-        course = scan_from(history, message, place)
+        scan = scan_from(history, message, place)
         stream = _Stream(
-            message, partition, history, course, send=self._send, has_capacity=self._has_capacity
+            message, partition, history, scan, send=self._send, has_capacity=self._has_capacity
         )
         self._streams[message.stream] = stream
         self._spawn(lambda: self._run(stream))
-        return m.ReplayOpened(message.request, place)
+        return place
 
-    def credit(self, message: m.ReplayCredit) -> None:
-        """The client has room for more. Credit may cross the end of its stream on the way."""
-        stream = self._streams.get(message.stream)
+    def credit(self, number: int, nbytes: int) -> None:
+        """Allow a stream to send more bytes. Credit for a stream that has ended is ignored."""
+        stream = self._streams.get(number)
         if stream is not None:
-            stream.credit += message.credit
+            stream.credit += nbytes
             stream.wake()
 
-    def end(self, message: m.ReplayEnd) -> None:
-        """The client has enough."""
-        stream = self._streams.pop(message.stream, None)
+    def end(self, number: int) -> None:
+        """Stop a stream, if it is still running."""
+        stream = self._streams.pop(number, None)
         if stream is not None:
             stream.stop()
 
     def wake(self) -> None:
-        """There is room for frames again."""
+        """Resume the streams after the sink has regained capacity."""
         for stream in self._streams.values():
             stream.wake()
+
+    def close(self) -> None:
+        """Stop all streams."""
+        for number in list(self._streams):
+            self.end(number)
 
     async def _run(self, stream: _Stream) -> None:
         try:
@@ -103,35 +108,35 @@ class _Stream:
         message: m.Replay,
         partition: Partition,
         history: History,
-        course: Scan,
+        scan: Scan,
         *,
         send: Send,
         has_capacity: Callable[[], bool],
     ) -> None:
         self.number = message.stream
-        #: Bytes that the client has room for; below 0 after one event that is larger.
+        #: Bytes that may still be sent. Negative after an event larger than the credit.
         self.credit = message.credit
         self._name = f"partition {message.partition} of topic {message.topic!r}"
         self._follows = message.follow
         self._partition = partition
         self._history = history
-        self._course = course
-        self._gatherer = ReplayReader(history.events, message.key)
+        self._scan = scan
+        self._reader = ReplayReader(history.events, message.key)
         self._send = send
         self._has_capacity = has_capacity
         self._wake = Signal()
         self._scope = trio.CancelScope()
 
     def wake(self) -> None:
-        """There may be something to do that could not be done before."""
+        """Make the stream check again for events, credit and capacity."""
         self._wake.set()
 
     def stop(self) -> None:
-        """Send nothing more."""
+        """Cancel the stream without sending `ReplayEnd`."""
         self._scope.cancel()
 
     async def run(self) -> None:
-        """Send everything, then say how it ended; after `stop`, nothing."""
+        """Send all events followed by `ReplayEnd`, unless stopped."""
         with self._scope:
             unfollow = self._history.follow(self.wake) if self._follows else None
             try:
@@ -147,35 +152,35 @@ class _Stream:
                     unfollow()
 
     async def _send_all(self) -> None:
-        while (rows := await self._course.next()) is not None:
+        while (rows := await self._scan.next()) is not None:
             if len(rows.offsets):
                 await self._send_rows(rows)
             elif self._partition.stopping or not self._partition.dispatcher.may_send():
-                # Also while only the others may know it: they go on without this node.
-                raise NotLeader(f"{self._name} is led elsewhere from now on, or not at all")
+                # Without the node lease, another node may already have taken over.
+                raise NotLeader(f"this node no longer leads {self._name}; resume on the new leader")
             else:
                 await self._wake.wait()
 
     async def _send_rows(self, rows: Rows) -> None:
-        self._gatherer.want(rows.offsets)
-        await self._room()
-        while (page := await self._gatherer.page(min(self.credit, _FRAME_BYTES))) is not None:
+        self._reader.want(rows.offsets)
+        await self._wait_for_capacity()
+        while (page := await self._reader.page(min(self.credit, _FRAME_BYTES))) is not None:
             frame = _frame(self.number, rows, page)
             self.credit -= len(frame.batch)
             self._send(frame)
             await trio.lowlevel.checkpoint()
-            await self._room()
+            await self._wait_for_capacity()
 
-    async def _room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         """Wait until a frame may be sent. Only this task spends credit."""
         while self.credit <= 0 or not self._has_capacity():
             await self._wake.wait()
 
     def _failed(self, error: ChronosError | WalError) -> m.ReplayEnd:
         if isinstance(error, WalError):
-            # A log that is closed is a node that stops in order.
+            # A closed log only means that the node is shutting down.
             level = logging.DEBUG if isinstance(error, LogClosed) else logging.ERROR
-            logger.log(level, "a replay of %s met its log: %s", self._name, error)
+            logger.log(level, "a replay of %s failed to read the log: %s", self._name, error)
             error = errors.from_log_error(error)
         return m.ReplayEnd(self.number, error.code, error.message, error.retryable, error.details)
 

@@ -1,4 +1,4 @@
-"""Frames on their way to a client. Whoever fills it never waits; who produces much asks `has_capacity`."""
+"""A connection's output queue. Adding never blocks; bulk producers check `has_capacity`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import Final
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.streams import Stream
 
-#: Deliveries wait while this much is on its way to the client already.
+#: Deliveries pause while this many bytes are queued.
 _DELIVERY_BYTES: Final = 4 * 1024 * 1024
-#: Written at a time: who waits for progress hears of it after each.
+#: The target size of one write. Progress is reported after each write.
 _WRITE_BYTES: Final = 256 * 1024
-#: No request is read while this much is: a client must read its answers.
-_ANSWER_BYTES: Final = 16 * 1024 * 1024
+#: Reading pauses while this many bytes are queued, so a client must read its responses.
+_RESPONSE_BYTES: Final = 16 * 1024 * 1024
 
 
 class Outbox:
-    """Invariant: `_nbytes` counts every frame that is not on the wire yet."""
+    """A queue of outgoing frames. Invariant: `_nbytes` counts all bytes not yet written."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -26,7 +26,7 @@ class Outbox:
         self._nbytes = 0
         self._filled = Signal()
         self.closing = False
-        #: Deliveries wait: nobody may be there to take them.
+        #: Whether deliveries are paused because the client may be gone.
         self.held = False
 
     @property
@@ -36,12 +36,12 @@ class Outbox:
 
     @property
     def overfull(self) -> bool:
-        """Whether even answers pile up."""
-        return self._nbytes > _ANSWER_BYTES
+        """Whether the queue is so large that the node should stop reading requests."""
+        return self._nbytes > _RESPONSE_BYTES
 
-    def add(self, frame: bytes, *, alone: bool) -> None:
-        """Send `frame` soon; at once, if it is `alone`: nothing will join it, and nothing is before it."""
-        if alone and not self._nbytes:
+    def add(self, frame: bytes, *, immediate: bool) -> None:
+        """Queue a frame. If `immediate` is set and the queue is empty, try to write it now."""
+        if immediate and not self._nbytes:
             frame = frame[self._stream.send_now(frame) :]
             if not frame:
                 return
@@ -50,14 +50,14 @@ class Outbox:
         self._filled.set()
 
     def close(self) -> None:
-        """Send what is here, and no more."""
+        """Let `pump` return once the queued frames are written."""
         self.closing = True
         self._filled.set()
 
     async def pump(self, on_sent: Callable[[bool], None]) -> None:
-        """Write frames until closed and empty.
+        """Write frames until the outbox is closed and empty.
 
-        `on_sent` is told after each write, and whether it made room for deliveries.
+        Call `on_sent` after each write, with True if the write freed capacity for deliveries.
         """
         while self._frames or not self.closing:
             if not self._frames:
@@ -69,7 +69,6 @@ class Outbox:
             on_sent(was_full and self.has_capacity)
 
     def _take(self) -> list[bytes]:
-        """The frames of the next write."""
         taken: list[bytes] = []
         nbytes = 0
         while self._frames and nbytes < _WRITE_BYTES:

@@ -1,0 +1,40 @@
+"""The node components that carry out client operations."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from chronosdb.node.api.events import Forwarder
+from chronosdb.node.backup.exporter import Exporter
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.controller.operations import Operations
+from chronosdb.node.groups.admin import GroupAdmin
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.health.overview import Overview
+from chronosdb.node.metadata.upgrade import Finalizer
+from chronosdb.node.monitoring.stats import Stats
+from chronosdb.node.schedules.schedules import Schedules
+
+
+@dataclass(frozen=True, slots=True)
+class Administration:
+    """The components behind cluster status, cluster changes and upgrades."""
+
+    overview: Overview
+    #: None on a standalone node.
+    operations: Operations | None
+    finalizer: Finalizer
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """The components shared by all sessions of a node. Front ends must not use them directly."""
+
+    broker: Broker
+    forwarder: Forwarder
+    consumers: Consumers
+    groups: GroupAdmin
+    schedules: Schedules
+    stats: Stats
+    admin: Administration
+    exporter: Exporter

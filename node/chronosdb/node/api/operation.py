@@ -1,0 +1,104 @@
+"""The `operation` decorator: validation, authorization and error mapping for session methods."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+
+from chronosdb.node.api.access import Action, Permission, Resource
+from chronosdb.node.runtime import errors
+from chronosdb.wal import WalError
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, InvalidArgument
+
+logger = logging.getLogger(__name__)
+
+Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """The declaration of one session method."""
+
+    action: Action
+    schema: type[m.Message]
+
+
+#: Every declared operation, by method name.
+OPERATIONS: Final[dict[str, Operation]] = {}
+
+
+def operation(
+    action: Action,
+    resource: Callable[..., Resource],
+    schema: type[m.Message],
+    also: Callable[..., tuple[Permission, ...]] | None = None,
+) -> Callable[[Method], Method]:
+    """Declare a `Session` method as a client operation.
+
+    The method runs only after its arguments are validated and the policy has authorized the call.
+
+    Args:
+        action: The access that the operation needs.
+        resource: Returns the target of the action, given the method's arguments.
+        schema: The wire request that defines the bounds. Each argument is checked against the
+            field of the same name; an argument named `request` against the whole message.
+        also: Returns any further permissions needed, given the method's arguments.
+    """
+
+    def declare(method: Method) -> Method:
+        name = method.__name__
+        OPERATIONS[name] = Operation(action, schema)
+        validate = _validator(method, schema)
+
+        @wraps(method)
+        async def guarded(session: Any, *args: Any, **kwargs: Any) -> Any:
+            if not session.prevalidated:
+                validate(session, *args, **kwargs)
+            needs: tuple[Permission, ...] = (
+                Permission(action, resource(session, *args, **kwargs)),
+            )
+            if also is not None:
+                needs += also(session, *args, **kwargs)
+            session.policy.authorize(session.principal, name, needs)
+            try:
+                return await method(session, *args, **kwargs)
+            except WalError as error:
+                raise client_error(error) from error
+
+        return cast("Method", guarded)
+
+    return declare
+
+
+def client_error(error: ChronosError | WalError) -> ChronosError:
+    """Return the error to report to the client. Storage errors are logged and translated."""
+    if isinstance(error, ChronosError):
+        return error
+    logger.warning("a request failed in the log: %s", error)
+    return errors.from_log_error(error)
+
+
+def _validator(method: Callable[..., object], schema: type[m.Message]) -> Callable[..., None]:
+    signature = inspect.signature(method)
+    types = {field.name: field.type for field in msgspec.structs.fields(schema)}
+    types["request"] = schema
+    decoders = {
+        name: msgspec.msgpack.Decoder(types[name]) for name in signature.parameters if name in types
+    }
+
+    def validate(*args: Any, **kwargs: Any) -> None:
+        for name, value in signature.bind(*args, **kwargs).arguments.items():
+            if name in decoders:
+                try:  # msgspec checks the bounds inside a struct only while decoding.
+                    decoders[name].decode(m.encode(value))
+                except (msgspec.ValidationError, OverflowError, TypeError, UnicodeError) as error:
+                    raise InvalidArgument(f"invalid {name}: {error}") from None
+
+    return validate
