@@ -1,7 +1,7 @@
-"""`chronos-node`: configuration → a running node → an exit code.
+"""The `chronos-node` entry point: logging, signals and exit codes.
 
-Exit codes: 0 stopped as asked; 1 the node could not start or could not go on (the reason is the last
-line on standard error); 2 the configuration is wrong.
+Exit codes: 0 after a requested stop; 1 if the node failed to start or failed while running (the
+last line on standard error gives the reason); 2 for invalid configuration.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from chronosdb.wal import OsDisk, WalError
 
 logger = logging.getLogger(__name__)
 
-#: They ask the node to stop; as often as somebody likes.
+#: Signals that request a graceful stop. Repeating them is harmless.
 _STOP = (signal.SIGTERM, signal.SIGINT)
 
-#: Errors whose message says all there is to say; anything else is a bug and shows its traceback.
-_EXPLAINED = (
+#: Errors reported by their message only. Any other error is a bug and prints a traceback.
+_EXPECTED_ERRORS = (
     WalError,
     RaftError,
     ConfigError,
@@ -49,69 +49,68 @@ _EXPLAINED = (
 
 
 def main() -> None:
-    """Entry point of `chronos-node`."""
+    """Run the `chronos-node` command."""
     open_closed_streams()
     node_command(run)()
 
 
 def run(config: Config) -> None:
-    """Run a node, or the workers that are one, until told to stop."""
+    """Run a node, or a supervisor of workers, until a stop signal arrives."""
 
-    def service() -> Service:
+    def service() -> Runnable:
         several = config.workers > 1 or has_workers_identity(OsDisk(), config.data_dir)
         return Supervisor(config) if several else Node(config)
 
     run_service(config, service, _Announcement())
 
 
-class Service(Protocol):
-    """What runs until it is stopped, and says when it serves."""
+class Runnable(Protocol):
+    """A node or supervisor that reports when it has started and runs until stopped."""
 
     async def run(self, task_status: trio.TaskStatus[Any]) -> None:
         """Serve until stopped."""
         ...
 
     def stop(self) -> None:
-        """Begin to stop."""
+        """Begin a graceful stop."""
         ...
 
 
 def run_service(
     config: Config,
-    make: Callable[[], Service],
+    make: Callable[[], Runnable],
     announcement: trio.TaskStatus[Any],
-    speaker: str = "",
+    worker: str = "",
 ) -> None:
-    """Run a service until the process is told to stop; exits it with the code that fits.
+    """Run a node or supervisor until a stop signal arrives. Exit the process on failure.
 
-    `speaker` stands in every line that is said, where more processes than one share the place.
+    `worker` labels every output line when several processes share standard error.
     """
-    _set_up_logging(config, speaker)
-    faulthandler.enable()  # a crash in C would end the process without a word
+    _set_up_logging(config, worker)
+    faulthandler.enable()  # Print a traceback if native code crashes.
     open_files.raise_limit()
     gc_tuning.collect_rarely()
     shorten_switch_interval()
     try:
-        with _signals_noted() as early:
+        with _record_signals() as early:
             trio.run(_run, make, announcement, early)
-    except BaseException as error:  # sorted out below; what is not ours is raised again
+    except BaseException as error:  # Unexpected errors are re-raised.
         leaves = list(_leaves(error))
-        if not all(isinstance(leaf, _EXPLAINED) for leaf in leaves):
+        if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in leaves):
             raise
         for leaf in leaves:
             cause = f" ({leaf.__cause__})" if leaf.__cause__ is not None else ""
-            who = f"{speaker}: " if speaker else ""
-            click.echo(f"chronos-node: {who}error: {leaf}{cause}", err=True)
+            prefix = f"{worker}: " if worker else ""
+            click.echo(f"chronos-node: {prefix}error: {leaf}{cause}", err=True)
         sys.exit(2 if all(isinstance(leaf, ConfigError) for leaf in leaves) else 1)
 
 
 @contextmanager
-def _signals_noted() -> Iterator[list[int]]:
-    """Signals that come while trio does not listen for them.
+def _record_signals() -> Iterator[list[int]]:
+    """Record the stop signals that arrive while trio is not handling signals.
 
-    Those from before it does ask the node to stop like any other. A second one, while a node that stopped
-    is leaving, must not turn its exit into a failure: trio gives a signal it did not deliver any more to
-    the handler before its own, and nobody looks at it.
+    A signal before startup must still stop the node. A repeated signal during exit must not change
+    the exit code: trio passes undelivered signals to this handler, which only records them.
     """
     noted: list[int] = []
     for number in _STOP:
@@ -120,11 +119,11 @@ def _signals_noted() -> Iterator[list[int]]:
         yield noted
     finally:
         for number in _STOP:
-            signal.signal(number, signal.SIG_IGN)  # unlike a function, it stands until the very end
+            signal.signal(number, signal.SIG_IGN)  # Unlike a handler, this lasts through exit.
 
 
 async def _run(
-    make: Callable[[], Service], announcement: trio.TaskStatus[Any], early: list[int]
+    make: Callable[[], Runnable], announcement: trio.TaskStatus[Any], early: list[int]
 ) -> None:
     service = make()
     async with trio.open_nursery() as nursery:
@@ -134,7 +133,7 @@ async def _run(
 
 
 async def _stop_on_signal(
-    service: Service, early: list[int], task_status: trio.TaskStatus[None]
+    service: Runnable, early: list[int], task_status: trio.TaskStatus[None]
 ) -> None:
     def stop(received: int) -> None:
         logger.info("stopping on %s", signal.Signals(received).name)
@@ -149,7 +148,7 @@ async def _stop_on_signal(
 
 
 class _Announcement:
-    """One line for people and scripts: where the node is, once it serves."""
+    """Prints the node's address on standard output once the node is ready."""
 
     def started(self, value: StartedNode | Ready | None = None) -> None:
         assert value is not None
@@ -166,17 +165,17 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 class _JsonLines(logging.Formatter):
-    """One JSON object a line."""
+    """Formats each log record as one line of JSON."""
 
-    def __init__(self, speaker: str) -> None:
+    def __init__(self, worker: str) -> None:
         super().__init__()
-        self._who = {"worker": speaker} if speaker else {}
+        self._labels = {"worker": worker} if worker else {}
 
     def format(self, record: logging.LogRecord) -> str:
         line = {
             "ts": self.formatTime(record, "%Y-%m-%dT%H:%M:%S%z"),
             "level": record.levelname.lower(),
-            **self._who,
+            **self._labels,
             "logger": record.name,
             "message": record.getMessage(),
         }
@@ -185,11 +184,11 @@ class _JsonLines(logging.Formatter):
         return json.dumps(line)
 
 
-def _set_up_logging(config: Config, speaker: str) -> None:
+def _set_up_logging(config: Config, worker: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
-    who = f"{speaker} " if speaker else ""
-    text = logging.Formatter(f"%(asctime)s %(levelname)-7s {who}%(name)s: %(message)s")
-    handler.setFormatter(_JsonLines(speaker) if config.log_format == "json" else text)
+    prefix = f"{worker} " if worker else ""
+    text = logging.Formatter(f"%(asctime)s %(levelname)-7s {prefix}%(name)s: %(message)s")
+    handler.setFormatter(_JsonLines(worker) if config.log_format == "json" else text)
     logging.basicConfig(level=config.log_level.upper(), handlers=[handler])
-    # PySyncObj's own lines speak of its inside; what matters of them we say ourselves.
+    # PySyncObj logs internal details; the node logs the relevant events itself.
     logging.getLogger("pysyncobj").setLevel(logging.ERROR)

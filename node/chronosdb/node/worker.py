@@ -1,7 +1,7 @@
-"""One worker: an ordinary node whose log lines say which it is, and which ends with its supervisor.
+"""A worker process: a node that labels its log lines and exits with its supervisor.
 
-`python -m chronosdb.node.worker`, started by the supervisor and by nobody else. Standard input
-is a pipe that nothing is ever written to; standard output takes one line, once the worker serves.
+Only the supervisor runs `python -m chronosdb.node.worker`. Standard input is a pipe that is never
+written to. The worker prints one line on standard output when it is ready.
 """
 
 from __future__ import annotations
@@ -31,30 +31,29 @@ class _Announcement:
 
 
 def main() -> None:
-    """Entry point of a worker."""
+    """Run a worker process."""
     exit_on_pipe_close(sys.stdin.fileno())
     node_command(_run)()
 
 
 def exit_on_pipe_close(pipe: int) -> None:
-    """Let the kernel end this process as soon as nobody holds the other end of a pipe any more.
+    """Have the kernel terminate this process when the other end of `pipe` closes.
 
-    At once, and not in order: what was acknowledged is on disk, and whoever starts the next
-    supervisor wants the ports and directories. By a signal that nobody handles, so that it also works
-    while the event loop does not run. Not by PR_SET_PDEATHSIG: it goes by the life of the *thread*
-    that started us.
+    The exit is immediate: acknowledged writes are on disk, and the next supervisor needs the ports
+    and directories. An unhandled signal works even if the event loop is stuck. PR_SET_PDEATHSIG is
+    unsuitable because it tracks the parent thread rather than the parent process.
     """
     signal.signal(signal.SIGIO, signal.SIG_DFL)
     fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
     flags = fcntl.fcntl(pipe, fcntl.F_GETFL)
     fcntl.fcntl(pipe, fcntl.F_SETFL, flags | os.O_ASYNC)
-    # It may have happened before. Nothing is ever written, so readable means closed.
+    # The pipe may already be closed. Nothing is ever written, so readable means closed.
     if select.select([pipe], [], [], 0)[0]:
         os.kill(os.getpid(), signal.SIGIO)
 
 
 def _run(config: Config) -> None:
-    run_service(config, lambda: Node(config), _Announcement(), speaker=config.node_id)
+    run_service(config, lambda: Node(config), _Announcement(), worker=config.node_id)
 
 
 if __name__ == "__main__":

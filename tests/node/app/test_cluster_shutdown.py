@@ -1,4 +1,4 @@
-"""An orderly stop of one node of several."""
+"""Graceful shutdown of a clustered node."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ from tests.support.in_cluster import cluster
 
 
 @pytest.mark.slow
-async def test_a_node_may_stop_while_it_opens_copies(clock: MockClock) -> None:
-    """It ends without an error, and has all of them when it comes back."""
+async def test_a_node_can_stop_while_opening_new_replicas(clock: MockClock) -> None:
     async with cluster(clock) as three:
         node, client = three["n1"], await three["n2"].connect()
 
         async def create() -> None:
-            with suppress(Overloaded):  # created, and not served everywhere in time
+            with suppress(Overloaded):  # The topic is created, but may not be served in time.
                 await client.create_topic("t", 8)
 
         node.threads.delay_s = lambda: 2.0
@@ -35,8 +34,7 @@ async def test_a_node_may_stop_while_it_opens_copies(clock: MockClock) -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_may_give_up_its_start_while_it_opens_copies(clock: MockClock) -> None:
-    """With eight to be opened, which takes some seconds: it ends without an error."""
+async def test_startup_can_be_cancelled_while_opening_replicas(clock: MockClock) -> None:
     async with cluster(clock) as three:
         await three.topic(partitions=8)
         node = three["n1"]

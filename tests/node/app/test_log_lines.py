@@ -1,4 +1,4 @@
-"""What the node tells its operator, once each: the steps of its life that matter."""
+"""The node logs each important state change once."""
 
 from __future__ import annotations
 
@@ -16,36 +16,34 @@ HOUR_MS = 3_600_000
 SMALL: dict[str, Any] = {"segment_bytes": 1_000_000, "disk_reserve_bytes": 300_000}
 
 
-def said(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Since the last call: the lines of the node at the level that is usual."""
+def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the messages logged at INFO or above since the last call."""
     lines = [r.getMessage() for r in caplog.records if r.levelno >= logging.INFO]
     caplog.clear()
     return lines
 
 
-async def test_topics_groups_and_starts_are_told_once(
+async def test_startup_and_new_topics_and_groups_are_logged_once(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A topic or group that exists already is no news; a start says what it found."""
     caplog.set_level(logging.DEBUG, logger="chronosdb")
     async with topic_broker(clock, partitions=2) as (node, client):
-        assert "topic t was created" in said(caplog)
+        assert "topic t was created" in logged(caplog)
         await client.create_topic("t", 2)
         await client.subscribe()
         await client.publish(event("a", START_MS + HOUR_MS))
-        assert said(caplog) == ["group g of topic t was created"]
+        assert logged(caplog) == ["group g of topic t was created"]
         await node.restart()
-        lines = said(caplog)
+        lines = logged(caplog)
         assert "2 partitions of 1 topics are open; 1 events are pending" in lines
         await client.reconnect()
         await client.subscribe()
-        assert said(caplog) == []
+        assert logged(caplog) == []
 
 
-async def test_views_that_are_gone_are_told(
+async def test_rebuilding_views_is_logged(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A start that has to read the whole log says why it takes long."""
     caplog.set_level(logging.INFO, logger="chronosdb")
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"))
@@ -53,13 +51,12 @@ async def test_views_that_are_gone_are_told(
         node.views.discard()
         caplog.clear()
         await node.start()
-        assert any("rebuilt the views from all" in line for line in said(caplog))
+        assert any("rebuilt the views from all" in line for line in logged(caplog))
 
 
-async def test_a_full_disk_is_told_when_it_begins_and_when_it_ends(
+async def test_a_full_disk_and_its_recovery_are_logged_once(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """However many publishes are refused in between."""
     caplog.set_level(logging.INFO, logger="chronosdb")
     async with topic_broker(clock, **SMALL) as (node, client):
         node.disk.capacity = node.disk.used_bytes + 700_000
@@ -72,17 +69,16 @@ async def test_a_full_disk_is_told_when_it_begins_and_when_it_ends(
         assert refused > 10
         node.disk.capacity += 10_000_000
         await client.publish(event("room again", payload=b"x" * 20_000))
-        about_space = [line for line in said(caplog) if "disk" in line and line.startswith("t/0")]
+        about_space = [line for line in logged(caplog) if "disk" in line and line.startswith("t/0")]
         assert about_space == [
             "t/0: the disk is full; publishes are refused, other writes use the reserve",
             "t/0: there is disk space again",
         ]
 
 
-async def test_checkpoints_that_find_no_disk_space_are_told_once(
+async def test_failed_checkpoints_are_logged_once_each_time_the_disk_fills(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """However long the disk is full; and again when it is full again."""
     caplog.set_level(logging.INFO, logger="chronosdb")
     async with topic_broker(clock, **SMALL) as (node, client):
         for n in range(2):
@@ -90,7 +86,7 @@ async def test_checkpoints_that_find_no_disk_space_are_told_once(
             caplog.clear()
             node.disk.capacity = node.disk.used_bytes
             await node.wait(600_000)
-            assert said(caplog) == [
+            assert logged(caplog) == [
                 "t/0: no disk space to save its views; the next startup will be slower"
             ]
             node.disk.capacity += 10_000_000

@@ -1,8 +1,7 @@
-"""Random lives of a node against what a client was promised (I1 to I8, I13), repeatable by seed.
+"""Seeded random scenarios on a standalone node, checked against I1 to I8 and I13.
 
-Chance decides what is published, acked, nacked and left alone, when the power fails and how much of
-the disk survives it, how the clock is set, how long each disk access takes, and thereby in which order
-tasks meet. To see a failure again: `pytest -k 'lives and [17]'`; for more of them, raise SEEDS.
+The seed determines publishes, acks, nacks, power failures, surviving writes, clock steps and disk
+latency. Rerun one seed with `pytest -k 'scenarios and [17]'`; raise SEEDS to run more.
 """
 
 from __future__ import annotations
@@ -23,61 +22,61 @@ STEPS = 60
 HORIZON_MS = 30_000
 
 
-async def publish(node: Broker, witness: CheckingClient, rng: Random) -> None:
-    """New events, due at once or within half a minute, and some that were sent before."""
+async def publish(node: Broker, checker: CheckingClient, rng: Random) -> None:
+    """Publish new events due within 30 s, and some duplicates."""
     rows = [
         event(
-            f"e{len(witness.sent) + i}",
+            f"e{len(checker.sent) + i}",
             node.now_ms + rng.choice([-1000, 0, 1, 50, rng.randrange(HORIZON_MS)]),
             rng.randbytes(rng.choice([0, 10, 700])),
             key=rng.choice([b"", b"k"]),
         )
         for i in range(rng.choice([1, 1, 3, 20]))
     ]
-    known = list(witness.sent.values())
+    known = list(checker.sent.values())
     rows += rng.sample(known, min(len(known), rng.choice([0, 0, 2])))
-    await witness.publish(*rows)
+    await checker.publish(*rows)
 
 
-async def consume(_: Broker, witness: CheckingClient, rng: Random) -> None:
-    """Some of what arrives is acked, some given back, some left to time out."""
-    got = await witness.receive(rng.choice([1, 100, 2000]))
-    await witness.ack([d for d in got if rng.random() < 0.6])
+async def consume(_: Broker, checker: CheckingClient, rng: Random) -> None:
+    """Receive events and randomly ack, nack or ignore each one."""
+    got = await checker.receive(rng.choice([1, 100, 2000]))
+    await checker.ack([d for d in got if rng.random() < 0.6])
     for delivery in got:
-        if delivery.position not in witness.asked and rng.random() < 0.5:
-            await witness.nack(delivery, rng.randrange(3000))
+        if delivery.position not in checker.asked and rng.random() < 0.5:
+            await checker.nack(delivery, rng.randrange(3000))
 
 
-async def crash(node: Broker, witness: CheckingClient, rng: Random) -> None:
-    """The power fails, once or twice in a row, sometimes in the middle of a write."""
+async def crash(node: Broker, checker: CheckingClient, rng: Random) -> None:
+    """Cut the power once or twice, sometimes during a write."""
     if rng.random() < 0.5:
         node.disk.cut_power_at(rng.randint(1, 6))
-        with suppress(ChronosError):  # what was published before may be looked up, and not be read
-            await publish(node, witness, rng)
+        with suppress(ChronosError):  # Reading the original of a duplicate may fail.
+            await publish(node, checker, rng)
     for _ in range(rng.choice([1, 1, 2])):
         await node.crash(rng if rng.random() < 0.5 else None)
         await node.wait(rng.choice([0, 5000]))
         await node.start()
-    await witness.connect()
+    await checker.connect()
 
 
-async def restart(node: Broker, witness: CheckingClient, rng: Random) -> None:
-    """An orderly stop; sometimes the views are thrown away."""
+async def restart(node: Broker, checker: CheckingClient, rng: Random) -> None:
+    """Restart gracefully, sometimes discarding the views."""
     await node.stop()
     if rng.random() < 0.3:
         node.views.discard()
     await node.start()
-    await witness.connect()
+    await checker.connect()
 
 
 async def set_clock(node: Broker, _: CheckingClient, rng: Random) -> None:
-    """A step of the wall clock, either way."""
+    """Step the wall clock forward or backward."""
     node.step_clock(rng.choice([-20_000, -100, 100, 20_000]))
 
 
-async def rejoin(_: Broker, witness: CheckingClient, __: Random) -> None:
-    """The consumer hangs up and comes back."""
-    await witness.connect()
+async def rejoin(_: Broker, checker: CheckingClient, __: Random) -> None:
+    """Reconnect the consumer."""
+    await checker.connect()
 
 
 ACTIONS = [publish] * 6 + [consume] * 8 + [crash, restart, set_clock, rejoin]
@@ -85,8 +84,7 @@ ACTIONS = [publish] * 6 + [consume] * 8 + [crash, restart, set_clock, rejoin]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_random_lives_break_no_promise(clock: MockClock, seed: int) -> None:
-    """Whatever happens, everything published is delivered, on time, as it was, and settled once."""
+async def test_random_scenarios_keep_the_guarantees(clock: MockClock, seed: int) -> None:
     rng = Random(seed)
     async with broker(
         clock,
@@ -97,14 +95,14 @@ async def test_random_lives_break_no_promise(clock: MockClock, seed: int) -> Non
         ack_timeout_ms=2000,
         backoff_ms=100,
     ) as node:
-        witness = CheckingClient(node)
-        await witness.connect()
+        checker = CheckingClient(node)
+        await checker.connect()
         slowness = rng.choice([0, 0.001, 0.02])
         node.threads.delay_s = lambda: rng.random() * slowness
         for _ in range(STEPS):
-            await rng.choice(ACTIONS)(node, witness, rng)
+            await rng.choice(ACTIONS)(node, checker, rng)
         node.threads.delay_s = float
         await node.crash(rng)
         await node.start()
-        await witness.connect()
-        await witness.finish(max(node.now_ms, START_MS) + 2 * HORIZON_MS + 100_000)
+        await checker.connect()
+        await checker.finish(max(node.now_ms, START_MS) + 2 * HORIZON_MS + 100_000)

@@ -1,4 +1,4 @@
-"""An orderly stop: what was taken on is finished, everything is closed, and the next start is quick."""
+"""Graceful shutdown completes accepted requests and releases all resources."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.raw_client import event
 
 
 async def stop_slowly(node: Broker, seconds: float) -> None:
-    """Stops a node whose disk takes its time."""
+    """Stop the node while each disk operation takes `seconds`."""
     node.threads.delay_s = lambda: seconds
     try:
         await node.stop()
@@ -22,8 +22,7 @@ async def stop_slowly(node: Broker, seconds: float) -> None:
         node.threads.delay_s = float
 
 
-async def test_what_was_queued_is_answered_and_clients_hear_why_it_ends(clock: MockClock) -> None:
-    """A publish that was waiting for the disk is acked, and is there afterwards."""
+async def test_shutdown_completes_queued_publishes_and_notifies_clients(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         node.threads.delay_s = lambda: 0.5
         request = await client.publish_later(event("a", START_MS + 10_000))
@@ -37,8 +36,7 @@ async def test_what_was_queued_is_answered_and_clients_hear_why_it_ends(clock: M
         assert (await client.get("a")).state == "pending"
 
 
-async def test_a_stop_takes_no_longer_than_its_limit_when_the_disk_hangs(clock: MockClock) -> None:
-    """Within ten seconds all told, whatever the disk does; nothing acked is lost by it."""
+async def test_shutdown_time_is_bounded_when_the_disk_hangs(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS + 60_000))
         before_ms = node.now_ms
@@ -49,8 +47,7 @@ async def test_a_stop_takes_no_longer_than_its_limit_when_the_disk_hangs(clock: 
         assert (await client.get("a")).state == "pending"
 
 
-async def test_while_stopping_nothing_new_is_taken_on(clock: MockClock) -> None:
-    """A publish, an ack, a topic: Overloaded, which a client retries elsewhere or later."""
+async def test_new_requests_are_rejected_during_shutdown(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -73,8 +70,8 @@ async def test_while_stopping_nothing_new_is_taken_on(clock: MockClock) -> None:
         assert (await client.next_event()).message_id == "a"
 
 
-async def test_a_lease_that_runs_out_during_a_stop_disturbs_nothing(clock: MockClock) -> None:
-    """The dispatcher is not to log its failure in a log that takes no more."""
+async def test_a_delivery_lease_can_expire_during_shutdown(clock: MockClock) -> None:
+    """The dispatcher must not record the failed attempt in a closed log."""
     async with topic_broker(clock, topic={"ack_timeout_ms": 1000}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -84,8 +81,8 @@ async def test_a_lease_that_runs_out_during_a_stop_disturbs_nothing(clock: MockC
         await node.start()
 
 
-async def test_a_checkpoint_that_the_last_write_calls_for_is_whole(clock: MockClock) -> None:
-    """The checkpointer has been woken, but not begun, when the committer ends and saves all."""
+async def test_a_checkpoint_triggered_by_the_last_write_is_complete(clock: MockClock) -> None:
+    """The checkpointer has been woken but has not started when the committer stops."""
     async with topic_broker(clock, checkpoint_bytes=64 * 1024) as (node, client):
         async with trio.open_nursery() as nursery:
             with node.threads.held("_write"):
@@ -98,8 +95,7 @@ async def test_a_checkpoint_that_the_last_write_calls_for_is_whole(clock: MockCl
         assert (await client.get("a")).state == "pending"
 
 
-async def test_a_dead_letter_on_its_way_does_not_keep_the_node(clock: MockClock) -> None:
-    """Its own partition is closed by the time it could be copied; the next life takes it there."""
+async def test_a_dead_letter_in_transit_does_not_block_shutdown(clock: MockClock) -> None:
     async with topic_broker(clock, topic={"max_attempts": 1}) as (node, client):
         await client.publish(event("a"))
         await client.subscribe()
@@ -119,8 +115,7 @@ async def test_a_dead_letter_on_its_way_does_not_keep_the_node(clock: MockClock)
         assert (await client.next_event()).meta["message_id"] == "a"
 
 
-async def test_one_directory_has_one_node(clock: MockClock) -> None:
-    """The second says whose it is, and disturbs nothing; after a stop the directory is free."""
+async def test_the_data_directory_is_locked_until_the_node_stops(clock: MockClock) -> None:
     async with broker(clock) as first, broker(clock, start=False) as second:
         second.disk = first.disk
         with pytest.raises(Locked, match="in use"):
@@ -133,8 +128,7 @@ async def test_one_directory_has_one_node(clock: MockClock) -> None:
         assert not await client.create_topic()
 
 
-async def test_no_topic_is_left_half_made_by_a_client_that_hangs_up(clock: MockClock) -> None:
-    """The next client can use it without creating it again."""
+async def test_topic_creation_completes_after_the_client_disconnects(clock: MockClock) -> None:
     async with broker(clock) as node:
         hasty, patient = await node.connect(), await node.connect()
         node.threads.delay_s = lambda: 0.01

@@ -1,4 +1,4 @@
-"""A whole node under virtual time: a day costs milliseconds, and events fire on theirs."""
+"""Timer precision of a whole node under virtual time."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ DAY_MS = 24 * 3_600_000
 
 
 @pytest.mark.parametrize("days", [1, 365, 100 * 365])
-async def test_an_event_fires_on_its_millisecond_however_far_ahead(
+async def test_an_event_fires_at_the_exact_millisecond_however_far_ahead(
     clock: MockClock, days: int
 ) -> None:
-    """Nothing a millisecond before its time; then it is delivered with no lateness at all."""
     due_ms = START_MS + days * DAY_MS
     async with broker(clock) as node:
         client = await node.connect()

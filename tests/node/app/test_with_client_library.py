@@ -15,8 +15,7 @@ from tests.support.in_process import START_MS, broker, topic_broker
 from tests.support.raw_client import event
 
 
-async def test_an_event_goes_all_the_way(clock: MockClock) -> None:
-    """Published with a delay, consumed on its millisecond, acked on leaving its block."""
+async def test_a_delayed_event_is_published_consumed_and_acked(clock: MockClock) -> None:
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("orders", partitions=4)
         result = await db.publish("orders", b"payload", message_id="pay-42", after=30.0, key=b"u7")
@@ -32,8 +31,7 @@ async def test_an_event_goes_all_the_way(clock: MockClock) -> None:
         assert stored.state == "fired"
 
 
-async def test_a_client_and_its_consumer_outlive_a_power_cut_of_the_node(clock: MockClock) -> None:
-    """Both reconnect by themselves; nothing acked is lost, and each event is handled."""
+async def test_a_consumer_reconnects_after_a_node_power_failure(clock: MockClock) -> None:
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t")
         due_ms = [node.now_ms + 500 * i for i in range(20)]
@@ -54,8 +52,8 @@ async def test_a_client_and_its_consumer_outlive_a_power_cut_of_the_node(clock: 
         assert handled == [f"e{i}" for i in range(20)]
 
 
-async def test_a_large_event_may_take_its_time_over_a_slow_line(clock: MockClock) -> None:
-    """The client's question for a sign of life stands behind it, in whatever buffers there are on the way."""
+async def test_a_large_publish_succeeds_on_a_slow_network(clock: MockClock) -> None:
+    """The client's keepalive ping is queued behind the event."""
     async with broker(clock) as node:
         line = slow_line(node.network.dial, 64 * 1024)
         async with connect("node", timeout=90, stream_factory=line) as db:
@@ -64,8 +62,10 @@ async def test_a_large_event_may_take_its_time_over_a_slow_line(clock: MockClock
 
 
 @pytest.mark.parametrize("mode", ["shared", "ordered"])
-async def test_events_that_wait_for_a_slow_worker_come_once(clock: MockClock, mode: str) -> None:
-    """The last waits for eight ack timeouts, and the worker needs most of one for each."""
+async def test_events_buffered_for_a_slow_worker_are_delivered_once(
+    clock: MockClock, mode: str
+) -> None:
+    """The last event waits for eight ack timeouts."""
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t", ack_timeout_ms=5000)
         await db.publish_many("t", [Event(payload=b"") for _ in range(10)])
@@ -79,8 +79,7 @@ async def test_events_that_wait_for_a_slow_worker_come_once(clock: MockClock, mo
         assert attempts == [(position, 1) for position in range(10)]
 
 
-async def test_events_that_are_forgotten_come_again_and_stop_nobody(clock: MockClock) -> None:
-    """A worker that neither acks nor gives back what fails has its credits again in the end."""
+async def test_unsettled_events_are_redelivered_and_free_their_credits(clock: MockClock) -> None:
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t", ack_timeout_ms=5000)
         await db.publish_many("t", [Event(payload=b"") for _ in range(10)])
@@ -94,14 +93,14 @@ async def test_events_that_are_forgotten_come_again_and_stop_nobody(clock: MockC
         assert settled == set(range(10))
 
 
-async def test_an_argument_of_the_wrong_type_is_an_error_of_its_call_only(clock: MockClock) -> None:
-    """The node would close the connection for it, again and again, and with it everybody's leases."""
+async def test_an_argument_of_the_wrong_type_fails_only_its_call(clock: MockClock) -> None:
+    """If the client sent it, the node would close the connection and release its leases."""
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t")
         async with db.consume("t", group="g") as events:
             await db.publish("t", b"")
             event = await anext(events)
-            anything: Any = None  # such as a variable of the environment that is not set
+            anything: Any = None  # For example, an unset environment variable.
             assert await db.cancel_where("t", dry_run=anything) == 0
             with pytest.raises(Conflict, match="member"):
                 await db.reset_group("t", "g", to="latest", dry_run=anything, force=anything)
@@ -120,8 +119,7 @@ async def test_an_argument_of_the_wrong_type_is_an_error_of_its_call_only(clock:
             await event.extend(30)
 
 
-async def test_an_event_with_strange_headers_does_not_hide_the_others(clock: MockClock) -> None:
-    """Clients in other languages may send any bytes as headers; those are shown as they are."""
+async def test_undecodable_headers_are_returned_as_raw_bytes(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, raw), node.library() as db:
         due_ms = node.now_ms + 60_000
         await raw.publish(event("strange", due_ms)._replace(meta=b"\xff"), event("usual", due_ms))
@@ -135,10 +133,9 @@ async def test_an_event_with_strange_headers_does_not_hide_the_others(clock: Moc
             assert (await anext(events)).meta == {"undecodable": b"\xff"}
 
 
-async def test_large_pending_events_of_many_partitions_are_not_all_in_memory(
+async def test_listing_pending_events_bounds_read_ahead_across_partitions(
     clock: MockClock,
 ) -> None:
-    """Each partition has its share of what is read ahead."""
     async with topic_broker(clock, partitions=64) as (node, _), node.library() as db:
         due_ms = node.now_ms + 3_600_000
         large = Event(payload=bytes(100_000), schedule_ts=due_ms)

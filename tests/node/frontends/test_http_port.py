@@ -1,4 +1,4 @@
-"""Whoever reaches the HTTP port may say anything: it costs them their connection, and nobody else anything."""
+"""A misbehaving HTTP client affects only its own connection."""
 
 from __future__ import annotations
 
@@ -11,23 +11,22 @@ from tests.process.harness import http_get
 UPGRADE = b"GET /health HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nHTTP2-Settings: %s\r\n\r\n"
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 NO_SETTINGS = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
-#: HEADERS of stream 1: GET, http, the authority "x", and a path that is no text.
+#: HEADERS for stream 1: GET, http, authority "x", and a path that is not valid UTF-8.
 STRANGE_PATH = bytes((0, 0, 9, 1, 5, 0, 0, 0, 1)) + b"\x82\x04\x02\xff\xfe\x86\x41\x01x"
 
 
 @pytest.mark.parametrize(
     "request_bytes",
     [
-        pytest.param(UPGRADE % b"A", id="settings that are no base64"),
-        pytest.param(UPGRADE % b"AAAA", id="settings that are cut off"),
-        pytest.param(PREFACE + NO_SETTINGS + STRANGE_PATH, id="a path that is no text"),
+        pytest.param(UPGRADE % b"A", id="invalid base64"),
+        pytest.param(UPGRADE % b"AAAA", id="truncated settings"),
+        pytest.param(PREFACE + NO_SETTINGS + STRANGE_PATH, id="binary path"),
         pytest.param(b"\0" * 100, id="no HTTP at all"),
     ],
 )
-async def test_a_request_that_breaks_its_connection_breaks_nothing_else(
+async def test_a_malformed_request_closes_only_its_connection(
     request_bytes: bytes,
 ) -> None:
-    """The server's library lets errors out that it does not expect: they would end the node."""
     async with trio.open_nursery() as nursery:
         [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
         address = url.removeprefix("http://")

@@ -1,4 +1,4 @@
-"""Bytes from somebody who means harm, or knows no better: an error or the door, and nobody else notices."""
+"""Malformed input causes an error or a disconnect, and does not affect other clients."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ async def dialled(node: Broker) -> RawClient:
     return client
 
 
-async def all_is_well(client: RawClient) -> None:
-    """Somebody else's connection works as before."""
+async def check_healthy(client: RawClient) -> None:
+    """Check that the client can still publish and consume."""
     await client.publish(event(f"well at {trio.current_time()}"))
     await client.ack(await client.next_event(within_ms=100))
 
 
 @pytest.mark.parametrize(
-    ("sent", "says"),
+    ("sent", "expected"),
     [
         (b"GET / HTTP/1.1\r\n\r\n", "at most 4096"),
         (b"\x00\x00\x00\x00", "0 bytes"),
@@ -53,34 +53,34 @@ async def all_is_well(client: RawClient) -> None:
         "wrong type", "long name", "not UTF-8", "a node's message", "no hello", "wrong version",
     ],
 )  # fmt: skip
-async def test_whoever_does_not_shake_hands_hears_why_and_is_shown_the_door(
-    clock: MockClock, sent: bytes, says: str
+async def test_an_invalid_handshake_is_rejected_with_a_reason(
+    clock: MockClock, sent: bytes, expected: str
 ) -> None:
-    """At once, with a reason, whatever it was that came."""
     async with topic_broker(clock) as (node, other):
         await other.subscribe()
         client = await dialled(node)
         await client.stream.send_all(sent)
-        assert says in await client.closed()
-        await all_is_well(other)
+        assert expected in await client.closed()
+        await check_healthy(other)
 
 
 async def dribble(client: RawClient) -> None:
-    """A greeting of 4 KB, a byte every second."""
+    """Send a 4 KiB frame at one byte per second."""
     for byte in (4096).to_bytes(4, "big") + bytes(4096):
         await client.stream.send_all(bytes([byte]))
         await trio.sleep(1)
 
 
 @pytest.mark.parametrize("silent", [True, False])
-async def test_a_connection_has_five_seconds_to_say_hello(clock: MockClock, silent: bool) -> None:
-    """All told: a byte every second does not buy more."""
+async def test_hello_must_arrive_completely_within_five_seconds(
+    clock: MockClock, silent: bool
+) -> None:
     async with broker(clock) as node, trio.open_nursery() as nursery:
         client = await dialled(node)
         opened_ms = node.now_ms
         if not silent:
             nursery.start_soon(dribble, client)
-        assert "too long" in await client.closed()
+        assert "timed out" in await client.closed()
         assert node.now_ms - opened_ms == 5000
         nursery.cancel_scope.cancel()
 
@@ -127,23 +127,21 @@ def nack(position: object = 0, attempt: object = 1, reason: object = "") -> list
     ],
     ids=lambda fields: repr(fields)[:40],
 )
-async def test_a_message_that_is_none_closes_its_connection_only(
+async def test_an_invalid_message_closes_only_its_connection(
     clock: MockClock, fields: object
 ) -> None:
-    """Wrong tags, types, lengths and numbers are refused where they are decoded."""
     async with topic_broker(clock) as (node, other):
         await other.subscribe()
         client = await node.connect()
         await client.stream.send_all(frame(msgpack.packb(fields)))
         assert "protocol error" in await client.closed()
-        await all_is_well(other)
+        await check_healthy(other)
 
 
 @pytest.mark.parametrize("tag", [10, 11, 30])
-async def test_a_name_of_ten_megabytes_is_refused_before_it_is_decoded(
+async def test_an_oversized_control_message_is_rejected_before_decoding(
     clock: MockClock, tag: int
 ) -> None:
-    """Only messages with columns may be that large."""
     async with topic_broker(clock) as (node, other):
         await other.subscribe()
         client = await node.connect()
@@ -151,21 +149,19 @@ async def test_a_name_of_ten_megabytes_is_refused_before_it_is_decoded(
         with suppress(trio.BrokenResourceError):
             await client.stream.send_all(body)
         assert "only messages with columns" in await client.closed()
-        await all_is_well(other)
+        await check_healthy(other)
 
 
-async def test_a_frame_over_the_cap_is_refused_when_it_is_announced(clock: MockClock) -> None:
-    """Before any of it is taken in."""
+async def test_an_oversized_frame_is_rejected_at_its_length_prefix(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, other):
         await other.subscribe()
         client = await node.connect()
         await client.stream.send_all((MAX_FRAME_BYTES + 1).to_bytes(4, "big"))
         assert f"at most {MAX_FRAME_BYTES}" in await client.closed()
-        await all_is_well(other)
+        await check_healthy(other)
 
 
-async def test_a_connection_that_breaks_inside_a_frame_leaves_nothing(clock: MockClock) -> None:
-    """Half a publish is no publish."""
+async def test_a_truncated_publish_stores_nothing(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, other):
         client = await node.connect()
         batch = memoryview(encode_batch([event("half", START_MS + 10**6)]))
@@ -176,7 +172,7 @@ async def test_a_connection_that_breaks_inside_a_frame_leaves_nothing(clock: Moc
 
 
 def batch_with(at: int, value: bytes) -> bytes:
-    """The bytes of a batch of one event, some of them overwritten."""
+    """Encode a batch of one event and overwrite some of its bytes."""
     good = bytearray(encode_batch([event("a", START_MS, b"payload", key=b"k")]))
     good[at : at + len(value)] = value
     return bytes(good)
@@ -199,8 +195,9 @@ def batch_with(at: int, value: bytes) -> bytes:
     ],
     ids=repr,
 )
-async def test_a_batch_whose_columns_lie_is_refused(clock: MockClock, batch: bytes) -> None:
-    """Nothing of it is stored, and the connection goes on."""
+async def test_a_batch_with_inconsistent_columns_is_rejected(
+    clock: MockClock, batch: bytes
+) -> None:
     async with topic_broker(clock) as (_, client):
         with pytest.raises((ProtocolError, InvalidArgument)):
             await client.call(m.Publish, "t", 0, memoryview(batch))
@@ -208,7 +205,7 @@ async def test_a_batch_whose_columns_lie_is_refused(clock: MockClock, batch: byt
 
 
 @pytest.mark.parametrize(
-    ("row", "says"),
+    ("row", "expected"),
     [
         (event("x" * 129), "message_id is 129"),
         (event(""), "message_id is 0"),
@@ -219,17 +216,13 @@ async def test_a_batch_whose_columns_lie_is_refused(clock: MockClock, batch: byt
     ],
     ids=lambda v: v if isinstance(v, str) else "",
 )
-async def test_an_event_beyond_a_limit_is_refused_by_name(
-    clock: MockClock, row: object, says: str
-) -> None:
-    """The node checks what the client library checks."""
+async def test_a_limit_error_names_the_field(clock: MockClock, row: object, expected: str) -> None:
     async with topic_broker(clock) as (_, client):
-        with pytest.raises(InvalidArgument, match=says):
+        with pytest.raises(InvalidArgument, match=expected):
             await client.publish(row)  # type: ignore[arg-type]
 
 
-async def test_acks_of_what_is_not_there_do_no_harm(clock: MockClock) -> None:
-    """Positions beyond the end, all of them at once, odd bytes, too many runs."""
+async def test_invalid_acks_have_no_effect(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         number = await client.subscribe()
         for runs in ([(0, 2**62)], [(2**62, 2**63 - 1)], [(5, 6), (5, 6), (0, 9)]):
@@ -251,8 +244,9 @@ async def test_acks_of_what_is_not_there_do_no_harm(clock: MockClock) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
-async def test_noise_breaks_nothing(clock: MockClock, seed: int) -> None:
-    """Valid conversations with a few bytes flipped, by the hundred; what was stored stays."""
+async def test_randomly_corrupted_requests_leave_stored_events_intact(
+    clock: MockClock, seed: int
+) -> None:
     rng = Random(seed)
     async with topic_broker(clock) as (node, other):
         await other.subscribe()
@@ -261,7 +255,7 @@ async def test_noise_breaks_nothing(clock: MockClock, seed: int) -> None:
             client = await node.connect()
             batch = memoryview(encode_batch([event(f"e{i}") for i in range(rng.randint(1, 5))]))
             number = rng.randrange(5)
-            said = [
+            requests = [
                 m.Publish(1, "t", 0, batch),
                 m.Subscribe(2, number, "t", "noise", "shared", "earliest", 10),
                 m.Ack(3, number, 0, memoryview(struct.pack("<qq", 0, 3))),
@@ -269,7 +263,7 @@ async def test_noise_breaks_nothing(clock: MockClock, seed: int) -> None:
                 m.CreateTopic(5, "noise", 2, {"max_attempts": 3}),
                 m.Get(6, "t", 0, b"kept"),
             ]
-            data = bytearray(b"".join(map(client.session.send, said)))
+            data = bytearray(b"".join(map(client.session.send, requests)))
             for _ in range(rng.randint(1, 4)):
                 data[rng.randrange(len(data))] = rng.randrange(256)
             await client.stream.send_all(data)

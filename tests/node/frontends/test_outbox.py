@@ -1,4 +1,4 @@
-"""Frames on their way to a client: which go at once, and which together."""
+"""Immediate and coalesced writes of a connection's outbox."""
 
 from __future__ import annotations
 
@@ -10,21 +10,20 @@ from chronosdb.testing.network import BUFFER_BYTES, MemoryStream, stream_pair
 
 
 def overheard(stream: MemoryStream) -> list[bytes]:
-    """What is written to it, write by write."""
+    """Return a list that records each write to the stream."""
     writes: list[bytes] = []
     stream.overheard = writes.append
     return writes
 
 
-async def test_a_frame_that_is_alone_needs_nobody_to_send_it() -> None:
+async def test_an_immediate_frame_is_written_without_the_pump() -> None:
     stream, client = stream_pair()
     outbox = Outbox(stream)
     outbox.add(b"one", immediate=True)
     assert await client.receive_some() == b"one"
 
 
-async def test_frames_that_others_join_leave_in_one_write(clock: MockClock) -> None:
-    """The last of them too: it must not overtake."""
+async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> None:
     del clock
     stream, _ = stream_pair()
     writes, outbox = overheard(stream), Outbox(stream)
@@ -38,7 +37,7 @@ async def test_frames_that_others_join_leave_in_one_write(clock: MockClock) -> N
     assert writes == [b"onetwothree"]
 
 
-async def test_what_finds_no_room_follows_when_there_is() -> None:
+async def test_the_rest_of_a_partial_write_follows_in_order() -> None:
     stream, client = stream_pair()
     outbox = Outbox(stream)
     frame = bytes(range(256)) * (BUFFER_BYTES // 128)

@@ -1,4 +1,4 @@
-"""Clients that ask for more than they take, or take nothing: bounds hold, and nobody else waits."""
+"""Slow or flooding clients use bounded memory and do not delay other clients."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MIB = 1024 * 1024
 
 @final
 class Gauge:
-    """The most bytes that ever waited for one client."""
+    """The peak size of any outbox, in bytes."""
 
     most = 0
 
@@ -34,8 +34,8 @@ def gauge(monkeypatch: pytest.MonkeyPatch) -> Gauge:
     found = Gauge()
     add = Outbox.add
 
-    def measured(self: Outbox, frame: bytes, *, alone: bool) -> None:
-        add(self, frame, alone=alone)
+    def measured(self: Outbox, frame: bytes, *, immediate: bool) -> None:
+        add(self, frame, immediate=immediate)
         found.most = max(found.most, self._nbytes)
 
     monkeypatch.setattr(Outbox, "add", measured)
@@ -43,14 +43,13 @@ def gauge(monkeypatch: pytest.MonkeyPatch) -> Gauge:
 
 
 async def flood(client: RawClient, message: m.Message, times: int) -> None:
-    """Sends one message over and over, and reads nothing."""
+    """Send a message repeatedly without reading the responses."""
     data = client.session.send(message)
     for _ in range(times):
         await client.stream.send_all(data)
 
 
-async def test_answers_that_nobody_reads_are_bounded(clock: MockClock, gauge: Gauge) -> None:
-    """A client that asks ten thousand times for a megabyte is not read any further, then dropped."""
+async def test_unread_responses_are_bounded(clock: MockClock, gauge: Gauge) -> None:
     async with topic_broker(clock, idle_timeout_ms=60_000) as (node, client):
         await client.publish(event("big", START_MS + 10**9, b"x" * MIB))
         with pytest.raises(trio.BrokenResourceError):
@@ -59,8 +58,9 @@ async def test_answers_that_nobody_reads_are_bounded(clock: MockClock, gauge: Ga
         assert node.now_ms - START_MS < 70_000
 
 
-async def test_deliveries_that_nobody_reads_are_bounded(clock: MockClock, gauge: Gauge) -> None:
-    """Whatever its credit, a slow reader has a bounded number on its way; others get the rest."""
+async def test_unread_deliveries_are_bounded_regardless_of_credit(
+    clock: MockClock, gauge: Gauge
+) -> None:
     async with topic_broker(clock) as (node, quick):
         slow = await node.connect()
         await slow.subscribe(credit=1_000_000)
@@ -71,8 +71,7 @@ async def test_deliveries_that_nobody_reads_are_bounded(clock: MockClock, gauge:
         assert len(await quick.events(1000)) == 1000
 
 
-async def test_large_deliveries_are_bounded_in_bytes_too(clock: MockClock, gauge: Gauge) -> None:
-    """What did not fit follows in order, and it is nobody's second attempt."""
+async def test_large_deliveries_are_bounded_in_bytes(clock: MockClock, gauge: Gauge) -> None:
     async with topic_broker(clock) as (_, client):
         for i in range(40):
             await client.publish(event(f"e{i}", payload=b"x" * MIB))
@@ -82,8 +81,7 @@ async def test_large_deliveries_are_bounded_in_bytes_too(clock: MockClock, gauge
         assert gauge.most < 5.1 * MIB
 
 
-async def test_a_reader_that_stopped_reading_does_not_keep_its_partition(clock: MockClock) -> None:
-    """It is dropped when it was silent for too long, although there is no end of bytes for it."""
+async def test_a_stalled_consumer_times_out_and_loses_its_partition(clock: MockClock) -> None:
     async with topic_broker(clock, idle_timeout_ms=60_000) as (node, stuck):
         await stuck.subscribe(mode="ordered", credit=10_000)
         for i in range(20):
@@ -98,7 +96,6 @@ async def test_a_reader_that_stopped_reading_does_not_keep_its_partition(clock: 
 
 
 async def test_publishes_in_flight_are_bounded_while_the_disk_hangs(clock: MockClock) -> None:
-    """Reading stops; when the disk is back all of it is answered, in order."""
     async with topic_broker(clock, max_inflight_bytes=17 * MIB) as (node, client):
         batch = memoryview(encode_batch([event("a", START_MS + 10**9, b"x" * MIB)]))
         sent = 0
@@ -113,7 +110,6 @@ async def test_publishes_in_flight_are_bounded_while_the_disk_hangs(clock: MockC
 async def test_small_requests_in_flight_are_bounded_while_the_disk_hangs(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They cost memory, however few their bytes are."""
     monkeypatch.setattr("chronosdb.node.frontends.native.connection._UNANSWERED", 3000)
     async with topic_broker(clock) as (node, client):
         subscription = await client.subscribe()
@@ -128,10 +124,9 @@ async def test_small_requests_in_flight_are_bounded_while_the_disk_hangs(
         assert 30 <= next(sent) < 100
 
 
-async def test_a_full_queue_refuses_publishes_and_takes_acks(
+async def test_a_full_queue_rejects_publishes_but_accepts_acks(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing of what was refused is stored; and acks never add to what is waiting."""
     small = partial(CommitOptions, queue_bytes=MIB)
     monkeypatch.setattr("chronosdb.node.app.node.CommitOptions", small)
     async with topic_broker(clock) as (node, client):
@@ -152,8 +147,7 @@ async def test_a_full_queue_refuses_publishes_and_takes_acks(
         await client.publish(event("refused"))
 
 
-async def test_connections_over_the_limit_are_turned_away_with_the_reason(clock: MockClock) -> None:
-    """And as soon as one is free, the next is welcome."""
+async def test_connections_over_the_limit_are_rejected_with_a_reason(clock: MockClock) -> None:
     async with broker(clock, max_connections=2) as node:
         first, second = await node.connect(), await node.connect()
         third = node.client()
@@ -165,19 +159,17 @@ async def test_connections_over_the_limit_are_turned_away_with_the_reason(clock:
         await second.create_topic()
 
 
-async def test_a_client_that_says_nothing_is_dropped(clock: MockClock) -> None:
-    """After the idle timeout, with the reason; one that pings stays."""
+async def test_an_idle_client_is_disconnected_unless_it_pings(clock: MockClock) -> None:
     async with topic_broker(clock, idle_timeout_ms=60_000) as (node, quiet):
         lively = await node.connect()
         for _ in range(7):
             await node.wait(10_000)
             await lively.call(m.Ping)
-        assert "too long" in await quiet.closed()
+        assert "timed out" in await quiet.closed()
         await lively.publish(event("a"))
 
 
-async def test_a_client_is_not_silent_because_the_node_stood_still(clock: MockClock) -> None:
-    """What it said meanwhile lies there, and is read first."""
+async def test_a_node_pause_does_not_time_out_active_clients(clock: MockClock) -> None:
     async with topic_broker(clock, idle_timeout_ms=60_000) as (node, client):
         for request in range(10):
             assert isinstance(client.stream, Stream)

@@ -1,4 +1,4 @@
-"""The page of `/metrics`, from readings made by hand."""
+"""Rendering of `/metrics` from synthetic readings."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.node.partition.stored.records import SettleReason
 
 
 def samples(readings: list[Reading], name: str) -> dict[tuple[str, ...], float]:
-    """The samples of one name, by their label values in the order of the labels' names."""
+    """Return a metric's samples, keyed by label values in label name order."""
     text = page(readings, []).decode()
     return {
         tuple(value for _, value in sorted(sample.labels.items())): sample.value
@@ -22,26 +22,24 @@ def samples(readings: list[Reading], name: str) -> dict[tuple[str, ...], float]:
 
 
 def reading(topic: str, *, published: int = 0, pending: int = 0, lag: int = 0) -> Reading:
-    """A topic of one partition with one group."""
+    """Build the reading of a topic with one partition and one group."""
     one = Reading(topic, partitions=1, pending=pending, lag={"g": lag})
     one.counters.published = published
     return one
 
 
-def test_the_topics_beyond_the_limit_are_added_up() -> None:
-    """However many topics there are, the page has a bounded number of lines."""
+def test_topics_beyond_the_limit_are_summed() -> None:
     topics = [reading(f"t{n}", published=1, pending=2, lag=n) for n in range(TOPICS_MAX + 7)]
     published = samples(topics, "chronosdb_events_published_total")
     assert len(published) == TOPICS_MAX + 1
     assert published["t0",] == 1
     assert published[OTHER_TOPICS,] == 7
     assert samples(topics, "chronosdb_events_pending")[OTHER_TOPICS,] == 14
-    # The furthest behind, not the sum of groups that happen to share a name.
+    # Lag is the maximum, even if groups share a name.
     assert samples(topics, "chronosdb_group_lag_events")[OTHER_TOPICS,] == TOPICS_MAX + 6
 
 
-def test_lateness_is_given_in_seconds_and_cumulative() -> None:
-    """Buckets grow up to +Inf, which is the count."""
+def test_lateness_buckets_are_cumulative_and_in_seconds() -> None:
     one = reading("t")
     one.counters.lateness_ms.add_many(np.array([0, 1, 2, 40, 5_000_000]))
     buckets = samples([one], "chronosdb_delivery_lateness_seconds_bucket")
@@ -55,8 +53,8 @@ def test_lateness_is_given_in_seconds_and_cumulative() -> None:
     assert samples([one], "chronosdb_delivery_lateness_seconds_sum") == {("t",): 5000.043}
 
 
-def test_what_has_not_happened_yet_is_shown_as_zero() -> None:
-    """An alert on the first dead letter needs the number before it."""
+def test_unused_counters_are_exported_as_zero() -> None:
+    """An alert on the first dead letter needs an earlier sample."""
     settled = samples([reading("t")], "chronosdb_deliveries_settled_total")
     assert settled == {(reason.name.lower(), "t"): 0 for reason in SettleReason}
     refused = samples([reading("t")], "chronosdb_publishes_refused_total")

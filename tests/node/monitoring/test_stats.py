@@ -1,4 +1,4 @@
-"""What a node says of itself: counted by topic, current, and the same whoever asks."""
+"""Node and topic statistics."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ async def topic(client: RawClient, name: str = "t") -> m.TopicStats:
 
 
 def lateness(one: m.TopicStats, node: m.NodeStats) -> dict[float, int]:
-    """How many deliveries are counted under each bound."""
+    """Return the non-empty lateness buckets by upper bound."""
     bounds = [*node.lateness_bounds_ms, float("inf")]
     return {bound: n for bound, n in zip(bounds, one.lateness, strict=True) if n}
 
 
 async def test_events_are_counted_from_publish_to_ack(clock: MockClock) -> None:
-    """Each step once; a duplicate and a conflict are not stored, so not published."""
+    """Duplicates and conflicts do not count as published."""
     async with topic_broker(clock, partitions=2) as (_, client):
         await client.publish(event("a"), event("b"))
         await client.publish(event("b2", START_MS + MINUTE_MS), partition=1)
@@ -50,8 +50,7 @@ async def test_events_are_counted_from_publish_to_ack(clock: MockClock) -> None:
         assert (one.delivered, one.settled, one.leased, one.lag) == (2, 2, 0, 0)
 
 
-async def test_lateness_is_that_of_first_deliveries(clock: MockClock) -> None:
-    """An event that waited 4 s for its group is that late once; its second attempt does not count."""
+async def test_lateness_counts_only_first_deliveries(clock: MockClock) -> None:
     async with topic_broker(clock, topic=FAST) as (node, client):
         await client.publish(event("a"))
         await node.wait(4000)
@@ -65,8 +64,7 @@ async def test_lateness_is_that_of_first_deliveries(clock: MockClock) -> None:
         assert now.topics[0].delivered == 3
 
 
-async def test_many_events_in_a_frame_are_counted_one_by_one(clock: MockClock) -> None:
-    """Frames of many events are counted by column, with the same result."""
+async def test_lateness_counts_each_event_of_a_large_frame(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(*(event(f"e{n}", START_MS - n) for n in range(1000)))
         await client.subscribe(credit=1000)
@@ -83,8 +81,7 @@ async def test_many_events_in_a_frame_are_counted_one_by_one(clock: MockClock) -
             assert count == expected
 
 
-async def test_the_next_hour_is_shown_by_the_minute(clock: MockClock) -> None:
-    """What is due at the end of a minute belongs to the next one; what is further away is not shown."""
+async def test_the_next_hour_is_counted_in_half_open_minutes(clock: MockClock) -> None:
     async with topic_broker(clock, partitions=2) as (node, client):
         now_ms = node.now_ms
         for n, minutes in enumerate((0.5, 1, 1.5, 59.9, 60, 7000)):
@@ -98,8 +95,7 @@ async def test_the_next_hour_is_shown_by_the_minute(clock: MockClock) -> None:
         assert sum(upcoming) == 4
 
 
-async def test_counters_begin_anew_with_the_node_and_the_rest_does_not(clock: MockClock) -> None:
-    """`started_ms` tells the lives apart; what is pending or lags is as it was."""
+async def test_a_restart_resets_counters_but_not_gauges(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a"), event("far", START_MS + 10 * MINUTE_MS))
         await client.subscribe()
@@ -119,8 +115,7 @@ async def test_counters_begin_anew_with_the_node_and_the_rest_does_not(clock: Mo
         assert sum(new.upcoming) == 1
 
 
-async def test_the_node_tells_its_clients_and_its_space(clock: MockClock) -> None:
-    """Connections open now, bytes of the logs, bytes that are free."""
+async def test_connections_and_disk_space_are_reported(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         empty = await stats(client)
         assert empty.connections == 1
@@ -136,8 +131,7 @@ async def test_the_node_tells_its_clients_and_its_space(clock: MockClock) -> Non
         assert (await stats(client)).connections == 1
 
 
-async def test_a_deleted_topic_is_not_counted_any_more(clock: MockClock) -> None:
-    """One of the same name that is made later begins at zero."""
+async def test_deleting_a_topic_resets_its_counters(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         await client.call(m.DeleteTopic, "t")

@@ -1,4 +1,4 @@
-"""Replays on a real node: flow control, what cuts them, what they leave alone, and how they end."""
+"""Replay on a real node: flow control, ranges, tokens and errors."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def ids(replay: Replay) -> list[str]:
 
 
 async def fill(db: Client, count: int, *, partitions: int = 1, spacing_ms: int = 0) -> list[str]:
-    """A topic "t" with events e0, e1, … that have fired, published one after the other."""
+    """Create topic "t" and publish the immediately due events e0, e1, ..."""
     await db.create_topic("t", partitions=partitions)
     for n in range(count):
         await db.publish("t", b"%d" % n, message_id=f"e{n}")
@@ -36,7 +36,7 @@ async def fill(db: Client, count: int, *, partitions: int = 1, spacing_ms: int =
 
 
 def replay_request(client: RawClient, stream: int, **given: object) -> m.Replay:
-    """A request with the usual values."""
+    """Build a replay request with default values."""
     usual: dict[str, object] = {
         "topic": "t",
         "partition": 0,
@@ -60,14 +60,13 @@ async def open_stream(client: RawClient, stream: int, **given: object) -> m.Repl
 
 
 def frames(client: RawClient) -> list[EventBatch]:
-    """The frames that have come, which are then forgotten."""
+    """Return and clear the batches received so far."""
     found = [EventBatch(one.batch) for one in client.streamed if isinstance(one, m.Replayed)]
     client.streamed.clear()
     return found
 
 
-async def test_what_a_replayed_event_says(clock: MockClock) -> None:
-    """Every field is that of the event; position and fire time are known by "fired" alone."""
+async def test_the_fields_of_a_replayed_event(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("t")
         due = START_MS + 5000
@@ -92,10 +91,7 @@ async def test_what_a_replayed_event_says(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("by", ["published", "fired"])
-async def test_what_lies_between_a_place_and_the_start_is_not_read(
-    clock: MockClock, by: str
-) -> None:
-    """However much that is: other tasks would have to wait for it."""
+async def test_events_between_a_place_and_the_start_are_not_read(clock: MockClock, by: str) -> None:
     async with topic_broker(clock) as (node, client):
         for n in range(4):
             await client.publish(event(f"e{n}"))
@@ -111,8 +107,8 @@ async def test_what_lies_between_a_place_and_the_start_is_not_read(
         ]
 
 
-async def test_a_place_behind_the_end_is_an_error(clock: MockClock) -> None:
-    """A disk was lost, or a backup restored: whoever follows would miss what comes up to there."""
+async def test_a_place_beyond_the_end_is_an_error(clock: MockClock) -> None:
+    """After data loss or a restore, resuming there would skip new events."""
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"), event("b"))
         end, behind = m.ReplayPlace(NO_CUT, 2, 0), m.ReplayPlace(NO_CUT, 3, 0)
@@ -123,7 +119,7 @@ async def test_a_place_behind_the_end_is_an_error(clock: MockClock) -> None:
 
 
 async def test_nothing_is_sent_beyond_the_credit(clock: MockClock) -> None:
-    """Only the last event of a frame may exceed it; then there is silence; more credit, more events."""
+    """Only the last event of a frame may exceed the credit."""
     async with topic_broker(clock) as (_, client):
         await client.publish(*(event(f"e{n}", payload=bytes(100)) for n in range(50)))
         await open_stream(client, 1, credit=500)
@@ -138,10 +134,9 @@ async def test_nothing_is_sent_beyond_the_credit(clock: MockClock) -> None:
             credit += 500
 
 
-async def test_an_event_larger_than_the_credit_comes_alone_and_is_paid_for_later(
+async def test_an_event_larger_than_the_credit_overdraws_it(
     clock: MockClock,
 ) -> None:
-    """Otherwise it would never come."""
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a", payload=bytes(10_000)), event("b", payload=b"b"))
         await open_stream(client, 1, credit=10)
@@ -156,8 +151,7 @@ async def test_an_event_larger_than_the_credit_comes_alone_and_is_paid_for_later
         assert [batch.ids() for batch in frames(client)] == [[b"b"]]
 
 
-async def test_large_events_in_any_order_come_in_frames_of_bounded_size(clock: MockClock) -> None:
-    """Due in the opposite order of their offsets, and too large together for one page."""
+async def test_frame_size_is_bounded_for_large_unordered_events(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         for n in range(20):
             late = START_MS + 100_000 - n
@@ -172,8 +166,7 @@ async def test_large_events_in_any_order_come_in_frames_of_bounded_size(clock: M
         assert all(len(batch.blob) <= 64 * 1024 for batch in batches)
 
 
-async def test_a_client_that_does_not_read_holds_up_only_itself(clock: MockClock) -> None:
-    """The node keeps a few MiB for it at most, and serves others; later it gets everything."""
+async def test_a_stalled_replay_does_not_block_other_clients(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, client):
         for n in range(40):
             await client.publish(event(f"e{n}", payload=bytes(500_000)))
@@ -187,10 +180,7 @@ async def test_a_client_that_does_not_read_holds_up_only_itself(clock: MockClock
 
 
 @pytest.mark.parametrize("by", EVERY_ORDER)
-async def test_the_replay_ends_with_what_was_committed_when_it_began(
-    clock: MockClock, by: str
-) -> None:
-    """Publishing goes on meanwhile, and adds nothing to it (I12)."""
+async def test_a_replay_excludes_events_committed_after_it_began(clock: MockClock, by: str) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(source, "_AHEAD_BYTES", 1)
         patch.setattr(source, "_AHEAD_BYTES_MIN", 60)
@@ -204,8 +194,7 @@ async def test_the_replay_ends_with_what_was_committed_when_it_began(
 
 
 @pytest.mark.parametrize("by", ["offset", "published", "fired"])
-async def test_a_replay_that_follows_goes_on_with_what_comes(clock: MockClock, by: str) -> None:
-    """First the past in order, then each new event as it is committed; restarts do not matter."""
+async def test_follow_streams_new_events_across_a_restart(clock: MockClock, by: str) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         past = await fill(db, 6, partitions=3, spacing_ms=1)
         replay = db.replay("t", by=by, follow=True)
@@ -216,13 +205,12 @@ async def test_a_replay_that_follows_goes_on_with_what_comes(clock: MockClock, b
                 await node.restart()
             await db.publish("t", b"", message_id=f"new{n}", after=0.5)
             assert (await anext(replay)).message_id == f"new{n}"
-        with trio.move_on_after(60) as patience:
+        with trio.move_on_after(60) as timeout:
             await anext(replay)
-        assert patience.cancelled_caught
+        assert timeout.cancelled_caught
 
 
-async def test_following_stops_at_the_end_of_the_range(clock: MockClock) -> None:
-    """An end that lies in the future is reached one day."""
+async def test_follow_stops_at_the_end_of_the_range(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 1)
         end_ms = node.now_ms + 10_000
@@ -237,8 +225,7 @@ async def test_following_stops_at_the_end_of_the_range(clock: MockClock) -> None
         assert await ids(by_offset) == ["in"]
 
 
-async def test_following_from_a_time_to_come_waits_for_it(clock: MockClock) -> None:
-    """What is committed before the start of the range is not part of it."""
+async def test_follow_skips_events_before_a_future_start(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 1)
         start_ms = node.now_ms + 1000
@@ -253,8 +240,7 @@ async def test_following_from_a_time_to_come_waits_for_it(clock: MockClock) -> N
             assert (await anext(replay)).message_id == "in"
 
 
-async def test_groups_do_not_notice(clock: MockClock) -> None:
-    """A group goes on where it was, and gets each event once (I12)."""
+async def test_groups_do_not_notice_a_replay(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         expected = await fill(db, 10)
         got: list[str] = []
@@ -279,8 +265,7 @@ async def fail_at_the_first(replay: Replay) -> None:
         one.offset // 0
 
 
-async def test_an_iteration_that_is_left_ends_its_streams(clock: MockClock) -> None:
-    """By `break`, by an error, by `aclose`: else the connection would run out of streams."""
+async def test_abandoning_an_iteration_ends_its_streams(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 300)
         for _ in range(2 * MAX_REPLAYS):
@@ -294,8 +279,7 @@ async def test_an_iteration_that_is_left_ends_its_streams(clock: MockClock) -> N
             assert await ids(replay) == []
 
 
-async def test_what_has_arrived_can_be_taken_without_waiting(clock: MockClock) -> None:
-    """Nothing before the first event; then in batches; the order is the same."""
+async def test_take_returns_buffered_events_without_waiting(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         expected = await fill(db, 20)
         replay = db.replay("t")
@@ -307,8 +291,7 @@ async def test_what_has_arrived_can_be_taken_without_waiting(clock: MockClock) -
             replay.take(0)
 
 
-async def test_speed_keeps_the_distances(clock: MockClock) -> None:
-    """Twice as fast: half the time between any two events; nothing is to be taken ahead of its turn."""
+async def test_speed_scales_the_intervals_between_events(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 5, spacing_ms=800)
         replay = db.replay("t", by="published", speed=2)
@@ -320,8 +303,7 @@ async def test_speed_keeps_the_distances(clock: MockClock) -> None:
         assert turns == [0, 0.4, 0.8, 1.2, 1.6]
 
 
-async def test_a_token_is_for_the_same_replay_only(clock: MockClock) -> None:
-    """Other arguments, and bytes that are no token, are refused by name."""
+async def test_mismatched_and_malformed_tokens_are_rejected(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 3, partitions=2)
         [first, *_] = [e async for e in db.replay("t", by="published", end=START_MS * 2)]
@@ -340,8 +322,9 @@ async def test_a_token_is_for_the_same_replay_only(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("by", EVERY_ORDER)
-async def test_a_token_keeps_the_end_that_the_replay_had(clock: MockClock, by: str) -> None:
-    """Also for partitions that had given nothing yet: what came later is no part of it."""
+async def test_a_token_preserves_the_original_end_of_every_partition(
+    clock: MockClock, by: str
+) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         expected = await fill(db, 12, partitions=3)
         replay = db.replay("t", by=by)
@@ -366,17 +349,17 @@ async def test_a_token_keeps_the_end_that_the_replay_had(clock: MockClock, by: s
         ({"key": b""}, "key"),
     ],
 )
-async def test_arguments_that_make_no_sense(
+async def test_invalid_arguments_are_rejected(
     clock: MockClock, arguments: dict[str, object], why: str
 ) -> None:
-    """They are refused at once, by name."""
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         with pytest.raises(InvalidArgument, match=why):
             db.replay("t", **arguments)  # type: ignore[arg-type]
 
 
-async def test_what_is_not_there(clock: MockClock) -> None:
-    """A topic or a partition that does not exist; a range with nothing in it is no error."""
+async def test_a_missing_topic_or_partition_fails_but_an_empty_range_does_not(
+    clock: MockClock,
+) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         with pytest.raises(NotFound, match="no topic 'nope'"):
             await ids(db.replay("nope"))
@@ -389,8 +372,7 @@ async def test_what_is_not_there(clock: MockClock) -> None:
         assert await ids(db.replay("t", by="scheduled", end=0)) == []
 
 
-async def test_too_many_partitions_to_merge(clock: MockClock) -> None:
-    """In order of time that is refused; one by one they can be replayed."""
+async def test_time_order_is_limited_to_64_partitions_at_once(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("wide", partitions=MAX_REPLAYS + 1)
         for n in range(80):
@@ -407,8 +389,7 @@ async def test_too_many_partitions_to_merge(clock: MockClock) -> None:
         assert await ids(apart) == [e.message_id for e in mine]
 
 
-async def test_limits_and_mistakes_of_a_client(clock: MockClock) -> None:
-    """A number twice, one stream too many, following in order of due time; and what is ignored."""
+async def test_stream_limits_and_invalid_stream_requests(clock: MockClock) -> None:
     async with topic_broker(clock) as (_, client):
         await client.publish(event("a"))
         for stream in range(MAX_REPLAYS):
@@ -430,8 +411,7 @@ def keys(events: Sequence[ReplayedEvent]) -> set[bytes | None]:
 
 
 @pytest.mark.parametrize("by", EVERY_ORDER)
-async def test_by_key_only_its_events_come(clock: MockClock, by: str) -> None:
-    """From its partition; also where few of many events have it."""
+async def test_a_key_filter_returns_only_matching_events(clock: MockClock, by: str) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("t", partitions=3)
         many = [

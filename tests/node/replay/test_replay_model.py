@@ -1,4 +1,4 @@
-"""Replays against a model: whatever happened to the events, each order gives each of them once."""
+"""Model-based tests: every replay order returns each event exactly once (I12)."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ KEYS = (None, b"k", b"other")
 
 @dataclass
 class Known:
-    """What the model knows of an event."""
+    """The model's state of an event."""
 
     message_id: str
     partition: int
     offset: int
     key: bytes | None
     published_ts: int
-    #: As published.
+    #: The due time at publication.
     first_due: int
     due: int
     cancelled: bool = False
@@ -41,7 +41,7 @@ class Known:
 
 
 class Seen(NamedTuple):
-    """What of a replayed event must be right."""
+    """The fields of a replayed event that are compared with the model."""
 
     message_id: str
     partition: int
@@ -65,8 +65,8 @@ def seen(event: ReplayedEvent) -> Seen:
     )
 
 
-class Story:
-    """Random things that happen to events, and the model that follows them."""
+class Scenario:
+    """Applies random operations to both a node and the model."""
 
     def __init__(self, node: Broker, db: Client, seed: int) -> None:
         self._node = node
@@ -74,14 +74,14 @@ class Story:
         self._random = Random(seed)
         self.known: dict[str, Known] = {}
 
-    async def happen(self, steps: int) -> None:
-        """Publish, reschedule, cancel, let time pass; a consumer notes what fires."""
+    async def run(self, steps: int) -> None:
+        """Publish, reschedule, cancel and wait at random, while a consumer records fired events."""
         acts = (self._publish, self._publish, self._move, self._cancel, self._wait)
         async with self._db.consume("t", group="witness") as fired, trio.open_nursery() as nursery:
             nursery.start_soon(self._note, fired)
             for _ in range(steps):
                 await self._random.choice(acts)()
-            # All but what is far away: nothing fires after this.
+            # Let all near events fire, so that none fires during the replays.
             await self._node.wait(SOON_MS + 1)
             nursery.cancel_scope.cancel()
 
@@ -94,7 +94,7 @@ class Story:
             await event.ack()
 
     async def _publish(self) -> None:
-        """A batch; due times repeat, so that ties occur."""
+        """Publish a batch in which due times may tie."""
         now_ms = self._node.now_ms
         events: list[Event] = []
         for _ in range(self._random.randint(1, 6)):
@@ -104,7 +104,7 @@ class Story:
             events.append(
                 Event(payload=message_id.encode(), message_id=message_id, schedule_ts=due, key=key)
             )
-        # What is due already may be delivered before the answer is here.
+        # An event that is already due may be delivered before the publish returns.
         for event in events:
             assert event.message_id is not None
             assert event.schedule_ts is not None
@@ -161,7 +161,7 @@ ORDERS: dict[str, tuple[Callable[[Known], bool], Callable[[Known], int], Order]]
 def expected(
     known: dict[str, Known], by: str, start: int | None, end: int | None, key: bytes | None
 ) -> list[Seen]:
-    """What a replay must give."""
+    """Return the events that the model expects from a replay."""
     belongs, place, order = ORDERS[by]
     chosen = [
         k
@@ -187,7 +187,7 @@ def expected(
 
 
 def bounds(known: dict[str, Known], by: str, random: Random) -> tuple[int | None, int | None]:
-    """A range with ends at or beside events."""
+    """Pick a range whose ends are at or next to events."""
     places = [ORDERS[by][1](k) + random.choice((-1, 0, 1)) for k in known.values()]
     pick = [None, *(max(0, place) for place in places)]
     return random.choice(pick), random.choice(pick)
@@ -198,21 +198,21 @@ async def all_of(replay: Replay) -> list[ReplayedEvent]:
 
 
 async def check(clock: MockClock, seed: int) -> None:
-    """A story, and then replays in every order."""
+    """Run a random scenario, then check replays in every order."""
     random = Random(seed)
     async with broker(clock, seed=seed) as node, node.library(timeout_s=60) as db:
         await db.create_topic("t", partitions=PARTITIONS)
-        story = Story(node, db, seed)
-        await story.happen(random.randint(1, 40))
+        scenario = Scenario(node, db, seed)
+        await scenario.run(random.randint(1, 40))
         if random.random() < 0.5:
             await node.restart()
         for by in ORDERS:
             for _ in range(3):
-                start, end = bounds(story.known, by, random)
+                start, end = bounds(scenario.known, by, random)
                 key = random.choice(KEYS)
                 replay = db.replay("t", by=by, start=start, end=end, key=key)
                 events = await all_of(replay)
-                assert [seen(e) for e in events] == expected(story.known, by, start, end, key)
+                assert [seen(e) for e in events] == expected(scenario.known, by, start, end, key)
                 if events:
                     at = random.randrange(len(events))
                     token = events[at].token
@@ -222,21 +222,19 @@ async def check(clock: MockClock, seed: int) -> None:
 
 @settings(max_examples=12, deadline=None)
 @given(seed=st.integers(0, 2**32))
-def test_every_order_gives_each_event_of_the_range_once(seed: int) -> None:
-    """I12: exactly the range, in order, whatever was fired, moved or cancelled, also after a restart."""
+def test_every_order_returns_each_event_in_the_range_once(seed: int) -> None:
     clock = MockClock(autojump_threshold=0)
     trio.run(check, clock, seed, clock=clock)
 
 
 @settings(max_examples=12, deadline=None)
 @given(seed=st.integers(0, 2**32))
-def test_the_same_with_windows_and_pages_of_a_few_events(seed: int) -> None:
-    """Selection in many passes, and pages that are tried again with fewer, change nothing."""
+def test_tiny_windows_and_pages_give_the_same_results(seed: int) -> None:
     clock = MockClock(autojump_threshold=0)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(schedule_scan, "_WINDOW", 3)
         patch.setattr(schedule_scan, "_PIECES", 2)
-        patch.setattr(schedule_scan, "_STRETCH_BYTES", 200)
+        patch.setattr(schedule_scan, "_REGION_BYTES", 200)
         patch.setattr(lookup, "_PAGE_EVENTS", 3)
         patch.setattr(reader, "READ_BYTES", 150)
         patch.setattr(event_index, "_FILE_BYTES", 1024)

@@ -1,4 +1,4 @@
-"""A replay over connections that break: at every point, and nothing is missing or twice."""
+"""A replay resumes after connection failures without gaps or duplicates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EVENTS = 24
 
 @final
 class BreakingStream(anyio.abc.ByteStream):
-    """A stream that ends after so many bytes have been received."""
+    """A stream that ends after receiving a given number of bytes."""
 
     def __init__(self, inner: anyio.abc.ByteStream, left: int) -> None:
         self._inner = inner
@@ -31,7 +31,7 @@ class BreakingStream(anyio.abc.ByteStream):
         if self._left <= 0:
             await self._inner.aclose()
             raise anyio.EndOfStream
-        # Small pieces, as a slow network has them.
+        # Return small chunks, like a slow network.
         data = await self._inner.receive(min(max_bytes, self._left, 200))
         self._left -= len(data)
         return data
@@ -48,7 +48,7 @@ class BreakingStream(anyio.abc.ByteStream):
 
 @final
 class Breaking:
-    """Dials a node; connections in turn break after so many bytes, and the last ones never."""
+    """A dialer whose first connections each break after a given number of bytes."""
 
     def __init__(self, node: Broker, *after_bytes: int) -> None:
         self._node = node
@@ -67,7 +67,7 @@ class Breaking:
 
 
 async def fill(db: Client) -> None:
-    """Events in two partitions, due in another order than published, all of them fired."""
+    """Publish events to two partitions in reverse due order, and let them fire."""
     await db.create_topic("t", partitions=2)
     for n in range(EVENTS):
         await db.publish("t", b"payload", message_id=f"e{n}", at=START_MS + 10_000 - 7 * n)
@@ -80,14 +80,13 @@ async def seen(replay: Replay) -> list[tuple[int, int]]:
 
 @pytest.fixture(autouse=True)
 def _little_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many small frames, so that credits and ends of frames lie between the breaks."""
+    """Force small frames, so that connections break between frames and credits."""
     monkeypatch.setattr(source, "_AHEAD_BYTES", 1)
     monkeypatch.setattr(source, "_AHEAD_BYTES_MIN", 120)
 
 
 @pytest.mark.parametrize("by", EVERY_ORDER)
-async def test_a_break_at_any_point_is_not_noticed(clock: MockClock, by: str) -> None:
-    """One connection ends after n bytes, the next after n more, for every n that matters."""
+async def test_a_replay_resumes_after_a_disconnect_at_any_point(clock: MockClock, by: str) -> None:
     async with broker(clock) as node:
         whole = Breaking(node)
         async with whole.client() as db:
@@ -101,8 +100,7 @@ async def test_a_break_at_any_point_is_not_noticed(clock: MockClock, by: str) ->
             assert breaking.dialled >= 2
 
 
-async def test_the_node_restarts_between_any_two_events(clock: MockClock) -> None:
-    """What is buffered is handed out, and the rest is asked for again."""
+async def test_a_replay_resumes_after_a_restart_between_any_two_events(clock: MockClock) -> None:
     async with broker(clock) as node, Breaking(node).client() as db:
         await fill(db)
         expected = await seen(db.replay("t", by="scheduled"))
@@ -115,10 +113,9 @@ async def test_the_node_restarts_between_any_two_events(clock: MockClock) -> Non
             assert found == expected, at
 
 
-async def test_a_node_that_stays_away_is_an_error_and_the_token_goes_on_later(
+async def test_a_long_outage_fails_the_replay_and_its_token_resumes_it(
     clock: MockClock,
 ) -> None:
-    """The deadline of requests holds here too; nothing that was handed out comes again."""
     async with broker(clock) as node, Breaking(node).client() as db:
         await fill(db)
         expected = await seen(db.replay("t", by="fired"))
@@ -137,8 +134,7 @@ async def test_a_node_that_stays_away_is_an_error_and_the_token_goes_on_later(
         assert [(event.partition, event.offset) for event in events] + rest == expected
 
 
-async def test_cancelling_the_wait_for_an_event_loses_none(clock: MockClock) -> None:
-    """A time-out around each step, however short, and the replay goes on."""
+async def test_cancelling_the_wait_for_an_event_loses_no_event(clock: MockClock) -> None:
     async with broker(clock) as node, Breaking(node, 700).client() as db:
         await fill(db)
         expected = await seen(db.replay("t", by="scheduled"))
@@ -146,11 +142,11 @@ async def test_cancelling_the_wait_for_an_event_loses_none(clock: MockClock) -> 
         found: list[tuple[int, int]] = []
         timeouts = 0
         while True:
-            with trio.move_on_after(0.0001) as patience:
+            with trio.move_on_after(0.0001) as timeout:
                 event = await anext(replay, None)
                 if event is None:
                     break
                 found.append((event.partition, event.offset))
-            timeouts += patience.cancelled_caught
+            timeouts += timeout.cancelled_caught
         assert found == expected
         assert timeouts

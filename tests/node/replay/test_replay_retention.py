@@ -1,4 +1,4 @@
-"""Replays of a log whose oldest part has been deleted, before they begin or while they run."""
+"""Replay of a log whose oldest segments are deleted before or during the replay."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ KEPT_FROM = 20
 
 
 @final
-class Scissors:
-    """Lets every log begin at the record of an offset, as if the segments before were deleted."""
+class FakeRetention:
+    """Makes every log appear to start at a given offset, as if retention had trimmed it."""
 
     def __init__(self) -> None:
         self._whole = LogReader.start.__get__
         self._offset = 0
 
     def cut(self, offset: int) -> None:
-        """From now on; 0: the logs are whole again, as the rest of the node needs them here."""
+        """Set the apparent first offset; 0 restores the whole log."""
         self._offset = offset
 
     def start(self, reader: LogReader) -> Point:
-        """In the place of `LogReader.start`."""
+        """Replace `LogReader.start`."""
         whole: Point = self._whole(reader)
-        offset, self._offset = self._offset, 0  # to look it up, the log must be whole
+        offset, self._offset = self._offset, 0  # The lookup needs the whole log.
         try:
             if not offset or reader.tail.offset <= offset:
                 return whole
@@ -46,15 +46,15 @@ class Scissors:
 
 
 @pytest.fixture
-def scissors(monkeypatch: pytest.MonkeyPatch) -> Scissors:
-    """Also lets little be sent ahead, so that a cut comes in the middle."""
+def retention(monkeypatch: pytest.MonkeyPatch) -> FakeRetention:
+    """Install the fake, and reduce read-ahead so that a cut interrupts the replay."""
     monkeypatch.setattr(source, "_AHEAD_BYTES", 1)
     monkeypatch.setattr(source, "_AHEAD_BYTES_MIN", 60)
     monkeypatch.setattr(gather, "READ_BYTES", 60)
     monkeypatch.setattr(schedule_scan, "_WINDOW", 4)
-    blades = Scissors()
-    monkeypatch.setattr(LogReader, "start", property(blades.start))
-    return blades
+    fake = FakeRetention()
+    monkeypatch.setattr(LogReader, "start", property(fake.start))
+    return fake
 
 
 async def fill(db: Client) -> None:
@@ -64,15 +64,14 @@ async def fill(db: Client) -> None:
 
 
 @pytest.mark.parametrize("by", ["offset", "published", "scheduled", "fired"])
-async def test_what_is_deleted_while_it_is_replayed_is_an_error(
-    clock: MockClock, scissors: Scissors, by: str
+async def test_deletion_during_a_replay_reports_the_oldest_remaining_offset(
+    clock: MockClock, retention: FakeRetention, by: str
 ) -> None:
-    """Never silence: the error names the oldest that is left."""
     async with broker(clock, record_cache_bytes=0) as node, node.library(timeout_s=60) as db:
         await fill(db)
         replay = db.replay("t", by=by)
         first = await anext(replay)
-        scissors.cut(KEPT_FROM)
+        retention.cut(KEPT_FROM)
         with pytest.raises(NotFound, match=f"stored from offset {KEPT_FROM} and position") as gone:
             [event async for event in replay]
         assert gone.value.details["offset"] == KEPT_FROM
@@ -80,16 +79,16 @@ async def test_what_is_deleted_while_it_is_replayed_is_an_error(
         if by != "scheduled":
             with pytest.raises(NotFound, match="has been deleted"):
                 await anext(db.replay("t", by=by, token=first.token))
-        scissors.cut(0)
+        retention.cut(0)
 
 
-async def test_a_replay_without_a_start_begins_at_the_oldest(
-    clock: MockClock, scissors: Scissors
+async def test_a_replay_without_a_start_begins_at_the_oldest_event(
+    clock: MockClock, retention: FakeRetention
 ) -> None:
-    """An offset that was deleted is an error; a time before the oldest is not."""
+    """A deleted start offset is an error, but an earlier start time is not."""
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db)
-        scissors.cut(KEPT_FROM)
+        retention.cut(KEPT_FROM)
         kept = list(range(KEPT_FROM, EVENTS))
         for by in ("offset", "published", "scheduled", "fired"):
             assert [e.offset async for e in db.replay("t", by=by)] == kept
@@ -97,4 +96,4 @@ async def test_a_replay_without_a_start_begins_at_the_oldest(
             assert [e.offset async for e in db.replay("t", by=by, start=start)] == kept
         with pytest.raises(NotFound, match="begin there, or without a start"):
             await anext(db.replay("t", start=KEPT_FROM - 1))
-        scissors.cut(0)
+        retention.cut(0)

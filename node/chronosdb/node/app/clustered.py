@@ -1,4 +1,4 @@
-"""A node in a cluster of several: what it has beside what every node has, put together."""
+"""The wiring of a clustered node: peers, controller and replication."""
 
 from __future__ import annotations
 
@@ -56,16 +56,17 @@ from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
 
-#: After so long a wait its reason is said, and again.
+#: The interval between warnings while startup waits for a majority.
 _EXPLAIN_S: Final = 5.0
 _RETRY_S: Final = 0.5
-#: A node whose clock is wrong gets no lease; it serves all the same, and leads nothing.
+#: How long startup waits for the node lease. A node with a skewed clock gets none; it then serves
+#: clients but leads no partitions.
 _LEASE_WAIT_S: Final = 3.0
-_HAND_OVER_S: Final = 3.0
+_TRANSFER_TIMEOUT_S: Final = 3.0
 
 
 class ClusterMode:
-    """Implements `NodeMode`."""
+    """The `NodeMode` of a node in a cluster."""
 
     def __init__(
         self,
@@ -122,18 +123,17 @@ class ClusterMode:
             replica_manager=self.replica_manager,
             calls=calls,
         )
-        self._room = DiskSpaceMonitor(
+        self._disk_space = DiskSpaceMonitor(
             env.disk, directory, config.disk_reserve_bytes, self.heartbeats.abstain
         )
         sizes = partial(replica_sizes, self.replica_manager)
         self._storage = StorageCheck(
             env, directory, opener.defaults, metadata, self.partition_manager, sizes
         )
-        self._assigner = Assigner(metadata, calls, self._acts)
+        self._assigner = Assigner(metadata, calls, self._is_controller)
         self.owners = ClusterOwners(me, lambda: metadata.view)
-        self.scheduler_leadership = SchedulerLeadership(metadata, self._acts)
+        self.scheduler_leadership = SchedulerLeadership(metadata, self._is_controller)
         self._nursery: trio.Nursery | None = None
-        #: Of the life that was begun.
         self._incarnation = 0
 
     @classmethod
@@ -145,16 +145,16 @@ class ClusterMode:
         opener: PartitionOpener,
         directory: str,
     ) -> ClusterMode:
-        """Listen for peers, and put everything together.
+        """Open the peer listener and build the cluster components.
 
         Raises:
-            ConfigError: the secret cannot be used.
-            OSError: the address cannot be had.
+            ConfigError: the cluster secret is unusable.
+            OSError: the peer address cannot be bound.
         """
         secret, listen = read_secret(env, config), config.peer_listen
         with address_in_errors(str(listen)):
             listeners = await env.network.listen(listen.host, listen.port)
-        # A node may move: the charter has the address of its first start.
+        # The address may have changed since the first start wrote the bootstrap record.
         address = str(config.peer_advertise or advertised_address(listeners[0], str(listen)))
         bootstrap_record = msgspec.structs.replace(bootstrap_record, address=address)
         me = LocalNode(
@@ -178,7 +178,7 @@ class ClusterMode:
             self.cluster_id,
             self._me,
             metadata=self.metadata,
-            readings=LocalStatus(self._heard, self._lags, self._unserved),
+            readings=LocalStatus(self._heartbeat_status, self._lags, self._unserved),
             fanout=self.fanout,
             one_machine=of_workers,
         )
@@ -205,14 +205,14 @@ class ClusterMode:
             task_status.started()
 
     async def register_incarnation(self, address: str) -> None:
-        """What this node led before, others may lead from now on."""
-        self._incarnation = await self._registered(address)
+        """Register this start, which lets other nodes take over the node's former leaderships."""
+        self._incarnation = await self._register(address)
         self._guard.finish(self.metadata.view, self._me, DataDir(self._config.data_dir))
 
     async def start_heartbeats(self) -> None:
-        """Returns when this node may lead, or after a while.
+        """Start heartbeats and wait briefly for the node lease.
 
-        Not before its copies are open: whoever is heard is asked how far they are, and elected.
+        The replicas must be open, because the controller includes every live node in elections.
         """
         assert self._nursery is not None
         leased = trio.Event()
@@ -262,18 +262,20 @@ class ClusterMode:
             nursery.start_soon(consumers.run, self.metadata)
             nursery.start_soon(self._assigner.run)
             nursery.start_soon(reporter.run)
-            nursery.start_soon(self._room.run)
+            nursery.start_soon(self._disk_space.run)
             nursery.start_soon(self._quarantine.run)
 
     async def transfer_leadership(self) -> None:
-        """Not for long: whoever takes over can do so without us, too."""
-        with trio.move_on_after(_HAND_OVER_S) as patience:
+        """Resign all leaderships. The timeout is short, because failover is the fallback."""
+        with trio.move_on_after(_TRANSFER_TIMEOUT_S) as timeout:
             await self.heartbeats.resign()
-        if patience.cancelled_caught:
-            logger.info("what this node leads others will lead when it is gone")
+        if timeout.cancelled_caught:
+            logger.info(
+                "leadership transfer timed out; remaining partitions will fail over after shutdown"
+            )
 
-    async def _registered(self, address: str) -> int:
-        """This node's incarnation, once the cluster knows it."""
+    async def _register(self, address: str) -> int:
+        """Retry registration until it succeeds, and return the new incarnation number."""
         of_workers = self._cluster.of_workers
         while True:
             try:
@@ -286,23 +288,23 @@ class ClusterMode:
                     where = self._cluster.bootstrap_record.address
                     await self.metadata.submit(AdmitNode(self._me, where, rack))
             except ChronosError as error:
-                logger.info("not registered yet: %s", error)
+                logger.info("cannot register with the cluster, will retry: %s", error)
                 await trio.sleep(_RETRY_S)
             else:
                 return incarnation
 
     async def _explain_waiting(self, scope: trio.CancelScope) -> None:
-        """Say why a node that was started does not serve."""
+        """Periodically log why startup is still waiting."""
         while not scope.cancel_called:
             with trio.move_on_after(_EXPLAIN_S):
                 await trio.sleep_forever()
             if not scope.cancel_called:
                 logger.warning(
-                    "waiting for a majority of the cluster's voters: %s", self._obstacle()
+                    "waiting for a majority of the cluster's voters: %s", self._waiting_reason()
                 )
 
-    def _obstacle(self) -> str:
-        """What probably keeps this node from its cluster."""
+    def _waiting_reason(self) -> str:
+        """Describe the likely reason why this node has not joined a majority."""
         bootstrap_record = self._cluster.bootstrap_record
         missing = [
             f"{name} ({address})"
@@ -317,17 +319,17 @@ class ClusterMode:
         if missing:
             return f"no connection to {', '.join(missing)}"
         return (
-            f"it reaches them; they may not reach it at {bootstrap_record.address}: if it has moved there, say"
-            f" `chronos cluster add {self._me}={bootstrap_record.address}` to one of them"
+            f"peers may be unable to reach {bootstrap_record.address}; if this address is new, run"
+            f" `chronos cluster add {self._me}={bootstrap_record.address}` against a peer"
         )
 
-    def _acts(self) -> bool:
-        """Whether this node does what one node does for the whole cluster."""
+    def _is_controller(self) -> bool:
+        """Return whether this node is the Raft leader and holds its node lease."""
         return self.metadata.is_leader and self.heartbeats.held
 
-    def _heard(self) -> list[f.HeartbeatStatus]:
-        """What the controller knows of all nodes, if this node is it."""
-        if not self._acts():
+    def _heartbeat_status(self) -> list[f.HeartbeatStatus]:
+        """Return each node's heartbeat status, or an empty list unless this is the controller."""
+        if not self._is_controller():
             return []
         health = self.controller.heard()
         return [
@@ -338,7 +340,7 @@ class ClusterMode:
         return await unserved_partitions(self._me, self.metadata.view, self.partition_manager)
 
     def _lags(self, topic: TopicInfo) -> list[f.Lag]:
-        """By how much the copies of what this node leads of a topic are behind."""
+        """Return the lag of each replica of the topic's partitions that this node leads."""
         found = (
             (p, self.replica_manager.status(PartitionId(topic.name, topic.id, p)))
             for p in range(topic.partitions)

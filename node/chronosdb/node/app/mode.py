@@ -1,4 +1,4 @@
-"""What a node wants of its place in a cluster, be it a cluster of one."""
+"""The interface that standalone and clustered nodes both implement."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from chronosdb.node.scrub.targets import ScrubTarget
 
 
 class NodeMode(Protocol):
-    """One node, as a member of its cluster."""
+    """The components and lifecycle steps that differ between standalone and clustered nodes."""
 
     @property
     def metadata(self) -> Metadata:
-        """Topics, groups and nodes."""
+        """The store of topic, group and node metadata."""
         ...
 
     @property
@@ -47,27 +47,27 @@ class NodeMode(Protocol):
         ...
 
     def administration(self) -> Administration:
-        """Once."""
+        """Build the components for status and cluster administration. Call only once."""
         ...
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Take part, until cancelled; started when this node knows what is committed."""
+        """Run until cancelled. Report started once the committed metadata is loaded."""
         ...
 
     async def register_incarnation(self, address: str) -> None:
-        """Let the cluster know that this node is there, and that clients reach it at `address`."""
+        """Record this start of the node, and its client `address`, in the metadata."""
         ...
 
     async def start_heartbeats(self) -> None:
-        """Let the cluster count on this node from now on: all that it holds is open."""
+        """Make the node eligible for leadership. Call once all its replicas are open."""
         ...
 
     def may_lead(self) -> bool:
-        """Whether the cluster hears this node, so that it may lead partitions."""
+        """Return whether the node may lead partitions, which in a cluster needs the node lease."""
         ...
 
     async def metrics(self) -> Sequence[Metric]:
-        """The metrics of it."""
+        """Return the metrics specific to this mode."""
         ...
 
     def scrub_targets(self) -> Sequence[ScrubTarget]:
@@ -79,5 +79,5 @@ class NodeMode(Protocol):
         ...
 
     async def transfer_leadership(self) -> None:
-        """Before a stop: let others lead what this node leads, as far as there are others."""
+        """Transfer this node's leaderships to other nodes before shutdown."""
         ...

@@ -1,4 +1,4 @@
-"""A node: everything wired together, started in order and stopped in reverse."""
+"""Builds a node's components, starts them in order and stops them in reverse order."""
 
 from __future__ import annotations
 
@@ -59,23 +59,23 @@ from chronosdb.wire.limits import MAX_FRAME_BYTES, PROTOCOL_VERSION
 
 logger = logging.getLogger(__name__)
 
-#: This part of the reserve no log takes: the metadata must go on, too.
+#: Logs leave one quarter of the disk reserve free for the metadata.
 _FLOOR_SHARE: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
 class StartedNode:
-    """A node that serves."""
+    """The identity and addresses of a running node."""
 
     identity: Identity
-    #: Where clients connect: the port is the real one, also where the configuration said 0.
+    #: The bound client address, with the actual port even if port 0 was configured.
     address: str
-    #: Where HTTP answers, if it does.
+    #: The bound HTTP address, or None if HTTP is disabled.
     http: str | None
 
     @property
     def name(self) -> str:
-        """The node's."""
+        """The node id."""
         return self.identity.node_id
 
 
@@ -88,11 +88,11 @@ class Node:
         self._stop = trio.Event()
         self._health = http.NodeEndpoints()
         self._http_address: str | None = None
-        #: None until the node knows whether it is alone.
+        #: None until startup has determined whether the node is standalone.
         self.mode: NodeMode | None = None
         #: The client operations; None until startup has built them.
         self.service: Service | None = None
-        #: Whether there is anything to stop in order.
+        #: Whether startup has finished, so that a stop must be graceful.
         self._serving = False
 
     def stop(self) -> None:
@@ -105,12 +105,12 @@ class Node:
         """Serve until stopped.
 
         Raises:
-            Locked: another process uses the data directory.
-            ConfigError: the settings contradict what the directory was set up as, or it is another node's.
-            LogDamaged: durable bytes are wrong; nothing was changed.
+            Locked: another process is using the data directory.
+            ConfigError: the settings do not match the data directory's setup or node id.
+            LogCorrupt: durable data is corrupt; nothing was changed.
             LogFailed: the disk failed while serving.
-            Expelled: the cluster does not want this node any more.
-            OSError: an address or a directory cannot be had.
+            RemovedFromCluster: this node has been removed from its cluster.
+            OSError: an address or directory is unavailable.
         """
         env, config = self._env, self._config
         data_dir = DataDir(config.data_dir)
@@ -133,7 +133,7 @@ class Node:
                     if bootstrap_record is None:
                         mode = StandaloneMode(env, config, identity, opener, data_dir.raft)
                     else:
-                        nursery.start_soon(self._give_up_starting, nursery.cancel_scope)
+                        nursery.start_soon(self._cancel_startup_on_stop, nursery.cancel_scope)
                         mode = await ClusterMode.open(
                             env, config, bootstrap_record, opener, data_dir.raft
                         )
@@ -151,7 +151,7 @@ class Node:
         opener: PartitionOpener,
         task_status: trio.TaskStatus[StartedNode],
     ) -> None:
-        """Serve clients and health until stopped, then wind down."""
+        """Serve clients until stopped, then shut down gracefully."""
         config = self._config
         with address_in_errors(str(config.listen)):
             listeners = await self._env.network.listen(config.listen.host, config.listen.port)
@@ -165,12 +165,12 @@ class Node:
         scrubber = self._scrubber(mode, overview)
         retention = Retention(self._env, broker)
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
-        _connect(broker.hooks, backend, settings, server)
+        _install_hooks(broker.hooks, backend, settings, server)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retention.run)
             nursery.start_soon(settings.run)
             if config.http is not None:
-                nursery.start_soon(self._measure, mode, broker, server, overview, scrubber)
+                nursery.start_soon(self._run_metrics, mode, broker, server, overview, scrubber)
             drained = trio.Event()
             await mode.register_incarnation(address)
             await nursery.start(_run_broker, broker, drained)
@@ -180,13 +180,13 @@ class Node:
             nursery.start_soon(scrubber.run)
             ended = trio.Event()
             nursery.start_soon(_run_server, server, listeners, ended)
-            self._health.able = mode.may_lead
+            self._health.has_lease = mode.may_lead
             self._serving = self._health.ready = True
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
             self._health.ready = False
-            with trio.move_on_after(config.shutdown_timeout_ms / 1000) as patience:
+            with trio.move_on_after(config.shutdown_timeout_ms / 1000) as timeout:
                 await mode.transfer_leadership()
                 server.refuse()
                 scheduler.stop()
@@ -194,20 +194,22 @@ class Node:
                 await drained.wait()
                 server.stop("the node is shutting down")
                 await ended.wait()
-            if patience.cancelled_caught:
-                logger.warning("gave up waiting for a clean stop; the log is safe as it is")
+            if timeout.cancelled_caught:
+                logger.warning(
+                    "graceful shutdown timed out; acknowledged writes are safe in the log"
+                )
             nursery.cancel_scope.cancel()
 
-    async def _give_up_starting(self, scope: trio.CancelScope) -> None:
-        """A node that waits for the others of its cluster can be stopped all the same."""
+    async def _cancel_startup_on_stop(self, scope: trio.CancelScope) -> None:
+        """Cancel startup if the node is stopped while it waits for its cluster."""
         await self._stop.wait()
         if not self._serving:
             scope.cancel()
 
-    async def _measure(
+    async def _run_metrics(
         self, mode: NodeMode, broker: Broker, server: Server, overview: Overview, scrubber: Scrubber
     ) -> None:
-        """Let the HTTP port show how the node does. Runs for ever."""
+        """Enable `/metrics` and measure event loop lag until cancelled."""
 
         async def extra_metrics() -> list[Metric]:
             return [
@@ -282,10 +284,10 @@ class Node:
         return Server(connect, config.max_connections)
 
 
-def _connect(
+def _install_hooks(
     hooks: PartitionHooks, backend: Backend, settings: LiveSettings, server: Server
 ) -> None:
-    """Who is told of what happens to partitions."""
+    """Subscribe the node's components to partition lifecycle events."""
 
     def led(partition: Partition) -> None:
         settings.add(partition)

@@ -1,4 +1,4 @@
-"""A node alone: a cluster of one."""
+"""The wiring of a standalone node."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from chronosdb.raft import BumpEpochs, RegisterNode
 
 
 class StandaloneMode:
-    """Implements `NodeMode`."""
+    """The `NodeMode` of a node that has no peers and leads every partition."""
 
     def __init__(
         self,
@@ -66,13 +66,13 @@ class StandaloneMode:
     async def register_incarnation(self, address: str) -> None:
         await self._finalizer.finalize_at_start(single_program=True)
         known = self.metadata.view.nodes.get(self._node_id)
-        # Counted, not timed: after a clock step back this life would seem older than the last.
+        # A counter, because a timestamp could decrease after a clock step.
         incarnation = 1 if known is None else known.incarnation + 1
         await self.metadata.submit(RegisterNode(self._node_id, address, incarnation))
         await self.metadata.submit(BumpEpochs(self._node_id))
 
     async def start_heartbeats(self) -> None:
-        """Nobody does."""
+        """Do nothing: a standalone node has no controller."""
 
     def may_lead(self) -> bool:
         return True
@@ -89,7 +89,7 @@ class StandaloneMode:
         await self._finalizer.run()
 
     async def transfer_leadership(self) -> None:
-        """There is nobody."""
+        """Do nothing: a standalone node has no peers."""
 
     def _log_sizes(self) -> Iterator[tuple[str, int]]:
         return ((one.id.topic, one.log_bytes) for one in self.partition_manager.open_partitions())

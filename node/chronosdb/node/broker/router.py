@@ -1,7 +1,4 @@
-"""Publishing and changing events wherever their partition is led: here, or by a node that is asked.
-
-For what a node does of its own accord: dead letters, schedules. Clients find the leader themselves.
-"""
+"""Routes requests to a partition's leader: dead letters, schedule events and client requests."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded, Timeout
 
-#: Questions to other nodes at one time: a peer answers 512 at a time, and has others to response.
+#: The limit of each of the two request classes. A peer serves 512 at a time for all nodes.
 _CONCURRENT_REQUESTS: Final = 64
 
 A = TypeVar("A", bound=m.Message)
@@ -31,18 +28,18 @@ T = TypeVar("T")
 
 
 class Topics(Protocol):
-    """What is needed of the broker."""
+    """The part of the broker that the router uses."""
 
     def topic(self, name: str) -> TopicInfo:
-        """One topic; raises NotFound."""
+        """Return a topic. Raises NotFound."""
         ...
 
     def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
-        """One that this node leads; raises NotFound, NotLeader, Overloaded."""
+        """Return a partition led by this node. Raises NotFound, NotLeader or Overloaded."""
         ...
 
     async def ensure_open(self, topic: str, index: int | None = None) -> None:
-        """Open what nobody has used before; raises ChronosError."""
+        """Open partitions on first use. Raises ChronosError."""
         ...
 
 
@@ -59,11 +56,11 @@ class Router:
         fanout.serve(m.Change, self._serve_change)
 
     def here(self, topic: str, index: int, expected_count: int = 0) -> Partition | None:
-        """The partition if this node leads it; None: another does.
+        """Return the partition if this node leads it, or None if another node does.
 
         Raises:
-            NotFound: no such topic or partition.
-            Overloaded: nobody leads it now.
+            NotFound: no such topic or partition, or the count differs from `expected_count`.
+            Overloaded: the partition has no leader.
         """
         try:
             return self._topics.partition(topic, index, expected_count)
@@ -71,10 +68,10 @@ class Router:
             return None
 
     async def publish(self, topic: str, index: int, batch: EventBatch) -> None:
-        """Store a batch; returns when no failover can lose it, whatever the topic says.
+        """Store an internal batch on at least a quorum, regardless of the topic's `acks`.
 
         Raises:
-            ChronosError: it is not known to be stored.
+            ChronosError: the batch may or may not have been stored.
         """
         await self._topics.ensure_open(topic, index)
         partition = self.here(topic, index)
@@ -87,20 +84,20 @@ class Router:
     def publish_here(
         self, partition: Partition, batch: EventBatch, outcome: PublishOutcome
     ) -> None:
-        """As `publish`, where this node leads; `outcome` is told how it ended."""
+        """Queue an internal batch on a local partition, and pass the result to `outcome`."""
         settings = self._topics.topic(partition.id.topic).settings
         leader_only = settings.get("acks") == Acks.LEADER
         partition.publish(batch, outcome, Acks.QUORUM if leader_only else None)
 
     async def published(self, partition: Partition, batch: EventBatch) -> Placement:
-        """As `publish_here`; where the batch is, or raises ChronosError."""
+        """Call `publish_here` and wait for the batch's offsets. Raises ChronosError."""
         return await await_callback_in_time(partial(self.publish_here, partition, batch))
 
     async def change(self, topic: str, index: int, message_id: bytes, due_ms: int | None) -> Change:
-        """Cancel an event (`due_ms` None), or let it be due at another time.
+        """Reschedule an event, or cancel it if `due_ms` is None.
 
         Raises:
-            ChronosError: it is not known how that ended.
+            ChronosError: the change may or may not have been applied.
         """
         partition = self.here(topic, index)
         if partition is None:
@@ -110,7 +107,7 @@ class Router:
         return await await_callback_in_time(partial(partition.change, message_id, due_ms))
 
     async def request(self, topic: str, index: int, message: m.Message, response: type[A]) -> A:
-        """What the leader of a partition, another node, answers; raises ChronosError."""
+        """Send an internal request to a partition's remote leader. Raises ChronosError."""
         leader = self._remote_leader(topic, index)
         async with self._internal:
             return await self._fanout.request(leader, message, response)
@@ -130,7 +127,7 @@ class Router:
         return leader
 
     async def _serve_publish(self, _peer: str, message: m.Publish) -> m.Published:
-        # The limits are for publishers: a dead letter has more headers than its event.
+        # Skip the publish limits: a dead letter has more headers than the original event.
         batch = EventBatch(message.batch)
         await self.published(self._topics.partition(message.topic, message.partition), batch)
         return m.Published(f.NO_REQUEST, 0)
@@ -144,12 +141,12 @@ class Router:
 
 
 async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
-    """As `await_callback`, by a partition that is led here: it has as long as another node would have.
+    """Await a local partition's callback, with the same timeout as a request to a peer.
 
-    One that lacks replicas waits until they are back, and whoever asks has others to see to.
+    A partition that lacks replicas would otherwise block the caller until they return.
 
     Raises:
-        Timeout: it may be done yet.
+        Timeout: the request may still complete later.
     """
     with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
         return await await_callback(submit)
@@ -157,7 +154,7 @@ async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], 
 
 
 def timeout_error() -> Timeout:
-    """What is said when a partition that is led here needs longer."""
+    """Return the error for a partition that did not respond in time."""
     return Timeout(
         f"a partition did not respond within {RESPONSE_TIMEOUT_MS} ms; check its replicas"
     )

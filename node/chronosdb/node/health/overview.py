@@ -1,4 +1,4 @@
-"""How the cluster is, put together from the metadata, the controller, and what each node says of itself."""
+"""Builds the cluster status from the metadata, the controller and each node's own report."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.problems import ProblemKind
 
-#: What nodes that do not answer delay the whole by.
+#: How long a status request waits for unresponsive nodes.
 _WITHIN_MS: Final = 1_500
 
 _version = cache(version)
@@ -30,28 +30,28 @@ _version = cache(version)
 
 @dataclass(frozen=True, slots=True)
 class LocalStatus:
-    """What only this node knows."""
+    """Sources of the status information that only this node has."""
 
-    #: If it leads the metadata: what it heard of each node.
+    #: Each node's heartbeat status, if this node is the controller.
     heard: Callable[[], Sequence[f.HeartbeatStatus]] = tuple
-    #: Of the partitions of a topic that are led here: by how much each copy is behind.
+    #: The lag of each replica of a topic's partitions that this node leads.
     lags: Callable[[TopicInfo], Sequence[f.Lag]] = lambda _topic: ()
     #: See `NodeReading.unserved`; None on a standalone node.
     unserved: Callable[[], Awaitable[Sequence[tuple[int, int]]]] | None = None
 
 
 @dataclass(slots=True)
-class _Said:
-    """What all nodes together said."""
+class _Reports:
+    """The merged status reports of the nodes that responded."""
 
     readings: dict[str, f.NodeReading] = field(default_factory=dict)
     heard: dict[str, f.HeartbeatStatus] = field(default_factory=dict)
-    #: (partition, node) → bytes.
+    #: Replica lag in bytes, by (partition, node).
     lags: dict[tuple[int, str], int] = field(default_factory=dict)
 
 
 class Overview:
-    """Any node's answer to how the cluster is."""
+    """Reports the status of the whole cluster from any node."""
 
     def __init__(
         self,
@@ -86,53 +86,55 @@ class Overview:
         return cluster.problems or []
 
     async def describe(self, topic: str | None) -> tuple[m.ClusterState, list[m.PartitionState]]:
-        """The cluster; and the partitions of a topic, if there is one asked for.
+        """Return the cluster's status, and the status of `topic`'s partitions if given.
 
         Raises:
-            NotFound: there is no such topic.
+            NotFound: the topic does not exist.
         """
-        said = await self._ask_all(topic)
+        reports = await self._collect(topic)
         view = self._metadata.view
         partitions: list[m.PartitionState] = []
         if topic is not None:
             info = view.topics.get(topic)
             if info is None:
                 raise NotFound(f"there is no topic {topic!r}")
-            partitions = [_partition(info, p, said.lags) for p in range(info.partitions)]
-        return await self._cluster(view, said), partitions
+            partitions = [_partition(info, p, reports.lags) for p in range(info.partitions)]
+        return await self._cluster(view, reports), partitions
 
-    async def _ask_all(self, topic: str | None) -> _Said:
-        """What the nodes say; of one that does not answer there is nothing."""
-        answers: Mapping[str, f.NodeReading | ChronosError]
+    async def _collect(self, topic: str | None) -> _Reports:
+        """Collect status reports, omitting nodes that do not respond."""
+        responses: Mapping[str, f.NodeReading | ChronosError]
         if self._fanout.standalone:  # It may not be registered in the metadata yet.
-            answers = {self._node_id: await self._read(topic)}
+            responses = {self._node_id: await self._read(topic)}
         else:
             nodes = self._metadata.view.nodes.values()
             names = [node.node for node in nodes if node.state is not State.LEFT]
-            question = f.ReadNode(topic)
-            answers = await self._fanout.each(names, question, f.NodeReading, within_ms=_WITHIN_MS)
-        said = _Said()
-        for name, answer in answers.items():
-            if isinstance(answer, f.NodeReading):
-                said.readings[name] = answer
-                said.heard.update({one.node: one for one in answer.heard})
-                said.lags.update({(lag.partition, lag.node): lag.nbytes for lag in answer.lags})
-        return said
+            request = f.ReadNode(topic)
+            responses = await self._fanout.each(names, request, f.NodeReading, within_ms=_WITHIN_MS)
+        reports = _Reports()
+        for name, response in responses.items():
+            if isinstance(response, f.NodeReading):
+                reports.readings[name] = response
+                reports.heard.update({one.node: one for one in response.heard})
+                reports.lags.update(
+                    {(lag.partition, lag.node): lag.nbytes for lag in response.lags}
+                )
+        return reports
 
-    async def _cluster(self, view: ClusterView, said: _Said) -> m.ClusterState:
+    async def _cluster(self, view: ClusterView, reports: _Reports) -> m.ClusterState:
         members = {name: info for name, info in sorted(view.nodes.items()) if not info.has_left}
         expect_replicas = len(members) > 1 and not self._one_machine
-        survey = await survey_partitions(view, said.readings, expect_replicas=expect_replicas)
+        survey = await survey_partitions(view, reports.readings, expect_replicas=expect_replicas)
         voters = view.voters or (self._node_id,)
         nodes = [
-            _node(info, name in voters, said, survey.led[name], survey.replicas[name])
+            _node(info, name in voters, reports, survey.led[name], survey.replicas[name])
             for name, info in members.items()
         ]
         leader = self._metadata.leader or ""
-        if leader not in said.readings:
+        if leader not in reports.readings:
             leader = ""
-        shared = [*metadata_problems(voters, leader, said.readings), *node_problems(nodes)]
-        local = [problem for one in said.readings.values() for problem in one.problems]
+        shared = [*metadata_problems(voters, leader, reports.readings), *node_problems(nodes)]
+        local = [problem for one in reports.readings.values() for problem in one.problems]
         return m.ClusterState(
             cluster_id=self._cluster_id,
             answered_by=self._node_id,
@@ -145,8 +147,8 @@ class Overview:
             problems=worst_first([*shared, *bounded(survey.problems), *local]),
         )
 
-    async def _serve(self, _asker: str, question: f.ReadNode) -> f.NodeReading:
-        return await self._read(question.topic)
+    async def _serve(self, _peer: str, request: f.ReadNode) -> f.NodeReading:
+        return await self._read(request.topic)
 
     async def _read(self, topic: str | None) -> f.NodeReading:
         readings = self._readings
@@ -163,8 +165,8 @@ class Overview:
         )
 
 
-def _node(info: NodeInfo, votes: bool, said: _Said, led: int, copies: int) -> m.NodeState:
-    heard, reading = said.heard.get(info.node), said.readings.get(info.node)
+def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int) -> m.NodeState:
+    heard, reading = reports.heard.get(info.node), reports.readings.get(info.node)
     return m.NodeState(
         name=info.node,
         address=info.address,

@@ -1,4 +1,4 @@
-"""The metrics of a node in a cluster: what it holds and leads, who is behind, whom it reaches."""
+"""Metrics of a clustered node: replicas, replication lag, leadership and peers."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.replication.replica_manager import ReplicaManager, ReplicaStatus
 from chronosdb.raft import ClusterView, TopicInfo
 
-#: Partitions whose copies have numbers of their own; those of others are added up.
+#: The approximate limit on per-partition lag series. Further partitions are summed.
 PARTITIONS_MAX: Final = 1_000
-#: Not a name that a topic can have.
+#: A label value that is not a valid topic name.
 OTHERS: Final = "(other)"
 _ROLES: Final = ("leader", "follower", "opening", "damaged")
 _STEP: Final = 64
@@ -23,19 +23,19 @@ _STEP: Final = 64
 
 @dataclass(slots=True)
 class ReplicaCounts:
-    """All copies on one node, counted."""
+    """Counts of the replicas on one node."""
 
     roles: Counter[str] = field(default_factory=Counter)
-    #: Of what is led here: (topic, partition, follower) → bytes.
+    #: Lag in bytes by (topic, partition, follower), for the partitions that this node leads.
     lags: dict[tuple[str, str, str], int] = field(default_factory=dict)
-    #: Led here, with fewer copies in sync than there are to be.
+    #: The number of under-replicated partitions that this node leads.
     behind: int = 0
-    #: Copies in sync, of what is led here, and those that there are to be.
+    #: In-sync and desired replicas of the partitions that this node leads.
     in_sync: int = 0
     wanted: int = 0
 
     def add(self, status: ReplicaStatus, info: TopicInfo, partition: int) -> None:
-        """Take one more into account."""
+        """Count one replica."""
         self.roles[status.role] += 1
         if status.role != "leader":
             return
@@ -51,7 +51,7 @@ class ReplicaCounts:
 
 
 async def count_replicas(replica_manager: ReplicaManager, view: ClusterView) -> ReplicaCounts:
-    """Count what is held; others get their turn in between."""
+    """Count this node's replicas, yielding to the event loop periodically."""
     counts = ReplicaCounts()
     for number, identity in enumerate(replica_manager.held(), 1):
         status, info = replica_manager.status(identity), view.topics.get(identity.topic)
@@ -63,51 +63,53 @@ async def count_replicas(replica_manager: ReplicaManager, view: ClusterView) -> 
 
 
 def replica_metrics(counts: ReplicaCounts) -> Sequence[Metric]:
-    """The figures of copies."""
+    """Convert replica counts to metrics."""
     roles = [((role,), float(counts.roles[role])) for role in _ROLES]
     lags = [(key, float(nbytes)) for key, nbytes in counts.lags.items()]
     return [
         Metric(
             "copies",
-            "Copies of partitions on this node; `damaged` are those that wait to be mended.",
+            "Partition replicas on this node, by role; `damaged` replicas await repair.",
             ["role"],
             roles,
         ),
         Metric(
             "copy_lag_bytes",
-            "By how much of the log a follower is behind this node, which leads.",
+            "Log bytes by which a follower trails this leader.",
             ["topic", "partition", "node"],
             lags,
         ),
         single_metric(
             "partitions_behind",
-            "Partitions led here that have fewer copies in sync than they should have.",
+            "Under-replicated partitions led by this node.",
             counts.behind,
         ),
-        single_metric("copies_in_sync", "Copies in sync, of what is led here.", counts.in_sync),
         single_metric(
-            "copies_wanted", "Copies that there are to be, of what is led here.", counts.wanted
+            "copies_in_sync", "In-sync replicas of partitions led by this node.", counts.in_sync
+        ),
+        single_metric(
+            "copies_wanted", "Desired replicas of partitions led by this node.", counts.wanted
         ),
     ]
 
 
 def node_metrics(facts: Mapping[str, float]) -> Sequence[Metric]:
-    """The figures of the node itself; `facts` has a value for each."""
+    """Build the node-level metrics from `facts`, which maps each metric name to its value."""
     return [
         single_metric(name, text, facts[name], counts=counts)
-        for name, text, counts in _NODE_FIGURES
+        for name, text, counts in _NODE_METRICS
     ]
 
 
-_NODE_FIGURES: Final = (
-    ("copies_set_aside", "Copies that could not be mended, and were copied anew.", True),
+_NODE_METRICS: Final = (
+    ("copies_set_aside", "Replicas that were quarantined and replicated again.", True),
     ("leaderships", "Times that this node began to lead a partition.", True),
     ("lease_held", "1 while this node may lead partitions.", False),
-    ("metadata_leads", "1 while this node leads the metadata.", False),
-    ("metadata_term", "The latest term of the metadata's leaders that is known here.", False),
-    ("metadata_version", "The log index of the last change of the metadata known here.", False),
-    ("partitions_leaderless", "Partitions of the cluster that nobody leads.", False),
+    ("metadata_leads", "1 while this node is the Raft leader.", False),
+    ("metadata_term", "The latest Raft term known to this node.", False),
+    ("metadata_version", "The Raft index of the last metadata change on this node.", False),
+    ("partitions_leaderless", "Partitions in the cluster that have no leader.", False),
     ("peers", "Other nodes of the cluster.", False),
     ("peers_up", "Other nodes that this one is connected to.", False),
-    ("records_mended", "Damaged records that were put right with another copy's bytes.", True),
+    ("records_mended", "Corrupt records repaired from another replica.", True),
 )

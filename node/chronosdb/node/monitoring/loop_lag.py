@@ -1,4 +1,4 @@
-"""How late the event loop is: what keeps it busy for long delays every timer of the node."""
+"""Measures event loop lag, which delays every timer on the node."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _SLEEP_S: Final = 0.1
 
 
 class LoopLag:
-    """Sleeps, and counts by how much each sleep was too long."""
+    """A histogram of how late the event loop wakes a sleeping task."""
 
     def __init__(self) -> None:
         self.seconds = Histogram(DURATION_S)
 
     async def run(self) -> None:
-        """Measure for ever. It wakes up ten times a second, so virtual time has no use for it."""
+        """Sample ten times per second until cancelled. Too costly to run under virtual time."""
         while True:
             wanted_s = trio.current_time() + _SLEEP_S
             await trio.sleep_until(wanted_s)

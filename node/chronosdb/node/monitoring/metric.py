@@ -1,4 +1,4 @@
-"""One metric as it is now, for whoever writes the page."""
+"""A snapshot of a metric, independent of the exposition format."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A gauge, or with `counts` a counter, of one or several values."""
+    """The current samples of a gauge, or of a counter if `counts` is set."""
 
     name: str
     text: str
     labels: Sequence[str] = ()
-    #: A value for each combination of labels; there are only so many.
+    #: One value per combination of labels. The number of combinations must be bounded.
     samples: Sequence[tuple[Sequence[str], float]] = ()
     counts: bool = False
 
 
 def single_metric(name: str, text: str, value: float, *, counts: bool = False) -> Metric:
-    """One without labels."""
+    """Build a metric with one value and no labels."""
     return Metric(name, text, samples=(((), value),), counts=counts)

@@ -1,8 +1,7 @@
-"""`/metrics`: the node's readings in the text format of Prometheus; the only import of its client.
+"""Renders `/metrics` in the Prometheus text format. Only this module imports the library.
 
-Nothing is kept here between two scrapes. Numbers are counted where things happen, as plain ints; a
-scrape reads them on the event loop, some partitions at a time, and writes the text in a thread.
-docs/metrics.md lists every name.
+Components count in plain integers. A scrape reads them on the event loop, a few partitions at a
+time, and renders the text in a thread. docs/metrics.md lists every metric.
 """
 
 from __future__ import annotations
@@ -36,18 +35,18 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.errors import Conflict, Overloaded
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
-#: Topics with numbers of their own. Those made later are counted together.
+#: The number of topics that get their own series. Newer topics are summed.
 TOPICS_MAX: Final = 1000
-#: Not a name that a topic can have.
+#: A label value that is not a valid topic name.
 OTHER_TOPICS: Final = "(other)"
-#: What is shown even before it has happened, so that the first time is seen as a change.
+#: Error codes exported even at zero, so that their first occurrence shows as an increase.
 _CODES: Final = frozenset({Conflict.code, Overloaded.code})
 
 _COUNTERS: Final[Sequence[tuple[str, str, Callable[[Reading], int]]]] = (
     ("events_published", "Events stored.", lambda r: r.counters.published),
     (
         "events_duplicate",
-        "Events that were published again and answered with the original.",
+        "Published events that were recognized as duplicates.",
         lambda r: r.counters.duplicates,
     ),
     (
@@ -58,12 +57,12 @@ _COUNTERS: Final[Sequence[tuple[str, str, Callable[[Reading], int]]]] = (
     ("events_cancelled", "Pending events cancelled.", lambda r: r.counters.cancelled),
     (
         "events_rescheduled",
-        "Times that a pending event was given another time.",
+        "Reschedules of pending events.",
         lambda r: r.counters.rescheduled,
     ),
     (
         "deliveries",
-        "Events sent to members of groups, every attempt counted.",
+        "Events sent to consumers, including redeliveries.",
         lambda r: r.counters.delivered,
     ),
     (
@@ -92,15 +91,15 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
     ("events_pending", "Events stored, neither fired nor cancelled.", lambda r: r.pending),
     (
         "firing_overdue_seconds",
-        "For how long the first timer that is due has been waiting to fire.",
+        "Time that the oldest due event has been waiting to fire.",
         lambda r: r.overdue_ms / 1000,
     ),
     (
         "group_lag_events",
-        "Events fired and not settled, of the group that is furthest behind.",
+        "Fired but unsettled events of the slowest consumer group.",
         lambda r: r.max_lag,
     ),
-    ("deliveries_leased", "Deliveries that members hold now.", lambda r: r.leased),
+    ("deliveries_leased", "Deliveries currently leased to consumers.", lambda r: r.leased),
     (
         "deliveries_waiting",
         "Failed deliveries that wait for their next attempt.",
@@ -118,7 +117,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
     ),
     (
         "checkpoint_lag_bytes",
-        "Log written since the last checkpoint, of the partition that is furthest behind.",
+        "Log bytes written since the last checkpoint, maximum over partitions.",
         lambda r: r.checkpoint_lag_bytes,
     ),
     (
@@ -128,7 +127,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
     ),
     (
         "wheel_timers",
-        "Entries of the timing wheel, those of cancelled and moved events included.",
+        "Timing wheel entries, including stale ones of cancelled and rescheduled events.",
         lambda r: r.wheel_timers,
     ),
     ("wheel_bytes", "Memory of the timing wheel.", lambda r: r.wheel_bytes),
@@ -142,7 +141,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
 
 
 class PrometheusExporter:
-    """Answers scrapes, one at a time."""
+    """Serves Prometheus scrapes, one at a time."""
 
     def __init__(
         self,
@@ -160,23 +159,23 @@ class PrometheusExporter:
         self._traffic = traffic
         self._loop_lag = loop_lag
         self._extra_metrics = extra_metrics
-        self._turn = trio.Lock()
-        # A registry of our own: nothing else in this process can add to it.
+        self._lock = trio.Lock()
+        # A private registry keeps other code in the process from adding metrics.
         self._process = CollectorRegistry()
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=self._process)
 
     async def scrape(self) -> bytes:
-        """The page as it is now."""
-        async with self._turn:
+        """Render the current metrics."""
+        async with self._lock:
             topics = await read_topics(self._broker, self._env.clock.now_ms())
             node = [
-                *_of_disk(self._broker.node_counters.disk),
-                _info("build", "The version that runs.", {"version": self._version}),
+                *_disk_families(self._broker.node_counters.disk),
+                _info("build", "The running ChronosDB version.", {"version": self._version}),
                 *_traffic(self._traffic()),
                 _seconds(
                     "event_loop_lag",
-                    "How much too late the event loop woke a task that slept for 100 ms.",
+                    "Delay of the event loop in waking a task after a 100 ms sleep.",
                     self._loop_lag.seconds,
                 ),
                 *map(_family, await self._extra_metrics()),
@@ -185,7 +184,7 @@ class PrometheusExporter:
 
 
 class _Families(Collector):
-    """Metrics that are known already, as the library wants them."""
+    """Adapts precomputed metric families to the library's collector interface."""
 
     def __init__(self, families: Iterable[MetricFamily]) -> None:
         self._families = families
@@ -195,19 +194,19 @@ class _Families(Collector):
 
 
 def page(topics: Sequence[Reading], others: Iterable[MetricFamily]) -> bytes:
-    """The text, of topics and of what is not by topic. With many topics this takes a while."""
+    """Render the per-topic metrics followed by `others`. Slow with many topics."""
     shown = [*topics[:TOPICS_MAX]]
     if len(topics) > TOPICS_MAX:
         shown.append(combined(topics[TOPICS_MAX:], OTHER_TOPICS))
-    return generate_latest(_Families(chain(_of_topics(shown), others)))
+    return generate_latest(_Families(chain(_topic_families(shown), others)))
 
 
-def metrics_page(figures: Iterable[Metric]) -> bytes:
-    """The text of figures alone."""
-    return generate_latest(_Families(map(_family, figures)))
+def metrics_page(metrics: Iterable[Metric]) -> bytes:
+    """Render the given metrics in the Prometheus text format."""
+    return generate_latest(_Families(map(_family, metrics)))
 
 
-def _of_topics(readings: Sequence[Reading]) -> Iterator[MetricFamily]:
+def _topic_families(readings: Sequence[Reading]) -> Iterator[MetricFamily]:
     for name, text, count in _COUNTERS:
         counter = CounterMetricFamily(f"chronosdb_{name}", text, labels=["topic"])
         for reading in readings:
@@ -239,7 +238,7 @@ def _refused(readings: Sequence[Reading]) -> MetricFamily:
 def _settled(readings: Sequence[Reading]) -> MetricFamily:
     family = CounterMetricFamily(
         "chronosdb_deliveries_settled",
-        "Deliveries that are over, each once per group, by reason.",
+        "Settled deliveries, counted once per group, by reason.",
         labels=["topic", "reason"],
     )
     for reading in readings:
@@ -261,17 +260,15 @@ def _lateness(readings: Sequence[Reading]) -> MetricFamily:
     return family
 
 
-def _of_disk(counters: DiskCounters) -> Iterator[MetricFamily]:
+def _disk_families(counters: DiskCounters) -> Iterator[MetricFamily]:
     group_bytes = HistogramMetricFamily(
         "chronosdb_wal_group_bytes",
         "Bytes appended to a log with one write; the sum is everything that was appended.",
     )
     group_bytes.add_metric([], *_buckets(counters.group_bytes))
     yield group_bytes
-    yield _seconds("wal_fsync", "Time that one fsync of a log took.", counters.sync_s)
-    yield _seconds(
-        "checkpoint", "Time that saving a partition's views took.", counters.checkpoint_s
-    )
+    yield _seconds("wal_fsync", "Duration of log fsync calls.", counters.sync_s)
+    yield _seconds("checkpoint", "Duration of partition checkpoints.", counters.checkpoint_s)
 
 
 def _traffic(traffic: Traffic) -> Iterator[MetricFamily]:
@@ -285,13 +282,13 @@ def _traffic(traffic: Traffic) -> Iterator[MetricFamily]:
     )
 
 
-def _family(one: Metric) -> MetricFamily:
-    name = f"chronosdb_{one.name}"
+def _family(metric: Metric) -> MetricFamily:
+    name = f"chronosdb_{metric.name}"
     family: CounterMetricFamily | GaugeMetricFamily
-    family = (CounterMetricFamily if one.counts else GaugeMetricFamily)(
-        name, one.text, labels=one.labels
+    family = (CounterMetricFamily if metric.counts else GaugeMetricFamily)(
+        name, metric.text, labels=metric.labels
     )
-    for labels, value in one.samples:
+    for labels, value in metric.samples:
         family.add_metric(labels, value)
     return family
 
@@ -307,7 +304,7 @@ def _seconds(name: str, text: str, histogram: Histogram) -> MetricFamily:
 
 
 def _buckets(histogram: Histogram, unit: int = 1) -> tuple[list[tuple[str, float]], float]:
-    """Cumulative counts by upper bound, as the format wants them, and the sum."""
+    """Return a histogram's cumulative counts by upper bound, and its sum."""
     rows: list[tuple[str, float]] = []
     count = 0
     bounds = [*(str(bound / unit) for bound in histogram.bounds), "+Inf"]

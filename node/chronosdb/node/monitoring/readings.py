@@ -1,4 +1,4 @@
-"""What a node can say about itself at one moment: counters and gauges, summed by topic."""
+"""Snapshots of a node's counters and gauges, summed by topic."""
 
 from __future__ import annotations
 
@@ -12,49 +12,48 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.counters import Counters
 
-#: Topics, or partitions, looked at between two breaths.
+#: The number of topics or partitions read between yields to the event loop.
 _STEP: Final = 16
 
 
 @dataclass(slots=True)
 class Reading:
-    """The partitions of one topic, or of several, together."""
+    """Counters and gauges summed over the partitions of one or more topics."""
 
     topic: str
     partitions: int = 0
     counters: Counters = field(default_factory=Counters)
-    #: Stored, neither fired nor cancelled.
+    #: Stored events that have neither fired nor been cancelled.
     pending: int = 0
-    #: For how long the first timer that is due has been waiting to be fired.
+    #: How long the oldest due event has been waiting to fire.
     overdue_ms: int = 0
-    #: Of each group: fired and not settled.
+    #: Fired but unsettled events, by group.
     lag: dict[str, int] = field(default_factory=dict)
-    #: Deliveries that members hold.
+    #: Deliveries currently leased to consumers.
     leased: int = 0
     #: Failed deliveries that wait for their next attempt.
     waiting: int = 0
-    #: Out of attempts, and not in the dead-letter topic yet.
+    #: Events that have exhausted their attempts but are not yet in the dead-letter topic.
     dead_letters: int = 0
     #: Groups at a limit of waiting retries or dead letters, once per partition.
     paused: int = 0
-    #: The largest of any partition: log applied since its checkpoint; log time minus the clock.
+    #: Maxima over partitions: log bytes since the checkpoint, and log time minus wall time.
     checkpoint_lag_bytes: int = 0
     log_ahead_ms: int = 0
-    #: Entries of the timing wheel; a cancelled timer stays in it until it comes up.
+    #: Timing wheel entries. A cancelled timer remains until its due time.
     wheel_timers: int = 0
     wheel_bytes: int = 0
-    #: What the logs hold.
     log_bytes: int = 0
     index_bytes: int = 0
     unindexed_bytes: int = 0
 
     @property
     def max_lag(self) -> int:
-        """That of the group that is furthest behind."""
+        """The lag of the slowest group."""
         return max(self.lag.values(), default=0)
 
     def add(self, partition: Partition, now_ms: int) -> None:
-        """Take in a partition as it is now."""
+        """Add a partition's current gauges."""
         timers = partition.state.timers
         self.partitions += 1
         self.pending += len(timers.pending)
@@ -81,17 +80,17 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """What clients keep busy."""
+    """The current client load on a node."""
 
     connections: int
-    #: Publishes that were received and not answered.
+    #: The total size of the publishes that await a response.
     inflight_bytes: int
 
 
 async def read_topics(broker: Broker, now_ms: int) -> list[Reading]:
-    """A reading of each topic of which there is anything here, in the order in which topics were made.
+    """Return a reading for each topic present on this node, in creation order.
 
-    Each partition is read at one moment, several not: others get their turn in between.
+    Each partition is read atomically, but other tasks may run between partitions.
     """
     topics = [
         (info, len(broker.unopened(info.name)), broker.node_counters.of(info.id))
@@ -106,7 +105,7 @@ async def read_topics(broker: Broker, now_ms: int) -> list[Reading]:
         if count % _STEP == 0:
             await trio.lowlevel.checkpoint()
     for count, partition in enumerate(partitions, 1):
-        # Unless its topic was just deleted, and it is about to go, too.
+        # Skip partitions of a topic that has just been deleted.
         if partition.id.topic_id in readings:
             readings[partition.id.topic_id].add(partition, now_ms)
         if count % _STEP == 0:
@@ -115,14 +114,14 @@ async def read_topics(broker: Broker, now_ms: int) -> list[Reading]:
 
 
 def combined(readings: Sequence[Reading], topic: str) -> Reading:
-    """Several topics, read as one."""
+    """Merge several readings into one, labelled `topic`."""
     total = Reading(topic)
     for one in readings:
         total.partitions += one.partitions
         total.counters.merge(one.counters)
         total.pending += one.pending
         total.overdue_ms = max(total.overdue_ms, one.overdue_ms)
-        # Groups of two topics are two groups, even if they share a name.
+        # Groups of different topics are distinct even if they share a name.
         total.lag.update({f"{one.topic}/{group}": lag for group, lag in one.lag.items()})
         total.leased += one.leased
         total.waiting += one.waiting

@@ -1,4 +1,4 @@
-"""The node's readings for `chronos top` and `chronos cluster status`."""
+"""Node statistics for `chronos top` and `chronos cluster status`."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from chronosdb.node.partition.writing.counters import LATENESS_MS
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.messages import NodeStats, TopicStats
 
-#: How far ahead the minutes reach.
+#: The number of one-minute buckets of upcoming events.
 _MINUTES: Final = 60
 _MINUTE_MS: Final = 60_000
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What does not change while a node runs."""
+    """Node properties that are fixed at startup."""
 
     identity: Identity
     data_dir: str
@@ -33,7 +33,7 @@ class NodeFacts:
 
 
 class Stats:
-    """Answers how the node does."""
+    """Collects a node's statistics on request."""
 
     def __init__(
         self, env: Environment, broker: Broker, facts: NodeFacts, traffic: Callable[[], Traffic]
@@ -44,7 +44,7 @@ class Stats:
         self._traffic = traffic
 
     async def read(self) -> NodeStats:
-        """A reading of everything, partition by partition."""
+        """Return the current statistics of the node and its topics."""
         facts, now_ms = self._facts, self._env.clock.now_ms()
         readings = await read_topics(self._broker, now_ms)
         ahead = await _upcoming(self._broker.open_partitions(), now_ms)
@@ -71,7 +71,7 @@ class Stats:
 
 
 async def _upcoming(partitions: Sequence[Partition], now_ms: int) -> dict[str, list[int]]:
-    """How many timers of each topic are due in each of the next minutes."""
+    """Count each topic's events that are due in each upcoming minute."""
     edges = [now_ms + n * _MINUTE_MS for n in range(_MINUTES + 1)]
     counts: dict[str, list[int]] = {}
     for topic, members in groupby(partitions, key=lambda partition: partition.id.topic):
@@ -79,7 +79,7 @@ async def _upcoming(partitions: Sequence[Partition], now_ms: int) -> dict[str, l
         for partition in members:
             rows.append(partition.state.timers.count_due(edges))
             await trio.lowlevel.checkpoint()
-        # A partition with very many timers knows fewer minutes.
+        # A partition with many timers may report fewer minutes.
         counts[topic] = [sum(column) for column in zip(*rows, strict=False)]
     return counts
 

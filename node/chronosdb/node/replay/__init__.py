@@ -1,7 +1,7 @@
-"""Replay: the stored events of a partition as a stream, in one of four orders.
+"""Streams a partition's stored events in one of four orders.
 
-A course (`scans.py`, `schedule_scan.py`) says which events come next, as rows of offsets; a gatherer
-(`reader.py`) fetches them from the log in that order; a stream (`streams.py`) sends them as fast as
-its client gives credit. A replay is a function of the log up to its cut alone: it looks at no group
-and changes nothing, so it can be begun again anywhere, also after a restart.
+A scan (`scans.py`, `schedule_scan.py`) yields the next offsets, a reader (`reader.py`) fetches
+those events, and a stream (`streams.py`) sends them as the client grants credit. A replay depends
+only on the log up to its cut, the committed end when it was opened. It changes no state, so it can
+resume from any place, even after a restart.
 """

@@ -1,4 +1,4 @@
-"""From what a client asks to where its stream begins, where it is cut, and the course between."""
+"""Resolves a replay request into a starting place, an end point (the cut) and a scan."""
 
 from __future__ import annotations
 
@@ -12,78 +12,78 @@ from chronosdb.wire.errors import InvalidArgument, NotFound
 from chronosdb.wire.limits import MIN_TIME_MS
 from chronosdb.wire.messages.replay import NO_CUT
 
-#: Before any offset.
+#: Sorts before every offset.
 _NO_OFFSET: Final = -1
 
 
-def first_place(history: History, wanted: m.Replay, topic_id: int) -> m.ReplayPlace:
-    """Where the stream begins and is cut.
+def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayPlace:
+    """Return the starting place and end point of a replay.
 
     Raises:
-        NotFound: not all is stored any more that lies behind the wanted place, or it is of another topic.
-        InvalidArgument: it would have to follow in order of due time.
+        NotFound: events after the resume place were deleted, or it belongs to another topic.
+        InvalidArgument: `follow` was combined with due-time order.
     """
-    if wanted.follow and wanted.by == "scheduled":
+    if request.follow and request.by == "scheduled":
         raise InvalidArgument(
-            "a replay by scheduled cannot follow: an event may be published that is due before the"
-            " last one sent; follow by published or fired"
+            "a replay by 'scheduled' cannot follow, because a new event may be due before the"
+            " last one sent; follow by 'published' or 'fired'"
         )
-    until, place = _cut(history, wanted), wanted.place
-    name = f"partition {wanted.partition} of topic {wanted.topic!r}"
+    until, place = _cut(history, request), request.place
+    name = f"partition {request.partition} of topic {request.topic!r}"
     if place is not None and place.topic not in {0, topic_id}:
-        raise is_gone(history, name)
-    if wanted.by == "scheduled":
+        raise deleted_error(history, name)
+    if request.by == "scheduled":
         if until < history.state.rewritten_lsn:
-            # Of what was below the cut, some was deleted since, and some is stored behind it now.
-            raise is_gone(history, name)
-        start_ms = MIN_TIME_MS if wanted.start is None else wanted.start
+            # Retention has since deleted events below the cut, or rewritten them beyond it.
+            raise deleted_error(history, name)
+        start_ms = MIN_TIME_MS if request.start is None else request.start
         after = (start_ms, _NO_OFFSET) if place is None else (place.at, place.offset)
         return m.ReplayPlace(until, *after, topic_id)
-    first = _first(history, wanted)
+    first = _first(history, request)
     at = first if place is None else place.at
-    # Behind the end it is of what was lost, with the leader's disk say: what comes next would be skipped.
-    if not _oldest(history, wanted) <= at <= max(first, _committed(history, wanted)):
-        raise is_gone(history, name)
-    # What lies between a place and the start may be the whole log: it is not even looked at.
+    # A place beyond the end refers to lost data. Resuming there would skip new events.
+    if not _oldest(history, request) <= at <= max(first, _committed(history, request)):
+        raise deleted_error(history, name)
+    # Jump to the start of the range; scanning up to it could read the whole log.
     return m.ReplayPlace(until, max(at, first), 0, topic_id)
 
 
-def scan_from(history: History, wanted: m.Replay, place: m.ReplayPlace) -> Scan:
-    """The events from `place` on."""
+def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan:
+    """Create the scan for the requested order, starting at `place`."""
     span = Span(
-        MIN_TIME_MS if wanted.start is None else wanted.start,
-        UNBOUNDED if wanted.end is None else wanted.end,
+        MIN_TIME_MS if request.start is None else request.start,
+        UNBOUNDED if request.end is None else request.end,
     )
-    if wanted.by == "scheduled":
+    if request.by == "scheduled":
         return ScheduleScan(history, place.until, span, after=(place.at, place.offset))
     stop = UNBOUNDED if place.until == NO_CUT else place.until
-    if wanted.by == "offset":
+    if request.by == "offset":
         stop, span = min(stop, span.end_ms), Span(MIN_TIME_MS, UNBOUNDED)
-    course = FireScan if wanted.by == "fired" else PublishScan
-    return course(history, place.at, stop, span, follows=wanted.follow)
+    scan = FireScan if request.by == "fired" else PublishScan
+    return scan(history, place.at, stop, span, follows=request.follow)
 
 
-def is_gone(history: History, name: str) -> NotFound:
-    """The error for a place before the oldest."""
+def deleted_error(history: History, name: str) -> NotFound:
+    """Return the error for a replay place that is no longer stored."""
     oldest = history.oldest()
     return NotFound(
-        f"{name} is stored from offset {oldest.offset} and position {oldest.position} on; what was"
-        " before has been deleted: begin there, or without a start",
+        f"{name} is stored from offset {oldest.offset} and position {oldest.position} on; older data"
+        " has been deleted: begin there, or without a start",
         details={"offset": oldest.offset, "position": oldest.position, "ts_ms": oldest.ts_ms},
     )
 
 
-def _cut(history: History, wanted: m.Replay) -> int:
-    if wanted.follow:
+def _cut(history: History, request: m.Replay) -> int:
+    if request.follow:
         return NO_CUT
-    committed = _committed(history, wanted)
-    if wanted.place is None or wanted.place.until == NO_CUT:
+    committed = _committed(history, request)
+    if request.place is None or request.place.until == NO_CUT:
         return committed
-    return min(committed, wanted.place.until)
+    return min(committed, request.place.until)
 
 
-def _committed(history: History, wanted: m.Replay) -> int:
-    match wanted.by:
+def _committed(history: History, request: m.Replay) -> int:
+    match request.by:
         case "scheduled":
             return history.end_lsn
         case "fired":
@@ -92,20 +92,20 @@ def _committed(history: History, wanted: m.Replay) -> int:
             return history.end_offset
 
 
-def _oldest(history: History, wanted: m.Replay) -> int:
+def _oldest(history: History, request: m.Replay) -> int:
     oldest = history.oldest()
-    return oldest.position if wanted.by == "fired" else oldest.offset
+    return oldest.position if request.by == "fired" else oldest.offset
 
 
-def _first(history: History, wanted: m.Replay) -> int:
-    """The first offset or position that is asked for; the committed end where nothing is."""
-    if wanted.start is not None and wanted.by == "offset":
-        return max(0, wanted.start)
-    oldest, committed = _oldest(history, wanted), _committed(history, wanted)
-    if wanted.start is None:
+def _first(history: History, request: m.Replay) -> int:
+    """Return the first requested offset or position, or the committed end if none matches."""
+    if request.start is not None and request.by == "offset":
+        return max(0, request.start)
+    oldest, committed = _oldest(history, request), _committed(history, request)
+    if request.start is None:
         return oldest
-    record = history.since(wanted.start)
+    record = history.since(request.start)
     if record is None:
         return committed
-    # The record may be of a group that is still being written.
-    return max(oldest, min(committed, record.position if wanted.by == "fired" else record.offset))
+    # The record may belong to an uncommitted write group.
+    return max(oldest, min(committed, record.position if request.by == "fired" else record.offset))

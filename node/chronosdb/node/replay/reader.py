@@ -1,4 +1,4 @@
-"""Reading the events of a replay in its order, and cutting them to the client's credit."""
+"""Reads a replay's events in order, in pages that fit the client's credit."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from chronosdb.node.partition.stored.page import COUNT_BYTES, Page, fitting
 
 
 class Selection(NamedTuple):
-    """Some of the wanted events, in their order."""
+    """A subset of the requested events, in replay order."""
 
-    #: Their indices among the wanted offsets.
+    #: The events' indices in the requested offsets.
     chosen: Int64s
     events: Page
 
 
 class ReplayReader:
-    """Makes pages of one partition's events; with `key`, only of those that have it."""
+    """Reads pages of one partition's events, optionally filtered by `key`."""
 
     def __init__(self, events: Fetcher, key: bytes | None) -> None:
         self._events = events
@@ -40,12 +40,12 @@ class ReplayReader:
         assert not self._ready
         self._offsets, self._next = offsets, 0
 
-    async def page(self, room: int) -> Selection | None:
-        """Return the next events that fit into `room` bytes, at least one; None after the last.
+    async def page(self, max_bytes: int) -> Selection | None:
+        """Return the next events that fit into `max_bytes` bytes, at least one; None after the last.
 
         Raises:
             OutOfRange: an event is not stored any more.
-            DamagedRecord: an event is corrupt.
+            CorruptRecord: an event is corrupt.
         """
         while not self._ready:
             if self._next == len(self._offsets):
@@ -53,7 +53,7 @@ class ReplayReader:
             await self._read()
         chosen, events = self._ready[0]
         start = self._taken
-        self._taken = stop = fitting(events.batch, start, len(chosen), room - COUNT_BYTES)
+        self._taken = stop = fitting(events.batch, start, len(chosen), max_bytes - COUNT_BYTES)
         if stop == len(chosen):
             self._ready.popleft()
             self._taken = 0

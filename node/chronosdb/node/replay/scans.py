@@ -1,6 +1,6 @@
-"""Courses: which events come next, in publish order and in delivery order.
+"""Replay scans in publish order and in delivery order.
 
-Both orders are those of the log, so a course is one number that grows: an offset, or a position.
+Both orders follow the log, so a scan's state is one increasing offset or position.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wal import CorruptRecord, Record
 from chronosdb.wire.limits import MIN_TIME_MS
 
-#: Beyond any offset, position and time.
+#: Greater than every offset, position and time.
 UNBOUNDED: Final = 2**63 - 1
-#: Of single events, about so many make one answer; the log is read so far for them.
+#: The approximate limits of one scan step, in rows and in log bytes.
 _ROWS: Final = 16_384
 _STRETCH_BYTES: Final = 256 * 1024
 
@@ -34,14 +34,14 @@ class Span(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """Events in the order of a replay."""
+    """A run of events in replay order."""
 
     offsets: Int64s
-    #: When each is due, or was when it fired; None: as published.
+    #: Each event's latest due time; None to use the published due times.
     due_ms: Int64s | None = None
-    #: Of the first of them; the others follow densely. None: positions are not known here.
+    #: The first of the events' consecutive positions; None if the scan has no positions.
     first_position: int | None = None
-    #: When each fired, where positions are known.
+    #: Each event's fire time, if the scan has positions.
     fired_ms: Int64s | None = None
 
 
@@ -49,20 +49,20 @@ NO_ROWS: Final = Rows(np.empty(0, np.int64))
 
 
 class Scan(Protocol):
-    """Where the events of a replay come from."""
+    """A source of event offsets in replay order."""
 
     async def next(self) -> Rows | None:
-        """The next rows; none of them: there is nothing more for now; None: nor will there be.
+        """Return the next rows, empty rows if none are available yet, or None at the end.
 
         Raises:
-            OutOfRange: the log does not reach back there any more.
-            DamagedRecord: the log's bytes are not what was written.
+            OutOfRange: retention has deleted the next records.
+            CorruptRecord: a log record is corrupt.
         """
         ...
 
 
 class PublishScan(Scan):
-    """Events by offset, from `at` to before `stop`, of those that were published in `span`."""
+    """A scan of the offsets in [at, stop) that were published within `span`."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
         self._history = history
@@ -88,7 +88,7 @@ class PublishScan(Scan):
             first = reader.stored(self._at)
             if first.published_ms >= self._span.end_ms:
                 return None
-            # Of records that are small, many at once.
+            # Cover many small records in one step.
             stop = min(max(first.stop, self._at + _ROWS), committed)
             if not self._are_all_wanted(reader, first, stop):
                 stop = min(first.stop, committed)
@@ -98,7 +98,7 @@ class PublishScan(Scan):
         return NO_ROWS if self._follows and self._at < self._stop else None
 
     def _are_all_wanted(self, reader: EventReader, first: Stored, stop: int) -> bool:
-        """Whether all events from a record on to before `stop` were published in the span."""
+        """Return whether all events from `first` up to `stop` were published within the span."""
         if stop <= first.stop:
             return True
         last = reader.stored(stop - 1)
@@ -106,7 +106,7 @@ class PublishScan(Scan):
 
 
 class FireScan(Scan):
-    """Events by position, from `at` to before `stop`, of those that fired in `span`."""
+    """A scan of the positions in [at, stop) that fired within `span`."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
         self._history = history
@@ -134,7 +134,7 @@ class FireScan(Scan):
         return NO_ROWS if self._follows and self._at < self._stop else None
 
     def _rows(self, first: Record, committed: int) -> Rows:
-        """What fired by this record and, if that is little, by those that follow soon after it."""
+        """Collect the events fired by `first` and by later records, up to the step limits."""
         start, dues, times = self._at, [], []
         try:
             for record in self._history.log.scan(first.lsn, self._history.end_lsn):
@@ -149,7 +149,7 @@ class FireScan(Scan):
                     if self._at - start >= _ROWS or self._at == committed:
                         break
         except CorruptRecord:
-            # Damage on the way need not be in what is wanted next: then who looks there finds out.
+            # The corrupt record may be irrelevant. If it is needed, the next step raises.
             if not dues:
                 raise
         due_ms, offsets = joined(dues)

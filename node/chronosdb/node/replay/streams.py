@@ -11,7 +11,7 @@ import trio
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.replay.opening import first_place, is_gone, scan_from
+from chronosdb.node.replay.opening import deleted_error, first_place, scan_from
 from chronosdb.node.replay.reader import ReplayReader, Selection
 from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.runtime import errors
@@ -142,7 +142,7 @@ class _Stream:
             try:
                 await self._send_all()
             except OutOfRange:
-                self._send(self._failed(is_gone(self._history, self._name)))
+                self._send(self._failed(deleted_error(self._history, self._name)))
             except (ChronosError, WalError) as error:
                 self._send(self._failed(error))
             else:

@@ -1,4 +1,4 @@
-"""The HTTP port: `/health` says that the process lives, `/ready` that it serves, `/metrics` how."""
+"""The HTTP server for `/health` (liveness), `/ready` (readiness) and `/metrics`."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ Response: TypeAlias = tuple[int, str, bytes]
 
 
 class Endpoints(ABC):
-    """An ASGI application: a few pages, by path."""
+    """A minimal ASGI application that selects a response by path."""
 
     unknown: Final[Response] = (404, TEXT, b"try /health, /ready or /metrics")
 
     @abstractmethod
     async def respond(self, path: str) -> Response:
-        """The page at a path, `unknown` if there is none."""
+        """Return the response for `path`, or `unknown` if the path does not exist."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request, or follow the server's life."""
+        """Handle an HTTP request or the ASGI lifespan protocol."""
         if scope["type"] == "lifespan":
-            await _live(receive, send)
+            await _lifespan(receive, send)
         elif scope["type"] == "http":
             await self._respond(scope, send)
 
@@ -57,13 +57,13 @@ class Endpoints(ABC):
 
 
 class NodeEndpoints(Endpoints):
-    """One node's. The node sets what it answers from."""
+    """The health and metrics endpoints of one node, which keeps the attributes up to date."""
 
     def __init__(self) -> None:
         self.ready = False
-        #: Whether a node that is ready may do its work just now.
-        self.able: Callable[[], bool] = lambda: True
-        #: None until there is something to measure.
+        #: Whether the node may currently lead partitions.
+        self.has_lease: Callable[[], bool] = lambda: True
+        #: None while the node is starting.
         self.metrics: PrometheusExporter | None = None
 
     @override
@@ -71,7 +71,7 @@ class NodeEndpoints(Endpoints):
         match path:
             case "/health":
                 return 200, TEXT, b"OK"
-            case "/ready" if self.ready and self.able():
+            case "/ready" if self.ready and self.has_lease():
                 return 200, TEXT, b"READY"
             case "/ready" if self.ready:
                 return 503, TEXT, b"NO LEASE"
@@ -84,9 +84,9 @@ class NodeEndpoints(Endpoints):
 
 
 class _Connection(TCPServer):
-    """One client of the port, whose errors are its own.
+    """An HTTP connection that contains its own errors.
 
-    Hypercorn lets out what it does not expect of a request, and that would end the whole node.
+    Hypercorn propagates unexpected errors from a request, which would stop the whole node.
     """
 
     async def run(self) -> None:
@@ -96,8 +96,8 @@ class _Connection(TCPServer):
             return
         try:
             await super().run()
-        except* Exception as errors:  # noqa: BLE001 - whatever it is, others are served
-            logger.warning("a request broke its HTTP connection: %r", errors)
+        except* Exception as errors:  # noqa: BLE001 - keep serving other clients
+            logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
 
     async def protocol_send(self, event: Event) -> None:
         """Send with a deadline. Hypercorn has none, and shields the send from the node's shutdown."""
@@ -113,12 +113,12 @@ class _Connection(TCPServer):
                 await self.protocol.handle(Closed())
 
 
-# Hypercorn has no other way to be told.
+# Hypercorn has no setting for the connection class.
 hypercorn.trio.run.TCPServer = _Connection  # type: ignore[attr-defined]
 
 
-async def _live(receive: Receive, send: Send) -> None:
-    """ASGI's lifespan protocol: there is nothing to start or to stop."""
+async def _lifespan(receive: Receive, send: Send) -> None:
+    """Acknowledge ASGI lifespan events; there is nothing to start or stop."""
     while True:
         event = (await receive())["type"]
         await send({"type": f"{event}.complete"})
@@ -129,13 +129,13 @@ async def _live(receive: Receive, send: Send) -> None:
 async def serve(
     app: Endpoints, address: str, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Serve until cancelled; started with the addresses bound, as URLs.
+    """Serve `app` until cancelled, reporting the bound URLs through `task_status`.
 
     Raises:
-        OSError: the address cannot be had.
+        OSError: the address cannot be bound.
     """
     config = HypercornConfig()
-    # Bound here, so that an address means the same as for the other ports.
+    # Bind here so that addresses are interpreted as for the node's other ports.
     listeners = await open_listeners(*split_address(address))
     config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
     config.accesslog = None
