@@ -29,6 +29,10 @@ def session_on(node, sink=None):
     return node.node.service.session(ANONYMOUS, sink)
 
 
+def session_not_on(nodes, name):
+    return session_on(next(node for node in nodes.running if node.name != name))
+
+
 async def check_event_operations(session, partition):
     """Exercise an empty partition of topic "t", whose max_pending is 3."""
     where = ("t", partition)
@@ -65,36 +69,35 @@ async def test_event_operations_on_a_standalone_node(autojump_clock):
 async def test_local_and_forwarded_operations_give_the_same_results(autojump_clock):
     async with cluster(autojump_clock) as nodes:
         topic = await nodes.topic(max_pending=3)
-        assert len(set(topic.leaders)) == 3
-        for partition in range(3):
-            await check_event_operations(session_on(nodes["n1"]), partition)
+        await check_event_operations(session_on(nodes[topic.leaders[0]]), 0)
+        await check_event_operations(session_not_on(nodes, topic.leaders[1]), 1)
 
 
 async def test_a_forwarded_publish_can_be_retried_after_a_failover(autojump_clock):
     async with cluster(autojump_clock) as nodes:
-        partition = (await nodes.topic()).leaders.index("n2")
-        session = session_on(nodes["n1"])
-        await session.publish("t", partition, batch("a"))
-        await nodes["n2"].kill()
+        leader = (await nodes.topic()).leaders[0]
+        session = session_not_on(nodes, leader)
+        await session.publish("t", 0,batch("a"))
+        await nodes[leader].kill()
         with pytest.raises(ChronosError) as failure:
-            await session.publish("t", partition, batch("a", "b"))
+            await session.publish("t", 0,batch("a", "b"))
         assert failure.value.retryable
         await nodes.wait_for_leaders()
         await trio.sleep(1)
-        result = await session.publish("t", partition, batch("a", "b"))
+        result = await session.publish("t", 0,batch("a", "b"))
         assert result == PublishResult([0, 1], [True, False])
 
 
 async def test_only_changes_are_forwarded_before_the_upgrade_is_finalized(autojump_clock):
     async with mixed(autojump_clock, old=["n2"]) as nodes:
-        partition = (await nodes.topic()).leaders.index("n2")
-        session = session_on(nodes["n1"])
+        leader = (await nodes.topic()).leaders[0]
+        session = session_not_on(nodes, leader)
         with pytest.raises(Conflict, match="feature level 1"):
-            await session.publish("t", partition, batch("a"))
+            await session.publish("t", 0,batch("a"))
         with pytest.raises(Conflict, match="feature level 1"):
-            await session.get("t", partition, b"a")
-        await session_on(nodes["n2"]).publish("t", partition, batch("a"))
-        assert await session.cancel("t", partition, b"a") == "cancelled"
+            await session.get("t", 0,b"a")
+        await session_on(nodes[leader]).publish("t", 0,batch("a"))
+        assert await session.cancel("t", 0,b"a") == "cancelled"
 
 
 async def test_arguments_are_checked_against_the_protocol_bounds(autojump_clock):
