@@ -77,14 +77,14 @@ async def test_a_forwarded_publish_can_be_retried_after_a_failover(autojump_cloc
     async with cluster(autojump_clock) as nodes:
         leader = (await nodes.topic()).leaders[0]
         session = session_not_on(nodes, leader)
-        await session.publish("t", 0,batch("a"))
+        await session.publish("t", 0, batch("a"))
         await nodes[leader].kill()
         with pytest.raises(ChronosError) as failure:
-            await session.publish("t", 0,batch("a", "b"))
+            await session.publish("t", 0, batch("a", "b"))
         assert failure.value.retryable
         await nodes.wait_for_leaders()
         await trio.sleep(1)
-        result = await session.publish("t", 0,batch("a", "b"))
+        result = await session.publish("t", 0, batch("a", "b"))
         assert result == PublishResult([0, 1], [True, False])
 
 
@@ -93,11 +93,11 @@ async def test_only_changes_are_forwarded_before_the_upgrade_is_finalized(autoju
         leader = (await nodes.topic()).leaders[0]
         session = session_not_on(nodes, leader)
         with pytest.raises(Conflict, match="feature level 1"):
-            await session.publish("t", 0,batch("a"))
+            await session.publish("t", 0, batch("a"))
         with pytest.raises(Conflict, match="feature level 1"):
-            await session.get("t", 0,b"a")
-        await session_on(nodes[leader]).publish("t", 0,batch("a"))
-        assert await session.cancel("t", 0,b"a") == "cancelled"
+            await session.get("t", 0, b"a")
+        await session_on(nodes[leader]).publish("t", 0, batch("a"))
+        assert await session.cancel("t", 0, b"a") == "cancelled"
 
 
 async def test_arguments_are_checked_against_the_protocol_bounds(autojump_clock):

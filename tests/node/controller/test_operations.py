@@ -302,7 +302,7 @@ async def test_a_standalone_node_describes_itself_and_refuses_rebalancing(clock:
         [node] = found.nodes
         assert (found.leader, node.votes, node.led, node.copies) == (node.name, True, 2, 2)
         assert (found.partitions, found.leaderless, found.behind) == (2, 0, 0)
-        with pytest.raises(InvalidArgument, match="this node is alone"):
+        with pytest.raises(InvalidArgument, match="the node is standalone"):
             await client.call(m.Rebalance, False)
 
 
