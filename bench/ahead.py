@@ -14,22 +14,22 @@ from bench.publishing import publish
 from bench.receiving import Receipts, receive
 from bench.stopwatch import Spent
 
-#: Published first, to see how fast that goes now.
+#: Number of events published first to estimate the publish rate.
 SAMPLE: Final = 5_000
-#: Where the sample's numbers begin, for who has one queue for everything.
+#: The sample's first event number; avoids id collisions in systems with a single queue.
 SAMPLE_FIRST: Final = 1 << 40
 
-#: How much longer publishing may take than the sample says, and what is added for luck.
+#: Safety factor and fixed margin on the estimated publishing time.
 SLACK: Final = 2.0
 SPARE_MS: Final = 1_000
 
 #: How long after the last due time the consumer still waits.
-PATIENCE_MS: Final = 30_000
+DELIVERY_TIMEOUT_MS: Final = 30_000
 
 
 @dataclass(frozen=True, slots=True)
 class Ahead:
-    """Published; the first event is yet to fall due, and a consumer is there."""
+    """A published load that is not yet due, with its consumer running."""
 
     load: Load
     #: When the first events fall due, epoch ms.
@@ -37,18 +37,18 @@ class Ahead:
     receipts: Future[Receipts]
 
     def received(self) -> Receipts:
-        """What came, however little that is.
+        """Wait for the consumer and return its receipts, even if they are incomplete.
 
         Raises:
-            TimeoutError: the consumer does not come back.
+            TimeoutError: the consumer process hangs.
         """
         return self.receipts.result(WORK_S_MAX + GRACE_S)
 
     def result(self) -> Receipts:
-        """What came, when all did.
+        """Wait for the consumer, then check and return its receipts.
 
         Raises:
-            BenchError: an event did not come, came twice, or came early.
+            BenchError: an event was missing, duplicated or early.
         """
         receipts = self.received()
         receipts.check(self.load.count)
@@ -56,10 +56,10 @@ class Ahead:
 
 
 def publish_ahead(lab: Lab, address: str, count: int, span_ms: int) -> Ahead:
-    """Publish `count` events due within `span_ms`, soon, to a node, with a consumer waiting.
+    """Publish `count` events that soon become due over `span_ms`, and start a consumer.
 
     Raises:
-        BenchError: the first fell due before the last was published.
+        BenchError: the first event became due before publishing finished.
     """
     return ahead(
         lambda load: lab.run(publish, address, load),
@@ -76,16 +76,16 @@ def ahead(
     span_ms: int,
     spare_ms: int = SPARE_MS,
 ) -> Ahead:
-    """The same wherever `publish` publishes, and `receive` takes so many events until a time.
+    """Run `publish_ahead` on any system, given its publish and receive functions.
 
     Raises:
-        BenchError: the first fell due before the last was published.
+        BenchError: the first event became due before publishing finished.
     """
     sample = publish(replace(pending("sample", SAMPLE), first=SAMPLE_FIRST))
     due_ms = now_ms() + int(SLACK * sample.wall_s * 1000 * count / SAMPLE) + spare_ms
     load = Load("bench", count, due_ms, span_ms)
     publish(load)
-    receipts = receive(count, due_ms + span_ms + PATIENCE_MS)
+    receipts = receive(count, due_ms + span_ms + DELIVERY_TIMEOUT_MS)
     if now_ms() >= due_ms:
         raise BenchError("publishing ahead took too long: try again on a quieter machine")
     return Ahead(load, due_ms, receipts)

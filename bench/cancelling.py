@@ -1,4 +1,4 @@
-"""What a client process does that cancels events."""
+"""Client workloads that cancel events."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def cancel(address: str, topic: str, message_ids: Sequence[str]) -> Spent:
     """Cancel these events one by one.
 
     Raises:
-        BenchError: one was not pending.
+        BenchError: an event was not pending.
     """
     async with connect(address, timeout=60) as db:
         ids = iter(message_ids)
@@ -39,7 +39,7 @@ async def cancel_one(db: Client, topic: str, message_id: str) -> None:
     """Cancel one event.
 
     Raises:
-        BenchError: it was not pending.
+        BenchError: the event was not pending.
     """
     found = await db.cancel(topic, message_id)
     if found.outcome != "cancelled":

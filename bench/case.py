@@ -1,6 +1,6 @@
-"""A case is one thing to measure.
+"""Benchmark cases, their results and the loop that runs them.
 
-Cases are run in rounds, so that a slow minute of the machine falls on all of them and not on one.
+Cases run round-robin, so that a slow period of the machine affects all of them equally.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from bench.receiving import VIOLATIONS
 #: Name with unit → value.
 Figures: TypeAlias = Mapping[str, float]
 
-#: A case that failed so often is not tried again: what cannot work should not take all night.
+#: A case is not run again after this many failures.
 FAILURES_MAX: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """`measure` takes the figures once, with nodes and clients of its own."""
+    """One benchmark scenario. `measure` runs it once, with its own nodes and clients."""
 
     name: str
     measure: Callable[[Lab], Figures]
@@ -36,16 +36,16 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Cases that belong in one table."""
+    """A group of cases reported in one table."""
 
     name: str
     title: str
     cases: Sequence[Case]
-    #: How often each case is measured unless told otherwise.
+    #: The default number of runs per case.
     runs: int = 3
-    #: The figures that people see, in this order; the others are for plots. Empty: all of them.
+    #: The figures shown in the table, in order (empty: all). The others are used by plots.
     columns: Sequence[str] = ()
-    #: The case that the first figure of the others is divided by, if that means something.
+    #: The case against which the ratio of the first figure is computed, if any.
     baseline: str | None = None
     #: Whether a missing, repeated or early event fails the case. For peers it is only a figure.
     strict: bool = True
@@ -53,18 +53,18 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One measurement, and how the machine was."""
+    """The figures of one run, with the disk latency and load at the time."""
 
     figures: Figures
     fdatasync_before_ms: float
     fdatasync_after_ms: float
-    #: Processes that wanted a CPU in the last minute, on average; those of the bench among them.
+    #: The one-minute load average, including the benchmark's own processes.
     load_average: float
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """All runs of one case, and what was said about those that failed."""
+    """The runs and failure messages of one case."""
 
     case: str
     runs: list[Run] = field(default_factory=list)
@@ -73,7 +73,7 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """What was found out about a piece: all that reports and plots need."""
+    """The results of a piece, as used by reports and plots."""
 
     piece: str
     title: str
@@ -86,7 +86,7 @@ class Table:
     commit: str = ""
 
     def failed(self) -> bool:
-        """Whether a case has no figures, or a run broke a promise."""
+        """Return whether any case failed or has no runs."""
         return any(result.failures or not result.runs for result in self.results)
 
 
@@ -101,7 +101,7 @@ def run_piece(
     lab: Lab, piece: Piece, table: Table, runs: int, progress: Callable[[str], object]
 ) -> None:
     """Add `runs` runs of every case to `table`; call `progress` before each."""
-    assert runs > 0, "a median of nothing"
+    assert runs > 0, "runs must be positive"
     for number in range(1, runs + 1):
         for case, result in zip(piece.cases, table.results, strict=True):
             if len(result.failures) < FAILURES_MAX:

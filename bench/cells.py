@@ -1,4 +1,4 @@
-"""Figures as people read them: median, lowest and highest, three digits that count."""
+"""Formatting of result table cells."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from bench.case import Result, Table
 
 
 def columns(table: Table) -> list[str]:
-    """The names of the figures to show."""
+    """Return the names of the figures to show."""
     if table.columns:
         return table.columns
     runs = [run for result in table.results for run in result.runs]
@@ -17,12 +17,12 @@ def columns(table: Table) -> list[str]:
 
 
 def values(result: Result, name: str) -> list[float]:
-    """One figure of all runs."""
+    """Return the value of one figure in each run."""
     return [run.figures[name] for run in result.runs if name in run.figures]
 
 
 def summary(numbers: Sequence[float], between: str) -> str:
-    """The median; if not all are alike, then `between` and lowest … highest."""
+    """Format the median, followed by `between` and the range if the values differ."""
     if not numbers:
         return ""
     middle = shown(statistics.median(numbers))
@@ -32,7 +32,7 @@ def summary(numbers: Sequence[float], between: str) -> str:
 
 
 def ratio(table: Table, result: Result) -> str:
-    """The first figure in parts of the baseline's; empty for the baseline itself."""
+    """Format the first figure as a ratio to the baseline's; empty for the baseline itself."""
     first = columns(table)[0]
     base = [
         number
@@ -47,19 +47,19 @@ def ratio(table: Table, result: Result) -> str:
 
 
 def disk(result: Result) -> str:
-    """The disk's own fdatasync in ms: median before → after."""
+    """Format the median fdatasync latency before and after the runs, in ms."""
     before_ms = statistics.median(run.fdatasync_before_ms for run in result.runs)
     after_ms = statistics.median(run.fdatasync_after_ms for run in result.runs)
     return f"{shown(before_ms)} → {shown(after_ms)}"
 
 
 def load(result: Result) -> str:
-    """The median load average."""
+    """Format the median load average."""
     return f"{statistics.median(run.load_average for run in result.runs):.1f}"
 
 
 def runs(table: Table) -> str:
-    """How many there were of each case."""
+    """Format the number of runs per case."""
     counts = [len(result.runs) for result in table.results]
     low, high = min(counts), max(counts)
     plural = "" if high == 1 else "s"
@@ -67,7 +67,7 @@ def runs(table: Table) -> str:
 
 
 def shown(value: float) -> str:
-    """Three significant digits below 100, whole numbers above."""
+    """Format a value with three significant digits, or as an integer from 100 up."""
     if value == 0:
         return "0"
     if abs(value) >= 100:

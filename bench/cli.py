@@ -51,28 +51,28 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "workers": workers.piece,
 }
 
-#: Mostly rest, minutes of it: measured only when asked for by name.
-_APART: Final = {"idle"}
+#: Pieces that mostly wait, for minutes; they run only when named explicitly.
+_EXPLICIT_ONLY: Final = {"idle"}
 
-#: What the parameters of pieces mean; a parameter's default is the default of its option.
+#: Help text for each piece parameter. Option defaults come from the piece's signature.
 _HELP: Final = {
-    "events": "How many events.",
-    "callers": "Requests in flight at one time; may be repeated where it is a list.",
-    "batch": "Events per request; may be repeated where it is a list.",
-    "rate": "Events a second; may be repeated where it is a list.",
-    "seconds": "How long a case goes on.",
-    "topics": "How many topics; may be repeated.",
-    "groups": "How many groups.",
-    "count": "Partitions, workers, or stored events; may be repeated.",
+    "events": "Number of events.",
+    "callers": "Number of concurrent requests.",
+    "batch": "Events per request.",
+    "rate": "Events per second.",
+    "seconds": "Duration of each case.",
+    "topics": "Number of topics.",
+    "groups": "Number of consumer groups.",
+    "count": "Number of partitions, workers or stored events.",
     "others": "Other events that are pending in the cold cases.",
 }
 
-#: Less than this would measure nothing but the start; elsewhere 1 is enough.
-_LEAST: Final = {"events": 1000}
+#: Minimum option values (otherwise 1). Fewer events would measure only startup.
+_MINIMUM: Final = {"events": 1000}
 
 
 class _AllByDefault(click.Group):
-    """No piece named means all of them; what cannot be measured ends with its reason."""
+    """A command group that defaults to `all` and reports BenchError without a traceback."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args != ["--help"] and (not args or args[0].startswith("-")):
@@ -103,16 +103,18 @@ def _measuring_command(
 
 
 def _piece_command(name: str, build: Callable[..., Piece]) -> click.Command:
-    """A command for one piece: each parameter of `build` is an option."""
+    """Make the command for one piece, with an option for each parameter of `build`."""
     options = [_option(size) for size in inspect.signature(build).parameters.values()]
     about = inspect.getdoc(sys.modules[build.__module__])
     return _measuring_command(name, about, lambda **sizes: [build(**sizes)], options)
 
 
 def _all_command() -> click.Command:
-    about = f"All pieces but {', '.join(_APART)}, with their default sizes."
+    about = f"Run all pieces except {', '.join(_EXPLICIT_ONLY)}, with their default sizes."
     return _measuring_command(
-        "all", about, lambda: [build() for name, build in PIECES.items() if name not in _APART]
+        "all",
+        about,
+        lambda: [build() for name, build in PIECES.items() if name not in _EXPLICIT_ONLY],
     )
 
 
@@ -120,18 +122,28 @@ def _peers_command() -> click.Command:
     def build(**chosen: Any) -> list[Piece]:
         pieces, missing = suite.pieces(**chosen)
         for reason in missing:
-            click.echo(f"left out: {reason}", err=True)
+            click.echo(f"skipped: {reason}", err=True)
         return pieces
 
     works, peers = click.Choice(list(suite.WORKS)), click.Choice(list(suite.CONTESTANTS))
     several: list[click.Parameter] = [
-        click.Option(["--work", "works"], type=works, multiple=True, help="Only this one."),
-        click.Option(["--peer", "peers"], type=peers, multiple=True, help="Only this, and us."),
+        click.Option(
+            ["--work", "works"],
+            type=works,
+            multiple=True,
+            help="Run only this workload. Repeatable.",
+        ),
+        click.Option(
+            ["--peer", "peers"],
+            type=peers,
+            multiple=True,
+            help="Compare ChronosDB only with this system. Repeatable.",
+        ),
         click.Option(
             ["--scale"],
             type=click.FloatRange(min=0.001),
             default=1.0,
-            help="Times the usual number of events.",
+            help="Multiplier for the number of events.",
         ),
     ]
     return _measuring_command("peers", inspect.getdoc(suite), build, several, section="peers")
@@ -158,22 +170,22 @@ def _plot_command() -> click.Command:
             click.Option(["--to"], type=path, default=".", help="The directory for the plots."),
         ],
         callback=callback,
-        help="Draw what can be drawn from a file that --json wrote.",
+        help="Draw plots from a results file written by --json.",
     )
 
 
 def _option(size: inspect.Parameter) -> click.Option:
-    """A number, or for a tuple any number of numbers."""
+    """Make a numeric option, which is repeatable if the parameter's default is a tuple."""
     several = isinstance(size.default, tuple)
     kind = type(size.default[0] if several else size.default)
     number = click.IntRange if kind is int else click.FloatRange
     return click.Option(
         [f"--{size.name}"],
-        type=number(min=_LEAST.get(size.name, 1)),
+        type=number(min=_MINIMUM.get(size.name, 1)),
         multiple=several,
         default=size.default,
         show_default=True,
-        help=_HELP[size.name],
+        help=_HELP[size.name] + (" Repeatable." if several else ""),
     )
 
 
@@ -182,7 +194,7 @@ def _shared_options() -> list[click.Parameter]:
         click.Option(
             ["--runs"],
             type=click.IntRange(min=1),
-            help="How often each case is measured.  [default: 3; idle: 1]",
+            help="Number of runs per case.  [default: 3; idle: 1]",
         ),
         click.Option(
             ["--case", "cases"],
@@ -219,6 +231,6 @@ main: Final = _AllByDefault(
     ],
     help="""Measure a real chronos-node through the client library, on the disk that TMPDIR names.
 
-    Without a COMMAND: all pieces but idle, with their default sizes.
+    Without a COMMAND, run all pieces except idle, with their default sizes.
     """,
 )

@@ -80,7 +80,7 @@ class Manifest:
 
     load: Load
     clock_ms: int
-    #: Of the node that stored the events.
+    #: Peak resident memory of the node that stored the events.
     fill_peak_rss_bytes: int
     #: Duration of a start with the files evicted.
     cold_start_s: float

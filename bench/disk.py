@@ -1,4 +1,4 @@
-"""How fast the disk is right now: most figures here are limited by it, and it does not hold still."""
+"""A probe of current disk latency, which limits most figures and varies over time."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import time
 from pathlib import Path
 from typing import Final
 
-#: What one group commit of a busy partition writes, roughly.
+#: The approximate size of one group commit of a busy partition.
 BLOCK_BYTES: Final = 64 * 1024
 REPEATS: Final = 40
 
 
 def fdatasync_ms(directory: Path) -> float:
-    """The median time to make 64 KiB durable in a preallocated file of `directory`."""
+    """Measure the median time to sync 64 KiB to a preallocated file in `directory`."""
     block = os.urandom(BLOCK_BYTES)
     took_ms = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:

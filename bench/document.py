@@ -1,4 +1,4 @@
-"""The tables and plots of docs/performance.md: written by a program, between two marks, from a record."""
+"""Generation of the marked table and plot sections of docs/performance.md."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from bench.plots import draw
 from bench.record import Record, read_record, write_record
 
 DOCUMENT: Final = Path(__file__).parents[1] / "docs" / "performance.md"
-#: Records and plots, beside the document.
+#: The directory for recorded results and plots.
 MEASURED: Final = DOCUMENT.parent / "measured"
 
 
 def keep(section: str, tables: list[Table]) -> None:
-    """Add these to the section's record, and make its plots and its part of the document anew.
+    """Add tables to a section's record, then regenerate its plots and Markdown.
 
     Raises:
-        BenchError: the document has no such section, or the record is damaged.
+        BenchError: the document has no such section, or the record is invalid.
     """
     path = MEASURED / f"{section}.json"
     measured = [table for table in tables if any(result.runs for result in table.results)]
@@ -34,21 +34,21 @@ def keep(section: str, tables: list[Table]) -> None:
 
 
 def replaced(document: str, section: str, text: str) -> str:
-    """The document with this text between the marks of the section.
+    """Return the document with `text` between the section's markers.
 
     Raises:
-        BenchError: the marks are not there.
+        BenchError: a marker is missing.
     """
     begin, end = f"<!-- measured: {section} -->", f"<!-- end: {section} -->"
     before, found_begin, rest = document.partition(begin)
     _, found_end, after = rest.partition(end)
     if not found_begin or not found_end:
-        raise BenchError(f"{DOCUMENT} has no marks {begin} and {end}: put them where it belongs")
+        raise BenchError(f"{DOCUMENT} has no markers {begin} and {end}; add them")
     return f"{before}{begin}\n\n{text}\n{end}{after}"
 
 
 def markdown(record: Record, plots: list[Path]) -> str:
-    """All tables, then all plots; each figure is a median (lowest … highest)."""
+    """Render all tables, then all plots, as Markdown."""
     images = [f"![{plot.stem}](measured/{plot.name})\n" for plot in plots]
     return "\n".join([*map(_table, record.tables), *images])
 

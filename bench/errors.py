@@ -1,7 +1,7 @@
-"""What can go wrong with a measurement."""
+"""The benchmark error type."""
 
 from __future__ import annotations
 
 
 class BenchError(Exception):
-    """A figure could not be taken, or would mean nothing. The message says why and what to do."""
+    """A measurement failed or would be invalid."""

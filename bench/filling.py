@@ -1,4 +1,4 @@
-"""Storing many events: in slices, so that the limit on one client's work is no limit on the whole."""
+"""Publishing of large loads in slices, each within the time limit of one client task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SLICE: Final = 500_000
 
 
 def slices(load: Load, size: int = SLICE) -> Iterator[Load]:
-    """The same events, in loads of at most `size`."""
+    """Split a load into loads of at most `size` events."""
     for start in range(0, load.count, size):
         yield replace(load, first=load.first + start, count=min(size, load.count - start))
 

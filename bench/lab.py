@@ -1,7 +1,7 @@
-"""Where a measurement takes place: a directory on the disk, node processes, client processes.
+"""The benchmark environment: a scratch directory, node processes and client processes.
 
-The node is one process and every client another, as in life; this process only waits, so that what it
-does costs the measured ones nothing.
+Each node and client has its own process. The coordinating process only waits, so it does not affect
+the results.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Work: TypeAlias = Coroutine[Any, Any, T]
 
-#: As many clients as ever work at one time: a consumer, and a publisher beside it.
+#: The most clients that run at once: one consumer and one publisher.
 CLIENTS: Final = 2
 
-#: No work takes this long; a client that hangs must not hang the run.
+#: Time limit of a client task, so that a hung client cannot hang the benchmark.
 WORK_S_MAX: Final = 300.0
-#: For noticing so, and for starting the process.
+#: Extra time for starting the client process and reporting its timeout.
 GRACE_S: Final = 20.0
 
 
 class Lab:
-    """Context manager. On leaving, processes are gone and the directory with them."""
+    """A context manager that owns the scratch directory and the client process pool."""
 
     def __init__(self, datasets: Path | None = None) -> None:
-        #: Follows TMPDIR, which should be on the disk that matters.
+        #: Created under TMPDIR, which should be on the disk to be measured.
         self.directory = Path(tempfile.mkdtemp(prefix="chronos-bench-"))
         #: Holds the filled data directories; one that the caller names is not removed.
         self.datasets = datasets or self.directory / "datasets"
@@ -62,7 +62,7 @@ class Lab:
 
     @contextmanager
     def home(self) -> Iterator[Path]:
-        """An empty directory for one node, removed afterwards."""
+        """Create an empty directory for one node, and remove it on exit."""
         home = Path(tempfile.mkdtemp(dir=self.directory))
         try:
             yield home
@@ -71,22 +71,22 @@ class Lab:
 
     @contextmanager
     def node(self) -> Iterator[NodeProcess]:
-        """A node without a past; killed afterwards, for nobody will ask for its data."""
+        """Start a node with no data, and kill it on exit."""
         with self.home() as home, NodeProcess(home) as node:
             yield node
 
     @contextmanager
     def cluster(self, size: int) -> Iterator[list[NodeProcess]]:
-        """So many nodes without a past that are one cluster; killed afterwards."""
+        """Start a new cluster of `size` nodes, and kill them on exit."""
         with self.home() as home, ExitStack() as stack, ThreadPoolExecutor(size) as starters:
             ports = free_ports(size)
-            founders = ",".join(f"n{n}=127.0.0.1:{port}" for n, port in enumerate(ports))
+            initial_cluster = ",".join(f"n{n}=127.0.0.1:{port}" for n, port in enumerate(ports))
 
             def started(n: int) -> NodeProcess:
                 (home / f"n{n}").mkdir()
-                return NodeProcess(home / f"n{n}", _member(n, ports[n], founders))
+                return NodeProcess(home / f"n{n}", _member(n, ports[n], initial_cluster))
 
-            # None of them serves before a majority is there.
+            # Start concurrently: no node becomes ready until a majority is running.
             starting = [starters.submit(started, n) for n in range(size)]
             for one in wait(starting).done:
                 if one.exception() is None:
@@ -94,28 +94,28 @@ class Lab:
             yield [one.result() for one in starting]
 
     def start(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Begin `work`, a module's async function, in a client process."""
+        """Start `work`, a module-level async function, in a client process."""
         return self._clients.submit(_run, partial(work, *args, **kwargs))
 
     def run(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        """The result of `work` in a client process.
+        """Run `work` in a client process and return its result.
 
         Raises:
-            TimeoutError: there is none yet, long after `WORK_S_MAX`: the work blocks.
+            TimeoutError: the work blocked well beyond `WORK_S_MAX`.
         """
         return self.start(work, *args, **kwargs).result(WORK_S_MAX + GRACE_S)
 
 
-def _member(number: int, peer_port: int, founders: str) -> list[str]:
-    """The options of one node of a new cluster."""
+def _member(number: int, peer_port: int, initial_cluster: str) -> list[str]:
+    """Return the command-line options of one node of a new cluster."""
     return [
-        *("--node-id", f"n{number}", "--initial-cluster", founders),
+        *("--node-id", f"n{number}", "--initial-cluster", initial_cluster),
         *("--peer-listen", f"127.0.0.1:{peer_port}"),
     ]
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now."""
+    """Return `count` loopback ports that are currently free."""
     with ExitStack() as stack:
         servers = [
             stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
@@ -124,7 +124,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def _run(work: Callable[[], Work[T]]) -> T:
-    """Do `work` on asyncio, which is what most applications run on.
+    """Run `work` on asyncio, the event loop that most applications use.
 
     Raises:
         BenchError: the client failed, or did not finish in time.

@@ -13,13 +13,13 @@ from chronosdb.client import Event
 from chronosdb.wire.batch import NOW, encode_columns
 
 PAYLOAD_BYTES: Final = 256
-#: Payload and id: what a consumer gets of an event.
+#: The bytes that a consumer receives per event: payload and id.
 EVENT_BYTES: Final = PAYLOAD_BYTES + 16
-#: So many events take 350 MB of log, over five times the default `record_cache`.
+#: This many events take 350 MB of log, over five times the default `record_cache`.
 BEYOND_CACHE: Final = 1_200_000
 HOUR_MS: Final = 3_600_000
 
-#: Made before the clock runs: making them is not what is measured.
+#: Generated in advance, so that generation is not measured.
 _PAYLOADS: Final = [os.urandom(PAYLOAD_BYTES) for _ in range(1009)]
 
 #: Odd, so that multiplying by it modulo 2**63 permutes the numbers: unique ids in random order.
@@ -28,44 +28,44 @@ _SCATTER: Final = 0x9E37_79B9_7F4A_7C15
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Which events to publish, and how."""
+    """A specification of the events to publish and their batching."""
 
     topic: str
     count: int
-    #: Due at a random time of `span_ms` from here, epoch ms. None: due at once.
+    #: Due times are random within `span_ms` after this epoch ms. None means due immediately.
     due_ms: int | None
     span_ms: int = 1
-    #: Number of the first event: a second load of a topic goes on where the first ended.
+    #: The first event number, so that a second load can continue after the first.
     first: int = 0
     #: Events per request, and requests in flight at one time.
     batch: int = 1000
     callers: int = 8
     #: Event n is due n % windows hours later than `due_ms` and `span_ms` say.
     windows: int = 1
-    #: Of the topic, when it is made.
+    #: The partition count with which the topic is created.
     partitions: int = 1
-    #: Also of the topic; None: as the node likes.
-    copies: int | None = None
+    #: The topic's replication and acks settings; None uses the node's default.
+    replicas: int | None = None
     acks: str | None = None
 
     def __post_init__(self) -> None:
-        assert self.count > 0, "a load of nothing"
-        assert self.batch > 0, "batches of nothing"
-        assert self.callers > 0, "somebody must publish"
-        assert self.span_ms > 0, "a time range of nothing"
+        assert self.count > 0, "count must be positive"
+        assert self.batch > 0, "batch must be positive"
+        assert self.callers > 0, "callers must be positive"
+        assert self.span_ms > 0, "span_ms must be positive"
 
     def edge_ids(self) -> list[str]:
-        """Ids of the first event, and of one in each request that may have been the last to be stored."""
+        """Return the first id, and one id from each request that may have been stored last."""
         last = self.first + self.count - 1
         window = range(last, max(self.first, last - self.batch * self.callers), -self.batch)
         return _ids([self.first, *window])
 
     def message_ids(self, count: int) -> list[str]:
-        """Ids of the first `count` events."""
+        """Return the ids of the first `count` events."""
         return _ids(range(self.first, self.first + min(count, self.count)))
 
     def batches(self) -> Iterator[list[Event]]:
-        """The events, made as they are asked for, as an application would."""
+        """Generate batches of events lazily, as an application would."""
         end = self.first + self.count
         for start in range(self.first, end, self.batch):
             numbers = range(start, min(start + self.batch, end))
@@ -113,15 +113,15 @@ def _ids(numbers: Sequence[int]) -> list[str]:
 
 
 def payload(number: int) -> bytes:
-    """Random bytes."""
+    """Return the random payload of an event number."""
     return _PAYLOADS[number % len(_PAYLOADS)]
 
 
 def now_ms() -> int:
-    """The wall clock, epoch ms."""
+    """Return the wall clock time in epoch ms."""
     return time.time_ns() // 1_000_000
 
 
 def pending(topic: str, count: int, first: int = 0) -> Load:
-    """Events that will not be due before the measurement is over: in one to two hours."""
+    """Return a load that is due in one to two hours, well after the measurement ends."""
     return Load(topic, count, now_ms() + HOUR_MS, HOUR_MS, first=first)

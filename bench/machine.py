@@ -1,4 +1,4 @@
-"""What the figures depend on, as far as a program can tell."""
+"""Identification of the machine and commit being measured."""
 
 from __future__ import annotations
 
@@ -11,20 +11,19 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """Shared by node and clients."""
+    """The machine that runs both the nodes and the clients."""
 
     cpus: int
     python: str
     system: str
 
     def __str__(self) -> str:
-        """For people."""
         return f"{self.cpus} CPUs, shared by node and clients; Python {self.python}; {self.system}"
 
 
 def this_machine() -> Machine:
-    """The one that we run on."""
-    # What follows the number is the name of somebody's build.
+    """Describe the current machine."""
+    # Drop the build name that follows the kernel version.
     release = platform.release().partition("-")[0]
     return Machine(
         len(os.sched_getaffinity(0)),

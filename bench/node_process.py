@@ -17,21 +17,21 @@ from bench.errors import BenchError
 START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 60.0
 
-#: What the node prints before its address, once it serves.
+#: Precedes the address in the line that a node prints when it is ready.
 _READY: Final = b" ready on "
 
 
 class NodeProcess:
-    """One run of a node on `directory`, with default settings but for ports and log level.
+    """A node process on `directory`, with default settings except for ports and log level.
 
-    As a context manager it kills the node when the block ends, unless it has ended before.
+    As a context manager, it kills the node on exit.
     """
 
     def __init__(self, directory: Path, options: Sequence[str] = (), shift_ms: int = 0) -> None:
-        """Starts the process, with further options, and waits until it serves.
+        """Start the node with additional `options`, and wait until it is ready.
 
         Raises:
-            BenchError: it ended instead, or took longer than `START_S_MAX`.
+            BenchError: the node exited or was not ready within `START_S_MAX`.
         """
         #: How far the wall clock of the node is ahead of the real one.
         self.shift_ms = shift_ms
@@ -47,7 +47,7 @@ class NodeProcess:
         except BaseException:
             self.kill()
             raise
-        #: From the start of the process until it served.
+        #: Time from process start until the node was ready.
         self.ready_s = time.monotonic() - started_s
 
     def __enter__(self) -> Self:
@@ -62,10 +62,10 @@ class NodeProcess:
         self.kill()
 
     def stop(self) -> float:
-        """Ask it to stop and wait; the seconds that took.
+        """Stop the node with SIGTERM and return the seconds it took.
 
         Raises:
-            BenchError: it did not stop, or not cleanly.
+            BenchError: the node did not stop in time, or exited with an error.
         """
         started_s = time.monotonic()
         self._process.terminate()
@@ -79,7 +79,7 @@ class NodeProcess:
         return time.monotonic() - started_s
 
     def kill(self) -> None:
-        """End it as a crash would (SIGKILL); also fine when it has ended."""
+        """Kill the node with SIGKILL if it is still running."""
         self._process.kill()
         self._process.wait()
         assert self._process.stdout is not None, "stdout is a pipe"
@@ -87,15 +87,15 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """The process, if it runs."""
+        """The node's process id."""
         return self._process.pid
 
     def cpu_s(self) -> float:
-        """Processor time it has used so far, all threads."""
+        """Return the CPU time used so far by all of the node's threads."""
         return cpu_s(self._process.pid)
 
     def rss_bytes(self) -> int:
-        """Memory that is resident now."""
+        """Return the node's current resident memory."""
         return self._memory_bytes("VmRSS:")
 
     def peak_rss_bytes(self) -> int:
@@ -120,16 +120,16 @@ class NodeProcess:
                 return line.partition(_READY)[2].strip().decode()
         raise BenchError(f"the node did not start: {self._last_words()}")
 
-    def _last_words(self) -> str:
+    def _stderr_tail(self) -> str:
         lines = self._errors.read_text(errors="replace").splitlines()
         return " / ".join(lines[-3:]) or "it wrote nothing to standard error"
 
 
 def cpu_s(pid: int) -> float:
-    """Processor time of a process so far, all threads, to the microsecond.
+    """Return a process's CPU time over all threads, with microsecond resolution.
 
-    On Linux each process has a clock of its processor time, whose number is made of the pid
-    (clock_getcpuclockid(3), which Python does not offer); /proc/PID/stat counts in steps of 10 ms.
+    Linux derives the id of a process's CPU clock from its pid; Python lacks clock_getcpuclockid(3).
+    /proc/PID/stat has only 10 ms resolution.
     """
     return time.clock_gettime(~pid << 3 | 2)
 
@@ -145,7 +145,7 @@ def _command(directory: Path, shift_ms: int) -> list[str]:
 
 
 def _line_before(output: IO[bytes], deadline_s: float) -> bytes:
-    """The next line; empty when there is none before the deadline."""
+    """Read the next line, or return b"" at the deadline."""
     with selectors.DefaultSelector() as selector:
         selector.register(output, selectors.EVENT_READ)
         ready = selector.select(max(0.0, deadline_s - time.monotonic()))

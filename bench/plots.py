@@ -1,4 +1,4 @@
-"""What tables cannot show: distributions, and how a figure moves with a size."""
+"""Plots of lateness distributions and of throughput by batch size."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from bench.errors import BenchError
 from bench.record import Record
 
 _PERCENTILE: Final = re.compile(r"p([\d.]+) ms")
-#: The same figures give the same file: plots are kept beside the document.
+#: A fixed salt makes the SVG files reproducible, which matters because they are committed.
 _STYLE: Final = {"svg.hashsalt": "chronosdb", "font.size": 9, "axes.grid": True, "grid.alpha": 0.3}
 _INCHES: Final = (7.0, 4.0)
-#: Where the axis of a distribution has marks, in percent.
+#: The percentile ticks of a distribution plot.
 _MARKS: Final = (50, 90, 99, 99.9, 99.99)
 
 
@@ -34,7 +34,7 @@ class Point(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """Lines by their labels, both axes logarithmic."""
+    """A log-log plot with labelled lines."""
 
     name: str
     title: str
@@ -46,17 +46,13 @@ class Plot:
 
 
 def check_can_draw() -> None:
-    """Before hours are spent on figures.
-
-    Raises:
-        BenchError: matplotlib is not installed.
-    """
+    """Raise BenchError if matplotlib is missing. Call this before a long benchmark."""
     if importlib.util.find_spec("matplotlib") is None:
         raise BenchError("plots need matplotlib: pip install matplotlib, or make bench")
 
 
 def draw(record: Record, section: str, directory: Path) -> list[Path]:
-    """Write the plots that the record has figures for; their files.
+    """Write the plots for which the record has data, and return their paths.
 
     Raises:
         BenchError: matplotlib is not installed.
@@ -66,13 +62,13 @@ def draw(record: Record, section: str, directory: Path) -> list[Path]:
     return [
         _write(directory / f"{section}-{plot.name}.svg", plot)
         for plot in plots(record)
-        # On a logarithmic axis there is nothing else to see.
+        # A logarithmic axis needs at least one positive value.
         if any(point.y > 0 for line in plot.lines.values() for point in line)
     ]
 
 
 def plots(record: Record) -> Iterator[Plot]:
-    """All that the record has figures for."""
+    """Yield each plot for which the record has data."""
     for table in record.tables:
         if table.piece.startswith("lateness"):
             yield _distribution(table)
@@ -83,7 +79,7 @@ def plots(record: Record) -> Iterator[Plot]:
 
 
 def _distribution(table: Table) -> Plot:
-    """One line for each case."""
+    """Build a percentile plot with one line per case."""
     lines = {result.case: _quantiles(result) for result in table.results if result.runs}
     name = table.piece.replace(" ", "-")
     return Plot(
@@ -136,7 +132,7 @@ def _point(result: Result, name: str, x: float) -> Point:
 
 
 def _write(path: Path, plot: Plot) -> Path:
-    import matplotlib as mpl  # noqa: PLC0415 - an optional library: only who draws needs it
+    import matplotlib as mpl  # noqa: PLC0415 - optional dependency
 
     mpl.use("svg")
     from matplotlib import pyplot as plt  # noqa: PLC0415 - after `use`

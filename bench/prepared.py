@@ -23,7 +23,7 @@ from chronosdb.wire import messages as m
 async def publish_prepared(address: str, load: Load) -> Spent:
     """Publish all of `load`; measured from the first send to the last ack.
 
-    Each request is for one partition, in turn, as it is with a client for each of them.
+    Requests rotate over the partitions, as if each partition had its own client.
     """
     await make_topic(address, load)
     return await _send_all(address, load, iter(_prepared(load)))
@@ -33,7 +33,7 @@ async def _send_all(
     address: str, load: Load, turns: Iterator[tuple[Partition, RequestFactory]]
 ) -> Spent:
     async with connect(address, timeout=60) as db:
-        await db.count_pending(load.topic, end=1)  # by then the client knows who leads
+        await db.count_pending(load.topic, end=1)  # Fills the client's leader cache.
         watch = Stopwatch()
         async with anyio.create_task_group() as callers:
             for _ in range(load.callers):
@@ -65,6 +65,6 @@ def _prepared(load: Load) -> list[tuple[Partition, RequestFactory]]:
 
 
 async def _send(db: Client, turns: Iterator[tuple[Partition, RequestFactory]]) -> None:
-    cluster = db._cluster  # noqa: SLF001 - what lies below encoding has no public name
+    cluster = db._cluster  # noqa: SLF001 - no public API sends encoded batches
     for partition, ask in turns:
         await cluster.call(ask, m.Published, partition)

@@ -1,4 +1,4 @@
-"""What a publishing client process does."""
+"""Client workloads that publish events."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def publish(address: str, load: Load, seconds: float = inf) -> Counted:
 
 
 async def make_topic(address: str, load: Load) -> Spent:
-    """Make the topic of a load; measured from the request until all of it is open."""
+    """Create a load's topic; measured from the request until all partitions are open."""
     async with connect(address, timeout=WORK_S_MAX) as db:
         watch = Stopwatch()
         await _make(db, load)
@@ -50,9 +50,9 @@ async def make_topic(address: str, load: Load) -> Spent:
 
 
 async def _make(db: Client, load: Load) -> None:
-    await db.create_topic(load.topic, load.partitions, replication=load.copies, acks=load.acks)
-    # Each partition is opened with its first use, which should not be part of what is measured next; nor should
-    # counting what is there already.
+    await db.create_topic(load.topic, load.partitions, replication=load.replicas, acks=load.acks)
+    # Partitions open on first use, so open them before measuring. `end=1` avoids counting existing
+    # events.
     await db.count_pending(load.topic, end=1)
 
 
@@ -61,60 +61,56 @@ async def _publish_batches(db: Client, load: Load, batches: Iterator[list[Event]
         if load.batch > 1:
             await db.publish_many(load.topic, events)
         else:
-            # Who has single events does not make lists of them.
+            # Use the single-event API, as an application would.
             (one,) = events
             await db.publish(load.topic, one.payload, message_id=one.message_id, at=one.schedule_ts)
 
 
 @dataclass(frozen=True, slots=True)
 class Singles:
-    """Events published one by one. The three columns are epoch ns, one entry per event."""
+    """Timings of single requests: three columns of epoch ns, with one entry per request."""
 
-    #: When it was to be published; without a rate, when it was.
-    asked_ns: array[int] = field(default_factory=lambda: array("q"))
+    #: The scheduled send time; without a fixed rate, the actual one.
+    scheduled_ns: array[int] = field(default_factory=lambda: array("q"))
     sent_ns: array[int] = field(default_factory=lambda: array("q"))
     acked_ns: array[int] = field(default_factory=lambda: array("q"))
 
-    def note(self, asked_ns: int, sent_ns: int, acked_ns: int) -> None:
-        """One more event."""
-        self.asked_ns.append(asked_ns)
+    def note(self, scheduled_ns: int, sent_ns: int, acked_ns: int) -> None:
+        """Record the timings of one request."""
+        self.scheduled_ns.append(scheduled_ns)
         self.sent_ns.append(sent_ns)
         self.acked_ns.append(acked_ns)
 
     def check(self) -> None:
-        """Events were published.
-
-        Raises:
-            BenchError: the time was over before the client was ready.
-        """
+        """Raise BenchError if the time ran out before any event was published."""
         if not self.acked_ns:
             raise BenchError("the client was ready too late to publish anything: try again")
 
     def ack_ms(self) -> list[float]:
-        """From each send to its ack."""
+        """Return the latency from each send to its ack."""
         return _differences_ms(self.sent_ns, self.acked_ns)
 
     def open_ms(self) -> list[float]:
-        """From each moment asked for to the ack: what waited for a free caller waited too."""
-        return _differences_ms(self.asked_ns, self.acked_ns)
+        """Return open-loop latencies: from scheduled send time to ack, including queueing."""
+        return _differences_ms(self.scheduled_ns, self.acked_ns)
 
     def per_second(self) -> float:
-        """Events acked per second, over the whole time."""
-        return len(self.acked_ns) * 1e9 / (max(self.acked_ns) - min(self.asked_ns))
+        """Return the mean number of acks per second."""
+        return len(self.acked_ns) * 1e9 / (max(self.acked_ns) - min(self.scheduled_ns))
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """When single events are published."""
+    """The schedule on which single events are published."""
 
-    #: From here on, epoch ms, and for so long.
+    #: The start in epoch ms, and the duration.
     start_ms: int
     seconds: float
-    #: Events a second. None: as many as go.
+    #: Events per second; None means unthrottled.
     rate: int | None
 
     def turns_ns(self) -> Iterator[int]:
-        """The moments, epoch ns, at which an event is asked for; no more once the time is over."""
+        """Yield the scheduled send times in epoch ns until the duration has elapsed."""
         start_ns = self.start_ms * 1_000_000
         end_ns = start_ns + int(self.seconds * 1e9)
         free = iter(time.time_ns, None)
@@ -126,7 +122,7 @@ class Pace:
 
 
 async def publish_singles(address: str, topic: str, callers: int, pace: Pace) -> Singles:
-    """Publish single events; whichever caller is free takes the next. All share one connection."""
+    """Publish single events from `callers` concurrent tasks that share one connection."""
     singles = Singles()
     async with connect(address) as db:
         if topic not in {known.name for known in await db.topics()}:
@@ -149,13 +145,13 @@ async def paced(
     """Make one request at each turn, at most `callers` at a time, and note the times in `singles`."""
 
     async def caller() -> None:
-        for asked_ns in turns_ns:
-            wait_ns = asked_ns - time.time_ns()
+        for scheduled_ns in turns_ns:
+            wait_ns = scheduled_ns - time.time_ns()
             if wait_ns > 0:
                 await anyio.sleep(wait_ns / 1e9)
             sent_ns = time.time_ns()
             await request()
-            singles.note(asked_ns, sent_ns, time.time_ns())
+            singles.note(scheduled_ns, sent_ns, time.time_ns())
 
     async with anyio.create_task_group() as group:
         for _ in range(callers):

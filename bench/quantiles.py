@@ -1,27 +1,27 @@
-"""The few statistics that the tables show."""
+"""Latency percentiles for tables and plots."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
 
-#: What tables show of latencies.
+#: The percentiles shown in tables.
 SPREAD: Final = ("p50 ms", "p99 ms", "p99.9 ms", "max ms")
 
-#: In percent; closer together where it is the tail that matters.
+#: The percentiles shown in plots, denser in the tail.
 CURVE: Final = (1, 5, 10, 25, 50, 75, 90, 95, 98, 99, 99.5, 99.8, 99.9, 99.95, 99.99)
 
 
 def quantile(ordered: Sequence[float], share: float) -> float:
-    """The value that `share` of the sorted values do not exceed (nearest rank)."""
-    assert ordered, "a quantile of nothing"
+    """Return the nearest-rank quantile of sorted values; `share` is between 0 and 1."""
+    assert ordered, "cannot compute a quantile of no values"
     assert 0 <= share <= 1, share
     rank = min(int(len(ordered) * share), len(ordered) - 1)
     return ordered[rank]
 
 
 def spread(values_ms: Sequence[float]) -> dict[str, float]:
-    """The middle and the tail of latencies, as figures."""
+    """Return the median, tail percentiles and maximum of latencies."""
     ordered = sorted(values_ms)
     return {
         "p50 ms": quantile(ordered, 0.5),
@@ -32,7 +32,7 @@ def spread(values_ms: Sequence[float]) -> dict[str, float]:
 
 
 def curve(values_ms: Sequence[float]) -> dict[str, float]:
-    """The distribution of latencies, as figures that can be drawn; `spread` is among them."""
+    """Return the percentiles for a distribution plot, including those of `spread`."""
     ordered = sorted(values_ms)
     points = {f"p{percent:g} ms": quantile(ordered, percent / 100) for percent in CURVE}
     return points | spread(ordered)

@@ -1,4 +1,4 @@
-"""What a consuming client process does. Acks travel in the background, bounded by the credits."""
+"""Client workloads that read events. Acks run in the background, bounded by the credits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from bench.load import now_ms
 from bench.stopwatch import Counted, Spent, Stopwatch
 from chronosdb.client import Client, DeliveryBatch, connect
 
-#: Deliveries that may be on their way to the consumer or unacked, and in one of its batches.
+#: The limit on unacked deliveries, and the consumer's batch size.
 CREDITS: Final = 20_000
 BATCH_EVENTS: Final = 1000
 
@@ -27,21 +27,21 @@ VIOLATIONS: Final = ("missing", "twice", "early")
 
 @dataclass(frozen=True, slots=True)
 class Receipts:
-    """When events came. Columns with one entry per event, in order of receipt."""
+    """Delivery timings: columns with one entry per event, in order of receipt."""
 
     received_ns: array[int] = field(default_factory=lambda: array("q"))
     due_ms: array[int] = field(default_factory=lambda: array("q"))
     offsets: array[int] = field(default_factory=lambda: array("q"))
 
     def note(self, received_ns: int, batch: DeliveryBatch) -> None:
-        """One more batch."""
+        """Record a received batch."""
         for event in batch:
             self.received_ns.append(received_ns)
             self.due_ms.append(event.schedule_ts)
             self.offsets.append(event.offset)
 
     def late_ms(self) -> list[float]:
-        """From each due time to the receipt, on the clock of this machine."""
+        """Return each event's time from due to received, on this machine's clock."""
         return [
             (received_ns - due_ms * 1_000_000) / 1e6
             for received_ns, due_ms in zip(self.received_ns, self.due_ms, strict=True)
@@ -63,11 +63,7 @@ class Receipts:
         }
 
     def check(self, expected: int) -> None:
-        """Each event came, once, and not early.
-
-        Raises:
-            BenchError: a promise was broken, so that the figures would mean nothing.
-        """
+        """Raise BenchError if an event was missing, duplicated or early."""
         found = self.violations(expected)
         if any(found.values()):
             counts = ", ".join(f"{count} {name}" for name, count in found.items())
@@ -141,7 +137,7 @@ async def drain(address: str, topic: str, count: int, seconds: float = inf) -> C
 
 
 def _read(batch: DeliveryBatch) -> None:
-    """Look at each event, as a handler would."""
+    """Read each event's id and payload, as a handler would."""
     for event in batch:
         assert event.message_id, "an id is never empty"
         assert event.payload, "a payload is never empty here"
@@ -191,14 +187,10 @@ async def _until_fired(db: Client, topic: str, end_ms: int) -> None:
 
 
 async def until_state(address: str, topic: str, message_ids: list[str], state: str) -> None:
-    """Return when all of these events are stored, and in this state.
-
-    Raises:
-        BenchError: one is not there.
-    """
+    """Wait until all given events are in `state`; raise BenchError if one does not exist."""
     async with connect(address, timeout=60) as db:
         for message_id in message_ids:
-            # The node does not tell when something fires; one has to ask.
+            # Poll, because the node sends no notification of state changes.
             while await _state(db, topic, message_id) != state:  # noqa: ASYNC110
                 await anyio.sleep(0.01)
 
@@ -206,5 +198,5 @@ async def until_state(address: str, topic: str, message_ids: list[str], state: s
 async def _state(db: Client, topic: str, message_id: str) -> str:
     event = await db.get(topic, message_id)
     if event is None:
-        raise BenchError(f"{message_id} was acked and is not there")
+        raise BenchError(f"{message_id} was acked but is not stored")
     return event.state

@@ -1,4 +1,4 @@
-"""What was measured, for programs: every single run, in a JSON file."""
+"""JSON storage of every benchmark run."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from bench.errors import BenchError
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Tables, one for each piece."""
+    """Recorded results, with one table per piece."""
 
     tables: list[Table] = field(default_factory=list)
 
     def table(self, piece: str) -> Table | None:
-        """The one of a piece, if that was measured."""
+        """Return a piece's table, or None if it was not measured."""
         return next((table for table in self.tables if table.piece == piece), None)
 
     def renewed(self, tables: Sequence[Table]) -> Record:
@@ -32,10 +32,10 @@ _decoder = msgspec.json.Decoder(Record)
 
 
 def read_record(path: Path) -> Record:
-    """What `write_record` wrote; empty if there is no such file.
+    """Read a results file, or return an empty record if it does not exist.
 
     Raises:
-        BenchError: the file holds something else.
+        BenchError: the file is not a valid results file.
     """
     if not path.exists():
         return Record()
@@ -43,11 +43,11 @@ def read_record(path: Path) -> Record:
         return _decoder.decode(path.read_bytes())
     except msgspec.DecodeError as error:
         raise BenchError(
-            f"{path} is no file of results: {error}; remove it or name another"
+            f"{path} is not a results file: {error}; remove it or name another"
         ) from None
 
 
 def write_record(path: Path, record: Record) -> None:
-    """Replace what is there."""
+    """Write a results file, replacing any existing one."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")

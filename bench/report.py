@@ -1,4 +1,4 @@
-"""Results for people: a table per piece on the terminal."""
+"""Terminal output of benchmark results."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from bench import cells
 from bench.case import Table
 from bench.machine import this_machine
 
-#: Faster than this is no disk: figures would flatter.
+#: An fdatasync faster than this indicates a memory-backed file system.
 MEMORY_MS: Final = 0.01
 
 
 def print_machine(console: Console) -> None:
-    """One line above all tables."""
+    """Print the machine description and the table legend."""
     text = f"{this_machine()}. Each figure: median (lowest … highest) of all runs"
     console.print(text, highlight=False)
 
 
 def print_table(console: Console, table: Table) -> None:
-    """The figures of one piece, and what failed."""
+    """Print the figures and failures of one piece."""
     names = cells.columns(table)
     grid = rich.table.Table(
         title=f"{table.title} ({cells.runs(table)})", title_justify="left", title_style="bold"
@@ -41,4 +41,4 @@ def print_table(console: Console, table: Table) -> None:
         for failure in result.failures:
             console.print(f"{table.piece}: {result.case}: {failure}", style="red", markup=False)
     if any(run.fdatasync_before_ms < MEMORY_MS for result in measured for run in result.runs):
-        console.print("TMPDIR is in memory, it seems: point it at a disk for figures that count.")
+        console.print("TMPDIR appears to be in memory; point it at a disk for valid results.")

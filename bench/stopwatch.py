@@ -1,4 +1,4 @@
-"""Time that passed, and time that a processor worked: the second holds still on a busy machine."""
+"""Measurement of elapsed time and of CPU time, which is less sensitive to machine load."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from bench.errors import BenchError
 
 @dataclass(frozen=True, slots=True)
 class Spent:
-    """What some work of this process took."""
+    """The elapsed and CPU time of a task."""
 
     wall_s: float
     cpu_s: float
@@ -18,27 +18,27 @@ class Spent:
 
 @dataclass(frozen=True, slots=True)
 class Counted(Spent):
-    """The cost of work that may end at a time limit, and the events that it got through."""
+    """The elapsed and CPU time of a task, and the number of events it processed."""
 
     events: int
 
 
 class Stopwatch:
-    """Runs from its creation."""
+    """A timer that starts when it is created."""
 
     def __init__(self) -> None:
         self._wall_s = time.perf_counter()
         self._cpu_s = time.process_time()
 
     def spent(self) -> Spent:
-        """Until now; of all threads of this process."""
+        """Return the elapsed time and this process's CPU time so far."""
         return Spent(time.perf_counter() - self._wall_s, time.process_time() - self._cpu_s)
 
     def counted(self, events: int) -> Counted:
         """Return the time spent so far on `events` events.
 
         Raises:
-            BenchError: there were none.
+            BenchError: no event was processed.
         """
         if not events:
             raise BenchError("no event got through within the time limit")

@@ -7,7 +7,7 @@ from bench.node_process import NodeProcess
 
 
 class Usage:
-    """Counts from its creation; peak memory counts from the start of the node."""
+    """A node's resource use since this object was created; peak memory since node start."""
 
     def __init__(self, node: NodeProcess) -> None:
         self._node = node

@@ -17,37 +17,35 @@ from bench.peers.wire import Lines, dial, pipeline, receive
 
 #: Jobs reserved, and deleted, in one round trip.
 TAKEN: Final = 100
-#: How long a job may be in the consumer's hands.
+#: The lease on a reserved job (time to run).
 LEASE_S: Final = 120
 
 _DELAYED: Final = re.compile(rb"current-jobs-delayed: (\d+)\r?\n")
 
 
 class Beanstalkd(Peer):
-    """Delays are whole seconds: they are rounded up here, so that nothing comes early."""
+    """The beanstalkd adapter. Delays are rounded up to whole seconds, so no job is early."""
 
     name = "beanstalkd -f0"
     slow = True
 
     @classmethod
     def missing(cls) -> str | None:
-        """What is not installed."""
         return lacks("beanstalkd", "beanstalkd")
 
     def command(self, home: Path, *, durable: bool) -> list[str]:
-        """-F is: never fsync."""
+        """Build the command line; -F disables fsync."""
         sync = "-f0" if durable else "-F"
         return ["beanstalkd", "-b", str(home), sync, "-l", "127.0.0.1", "-p", str(self.port)]
 
     def ping(self) -> None:
-        """It has no ping; asking for statistics will do."""
+        """Request statistics, because beanstalkd has no ping."""
         self.pending()
 
     def setup(self) -> None:
-        """Its tube `default` is there."""
+        """Do nothing: the `default` tube always exists."""
 
     def pending(self) -> int:
-        """Jobs that are delayed."""
         with dial(self.port) as wire:
             wire.sendall(b"stats-tube default\r\n")
             reply = b""
@@ -56,23 +54,22 @@ class Beanstalkd(Peer):
             return int(found[1])
 
     def publish(self, batches: Iterable[list[Item]], batch: int, in_flight: int) -> None:
-        """A batch is so many puts in one write."""
+        """Send each batch as a sequence of puts in one write."""
         requests = ((b"".join(map(_put_now, items)), len(items)) for items in batches)
         with dial(self.port) as wire:
             pipeline(wire, requests, Lines(b"INSERTED"), batch * in_flight)
 
     def lane(self) -> Lane:
-        """A put, and its reply."""
         return SocketLane(dial(self.port), _put_now, Lines(b"INSERTED"))
 
     def consume(self) -> Generator[list[bytes], None, None]:
-        """Deletes of the last batch and reserves for the next travel together."""
+        """Pipeline the previous batch's deletes with the next batch's reserves."""
         with dial(self.port) as wire:
             replies = Replies(wire)
             deletes: list[bytes] = []
             waiting = True
             while True:
-                # Waiting for one job is enough: whoever waits would get the next ones singly.
+                # Block for one job only; blocking reserves would return jobs one at a time.
                 asked = 1 if waiting else TAKEN
                 wire.sendall(b"".join(deletes) + (b"reserve-with-timeout %d\r\n" % waiting) * asked)
                 jobs = replies.take(len(deletes) + asked)
@@ -82,9 +79,9 @@ class Beanstalkd(Peer):
 
 
 def put(one: Item, now_s: float) -> bytes:
-    """The request to store an event.
+    """Encode a put request.
 
-    Its priority is the due time: what is ready is served by priority, not by due time.
+    The priority is the due time, because beanstalkd serves ready jobs by priority.
     """
     delay_s = max(0, ceil(one.due_ms / 1000 - now_s)) if one.due_ms else 0
     head = (one.due_ms // 1000, delay_s, LEASE_S, len(one.payload))
@@ -96,17 +93,17 @@ def _put_now(one: Item) -> bytes:
 
 
 class Replies:
-    """Takes replies off a connection."""
+    """A parser of beanstalkd responses."""
 
     def __init__(self, wire: socket.socket) -> None:
         self._wire = wire
         self._data = b""
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The (id, body) of each job among the next `count` replies.
+        """Read `count` responses and return the (id, body) of each reserved job.
 
         Raises:
-            BenchError: one of them says that something is wrong.
+            BenchError: a response is an error.
         """
         jobs: list[tuple[bytes, bytes]] = []
         at = 0
@@ -116,12 +113,12 @@ class Replies:
                 at, body = self._body(at, int(rest[1]))
                 jobs.append((rest[0], body))
             elif word not in {b"DELETED", b"TIMED_OUT"}:
-                raise BenchError(f"beanstalkd said: {word.decode(errors='replace')}")
+                raise BenchError(f"beanstalkd error: {word.decode(errors='replace')}")
         self._data = self._data[at:]
         return jobs
 
     def _line(self, at: int) -> tuple[int, list[bytes]]:
-        """The words of the line that begins at `at`, and where the next begins."""
+        """Return the next line's offset and the words of the line starting at `at`."""
         while (end := self._data.find(b"\r\n", at)) < 0:
             self._data += receive(self._wire)
         return end + 2, self._data[at:end].split()

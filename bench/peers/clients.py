@@ -1,4 +1,4 @@
-"""What the client process of a peer does. It blocks: there is nothing else in that process."""
+"""Client workloads for the compared systems. They may block, as each has its own process."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def drain(peer: Peer, count: int) -> Spent:
 
 
 async def publish_singles(peer: Peer, callers: int, pace: Pace) -> Singles:
-    """Publish single events, each caller with a connection of its own; whoever is free is next."""
+    """Publish single events, each on the next idle one of `callers` connections."""
     singles = Singles()
     lanes = [peer.lane() for _ in range(callers)]
     try:
@@ -70,12 +70,12 @@ async def publish_singles(peer: Peer, callers: int, pace: Pace) -> Singles:
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    asked_ns: int
+    scheduled_ns: int
     sent_ns: int
 
 
 class _Callers:
-    """Hands events to free lanes when they are asked for, and notes the acks."""
+    """A dispatcher that sends events on idle connections on schedule, and records the acks."""
 
     def __init__(self, lanes: list[Lane], singles: Singles) -> None:
         self._lanes = {lane.fileno(): lane for lane in lanes}
@@ -87,19 +87,19 @@ class _Callers:
             self._poll.register(descriptor, select.EPOLLIN)
 
     def work(self, turns_ns: Iterator[int]) -> None:
-        """Until the last ack of the last turn."""
-        for asked_ns in turns_ns:
-            while not self._free or time.time_ns() < asked_ns:
-                self._note_acks(max(0, asked_ns - time.time_ns()) / 1e9 if self._free else 1.0)
-            self._send(asked_ns)
+        """Send one event at each scheduled time, then wait for the remaining acks."""
+        for scheduled_ns in turns_ns:
+            while not self._free or time.time_ns() < scheduled_ns:
+                self._note_acks(max(0, scheduled_ns - time.time_ns()) / 1e9 if self._free else 1.0)
+            self._send(scheduled_ns)
         while self._sent:
             self._note_acks(1.0)
 
-    def _send(self, asked_ns: int) -> None:
+    def _send(self, scheduled_ns: int) -> None:
         lane = self._free.popleft()
         sent_ns = time.time_ns()
         due_ms = now_ms() + int((1 + random.random()) * HOUR_MS)
-        self._sent[lane.fileno()] = _Sent(asked_ns, sent_ns)
+        self._sent[lane.fileno()] = _Sent(scheduled_ns, sent_ns)
         lane.send(item(scatter(len(self._singles.acked_ns) + len(self._sent)), due_ms))
 
     def _note_acks(self, timeout_s: float) -> None:
@@ -107,5 +107,5 @@ class _Callers:
             lane = self._lanes[descriptor]
             if lane.acks():
                 one = self._sent.pop(descriptor)
-                self._singles.note(one.asked_ns, one.sent_ns, time.time_ns())
+                self._singles.note(one.scheduled_ns, one.sent_ns, time.time_ns())
                 self._free.append(lane)

@@ -1,4 +1,4 @@
-"""ChronosDB and its peers, seen from outside: what all of them can do, so that one work measures all."""
+"""A common interface to ChronosDB and the systems that it is compared with."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from bench.stopwatch import Spent
 
 
 class Serving(Protocol):
-    """A server that serves, with its client."""
+    """A running server and its client."""
 
     def publish(self, load: Load) -> Spent:
-        """Store events; what that took the client."""
+        """Publish a load and return the client's elapsed and CPU time."""
 
     def singles(self, callers: int, pace: Pace) -> Singles:
         """Store events one by one."""
 
     def receive(self, count: int, until_ms: int) -> Future[Receipts]:
-        """Begin to consume."""
+        """Start consuming in the background."""
 
     def drain(self, load: Load) -> Spent:
-        """Consume what `load` left, which was due at once."""
+        """Consume a published load whose events are already due."""
 
     def rss_bytes(self) -> int:
-        """Resident memory of the server."""
+        """Return the server's resident memory."""
 
     def make_durable(self) -> None:
-        """From now on an ack means: on disk."""
+        """Make the server sync to disk before each ack from now on."""
 
     def crash(self, load: Load) -> float:
-        """Kill -9 and start; the seconds until it served, with the load still there."""
+        """Kill and restart the server, verify the load, and return the startup seconds."""
 
 
 class Contestant(Protocol):
@@ -51,32 +51,31 @@ class Contestant(Protocol):
 
     @property
     def name(self) -> str:
-        """As tables call it."""
+        """The name shown in result tables."""
 
     @property
     def slow(self) -> bool:
-        """It syncs once for each event: give it fewer."""
+        """Whether the system syncs once per event and therefore gets fewer events."""
 
     def missing(self) -> str | None:
-        """What is not installed and how to get it; None if all is there."""
+        """Return installation instructions if a dependency is missing, otherwise None."""
 
     def serving(self, lab: Lab, *, durable: bool) -> AbstractContextManager[Serving]:
-        """A server without a past, gone when the block ends."""
+        """Start a server with no data, and remove it on exit."""
 
 
 class Ours:
-    """A node with default settings, and the public client library: the same as in all other pieces."""
+    """ChronosDB with default settings and the public client library."""
 
     name = "ChronosDB"
     slow = False
 
     def missing(self) -> str | None:
-        """We are there."""
         return None
 
     @contextmanager
     def serving(self, lab: Lab, *, durable: bool) -> Iterator[Serving]:
-        """A node is always durable."""
+        """Start a node, which is always durable."""
         del durable
         with lab.home() as home:
             node = _OurNode(lab, home)
@@ -123,7 +122,7 @@ class _OurNode:
 
 
 class Theirs:
-    """A peer, with the thinnest client that can be: a socket and a loop."""
+    """A compared system, driven by a minimal socket client."""
 
     def __init__(self, kind: type[Peer]) -> None:
         self._kind = kind
@@ -131,12 +130,10 @@ class Theirs:
         self.slow = kind.slow
 
     def missing(self) -> str | None:
-        """As the peer says."""
         return self._kind.missing()
 
     @contextmanager
     def serving(self, lab: Lab, *, durable: bool) -> Iterator[Serving]:
-        """A server with an empty queue."""
         with lab.home() as home:
             peer = self._kind(*free_ports(1))
             peer.prepare(home)

@@ -1,4 +1,4 @@
-"""An event as a peer sees it: the payload itself says which one it is and when it is due."""
+"""Events for the compared systems, with the number and due time embedded in the payload."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 
 from bench.load import PAYLOAD_BYTES, Load, payload, scatter
 
-#: What a payload begins with: number, due time in ms.
+#: The payload header: event number and due time in ms.
 HEAD: Final = struct.Struct(">Qq")
 
 
 class Item(NamedTuple):
-    """`due_ms` 0: at once."""
+    """An event for a compared system. A `due_ms` of 0 means due immediately."""
 
     number: int
     due_ms: int
@@ -22,12 +22,12 @@ class Item(NamedTuple):
 
 
 def item(number: int, due_ms: int) -> Item:
-    """As many random bytes as any event of the bench has, but for the head."""
+    """Build an item whose payload, including the header, has the standard size."""
     return Item(number, due_ms, HEAD.pack(number, due_ms) + payload(number)[HEAD.size :])
 
 
 def batches(load: Load) -> Iterator[list[Item]]:
-    """The events of a load, made as they are asked for."""
+    """Generate the batches of a load lazily."""
     end = load.first + load.count
     for start in range(load.first, end, load.batch):
         numbers = range(start, min(start + load.batch, end))

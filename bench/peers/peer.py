@@ -1,4 +1,4 @@
-"""What a peer is: a server that can be started, and a client that talks to it in its fastest way."""
+"""The adapter interface for peers: the systems that ChronosDB is compared with."""
 
 from __future__ import annotations
 
@@ -15,116 +15,108 @@ from bench.peers.wire import Count, receive
 
 
 class Lane(Protocol):
-    """One publisher on a connection of its own: sends one event, then waits for its ack."""
+    """A publisher connection that sends one event at a time and waits for its ack."""
 
     def fileno(self) -> int:
-        """What to wait on."""
+        """Return the file descriptor to poll."""
 
     def send(self, one: Item) -> None:
-        """Publish it."""
+        """Send one event without waiting."""
 
     def acks(self) -> int:
-        """Called when there is something to read: how many acks came."""
+        """Read from the connection, which must be readable, and return the number of acks."""
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
 
 
 @dataclass
 class SocketLane:
-    """A lane for protocols where one write asks and a count of what is read answers."""
+    """A `Lane` over a plain socket, given a request encoder and an ack counter."""
 
     wire: socket.socket
     encode: Callable[[Item], bytes]
     count: Count
 
     def fileno(self) -> int:
-        """What to wait on."""
         return self.wire.fileno()
 
     def send(self, one: Item) -> None:
-        """Publish it."""
         self.wire.sendall(self.encode(one))
 
     def acks(self) -> int:
-        """How many acks came."""
         return self.count(receive(self.wire))
 
     def close(self) -> None:
-        """Hang up."""
         self.wire.close()
 
 
 @dataclass(frozen=True)
 class Peer(ABC):
-    """How to install, start and use one system. Plain data: the client half works in another process."""
+    """An adapter that starts and drives one system. It is pickled to the client process."""
 
     name: ClassVar[str]
-    #: Syncs once for each event, and cannot do it for many at a time: it gets fewer events, and those
-    #: that are stored before a measurement of something else are stored without fsync.
+    #: True if the system syncs once per event. It then gets fewer events, and data that only
+    #: prepares a measurement is stored without fsync.
     slow: ClassVar[bool] = False
 
-    #: Of the server, on this machine.
+    #: The server's loopback port.
     port: int = 0
 
     @classmethod
     @abstractmethod
     def missing(cls) -> str | None:
-        """What is not installed and how to get it; None if all is there."""
+        """Return installation instructions if a dependency is missing, otherwise None."""
 
     # ---- the server -------------------------------------------------------------------------
 
     def prepare(self, home: Path) -> None:  # noqa: B027 - most have nothing to prepare
-        """Before the first start in an empty directory."""
+        """Initialize the empty directory before the server's first start."""
 
     @abstractmethod
     def command(self, home: Path, *, durable: bool) -> list[str]:
-        """The command line of the server, in `home`; `durable`: an ack means that it is on disk."""
+        """Return the server's command line. With `durable`, it syncs before each ack."""
 
     def owner(self) -> str | None:
-        """The account that the server insists on; None: ours."""
+        """Return the user that the server must run as, or None for the current user."""
         return None
 
     def helper(self) -> list[str] | None:
-        """The command of a process that has to run beside the server; it ends with it."""
+        """Return the command line of a companion process of the server, if it needs one."""
         return None
 
     # ---- the client -------------------------------------------------------------------------
 
     @abstractmethod
     def ping(self) -> None:
-        """Return if the server serves.
-
-        Raises:
-            BenchError, OSError: not yet.
-        """
+        """Raise BenchError or OSError unless the server is ready."""
 
     @abstractmethod
     def setup(self) -> None:
-        """Make the queue on a server without a past."""
+        """Create the queue on a new server."""
 
     @abstractmethod
     def pending(self) -> int:
-        """How many events it holds that are not due."""
+        """Count the stored events that are not yet due."""
 
     @abstractmethod
     def publish(self, batches: Iterable[list[Item]], batch: int, in_flight: int) -> None:
-        """Publish in the fastest way there is for batches of this size; return once all is acked."""
+        """Publish by the fastest method for this batch size, and wait for all acks."""
 
     @abstractmethod
     def lane(self) -> Lane:
-        """One more publisher of single events."""
+        """Open a connection for publishing single events."""
 
     @abstractmethod
     def consume(self) -> Generator[list[bytes], None, None]:
-        """Payloads as they come; a batch is acked when the next is asked for.
+        """Yield batches of payloads, acking each when the next is requested.
 
-        Gives an empty batch at least each second, so that the caller can stop.
+        While idle, yield an empty batch at least once per second, so that the caller can stop.
         """
 
 
 def lacks(program: str, package: str) -> str | None:
-    """That a server program is not there, and what to type."""
+    """Return installation instructions if `program` is not on PATH, otherwise None."""
     if shutil.which(program):
         return None
     return f"{program} is not installed: apt-get install {package}, or make bench-peers"

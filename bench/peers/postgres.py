@@ -1,4 +1,4 @@
-"""PostgreSQL: a table with an index on the due time, taken from with SKIP LOCKED, polled."""
+"""PostgreSQL as a delay queue: a table indexed by due time and polled with SKIP LOCKED."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from bench.errors import BenchError
 from bench.peers.item import Item
 from bench.peers.peer import Lane, Peer
 
-#: Polling is the latency: more often costs CPU while nothing is due.
+#: The polling interval trades lateness against idle CPU use.
 POLL_S: Final = 0.005
-#: Connections that COPY at one time: with more, two processors only take turns.
+#: Concurrent COPY connections. More do not help on two cores.
 WRITERS: Final = 3
 
 #: COPY in its binary form: rows of id, due time in µs since 2000, payload.
@@ -44,13 +44,12 @@ DELETE FROM event WHERE ctid = ANY (ARRAY (
 
 
 class Postgres(Peer):
-    """Debian's settings: synchronous_commit is on."""
+    """PostgreSQL with Debian's default settings, including synchronous_commit."""
 
     name = "PostgreSQL"
 
     @classmethod
     def missing(cls) -> str | None:
-        """What is not installed."""
         if importlib.util.find_spec("psycopg") is None:
             return "psycopg is not installed: pip install 'psycopg[binary]', or make bench-peers"
         if _program("postgres") is None or _program("initdb") is None:
@@ -58,18 +57,18 @@ class Postgres(Peer):
         return None
 
     def owner(self) -> str | None:
-        """It refuses to run as root."""
+        """Use the postgres account under root, because the server refuses to run as root."""
         return "postgres" if os.getuid() == 0 else None
 
     def prepare(self, home: Path) -> None:
-        """Make the cluster of databases, as its owner."""
+        """Run initdb as the server's user."""
         data, owner = home / "data", self.owner()
         data.mkdir(mode=0o700)
         ownership: dict[str, Any] = {}
         if owner is not None:
             account = pwd.getpwnam(owner)
             os.chown(data, account.pw_uid, account.pw_gid)
-            # Both are directories of the bench, made for us alone; TMPDIR itself must let others in.
+            # Both directories were created private. TMPDIR itself must already be accessible.
             home.chmod(0o755)
             home.parent.chmod(0o755)
             ownership = {"user": account.pw_uid, "group": account.pw_gid}
@@ -81,7 +80,7 @@ class Postgres(Peer):
             raise BenchError(f"initdb: {done.stderr.decode(errors='replace')[-500:]}")
 
     def command(self, home: Path, *, durable: bool) -> list[str]:
-        """`durable` or not, it is: that costs it little."""
+        """Build the command line. Durability is always on, because it costs little here."""
         del durable
         settings = ["listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=on"]
         options = [word for setting in settings for word in ("-c", setting)]
@@ -90,19 +89,16 @@ class Postgres(Peer):
         ]  # fmt: skip
 
     def ping(self) -> None:
-        """While it recovers, it lets nobody in."""
-        self._ask(b"SELECT 1")
+        self._request(b"SELECT 1")
 
     def setup(self) -> None:
-        """The table."""
-        self._ask(_TABLE)
+        self._request(_TABLE)
 
     def pending(self) -> int:
-        """Rows that are not due."""
-        return int(self._ask(b"SELECT count(*) FROM event WHERE due > now()").get_value(0, 0))
+        return int(self._request(b"SELECT count(*) FROM event WHERE due > now()").get_value(0, 0))
 
     def publish(self, batches: Iterable[list[Item]], batch: int, in_flight: int) -> None:
-        """A batch is one COPY and one transaction; of one event, an INSERT."""
+        """Store each batch with one COPY transaction, or single events with INSERT."""
         source, lock = iter(batches), Lock()
 
         def write() -> None:
@@ -121,12 +117,11 @@ class Postgres(Peer):
                 done.result()
 
     def lane(self) -> Lane:
-        """An INSERT, and its commit."""
         return _InsertLane(self._dial())
 
     def consume(self) -> Generator[list[bytes], None, None]:
-        """Take, hand over, commit: a crash in between delivers again."""
-        self._ask(b"ANALYZE event")
+        """Delete due rows, yield them, then commit, so that a crash causes redelivery."""
+        self._request(b"ANALYZE event")
         with self._link() as link:
             _checked(link.prepare(b"take", _TAKE))
             link.enter_pipeline_mode()
@@ -143,12 +138,12 @@ class Postgres(Peer):
                     time.sleep(POLL_S)
 
     def _dial(self) -> Any:
-        from psycopg import pq  # noqa: PLC0415 - optional: only who measures PostgreSQL needs it
+        from psycopg import pq  # noqa: PLC0415 - optional dependency
 
         words = f"host=127.0.0.1 port={self.port} user=postgres dbname=postgres sslmode=disable"
         link = pq.PGconn.connect(words.encode())
         if link.status != pq.ConnStatus.OK:
-            raise BenchError(f"PostgreSQL said: {link.error_message.decode()}")
+            raise BenchError(f"PostgreSQL error: {link.error_message.decode()}")
         return link
 
     @contextmanager
@@ -159,19 +154,19 @@ class Postgres(Peer):
         finally:
             link.finish()
 
-    def _ask(self, query: bytes) -> Any:
+    def _request(self, query: bytes) -> Any:
         with self._link() as link:
             return _checked(link.exec_(query))
 
 
 def _program(name: str) -> str | None:
-    """Debian keeps the programs of the server off the path."""
+    """Find a server program, which Debian installs outside PATH."""
     places = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")), reverse=True)
     return shutil.which(name, path=os.pathsep.join(places)) or shutil.which(name)
 
 
 def _due_us(one: Item) -> int:
-    """Due time in µs since 2000; what is due at once is due now."""
+    """Return the due time in µs since 2000; the current time if the item has none."""
     return ((one.due_ms or time.time_ns() // 1_000_000) - _EPOCH_MS) * 1000
 
 
@@ -180,7 +175,7 @@ def _row(one: Item) -> bytes:
 
 
 def _copier(link: Any) -> Callable[[list[Item]], None]:
-    """Stores a batch with one COPY."""
+    """Return a function that stores a batch with one COPY."""
 
     def copy(items: list[Item]) -> None:
         _checked(link.exec_(b"COPY event FROM STDIN (FORMAT binary)"))
@@ -197,7 +192,7 @@ def _values(one: Item) -> list[bytes]:
 
 
 def _inserter(link: Any) -> Callable[[list[Item]], None]:
-    """Stores events one by one."""
+    """Return a function that stores events with one INSERT each."""
     _checked(link.prepare(b"insert", _INSERT))
 
     def insert(items: list[Item]) -> None:
@@ -208,7 +203,7 @@ def _inserter(link: Any) -> Callable[[list[Item]], None]:
 
 
 class _InsertLane:
-    """An INSERT at a time, without waiting inside libpq."""
+    """A `Lane` that runs one non-blocking INSERT transaction at a time."""
 
     def __init__(self, link: Any) -> None:
         self._link = link
@@ -216,16 +211,13 @@ class _InsertLane:
         link.nonblocking = 1
 
     def fileno(self) -> int:
-        """What to wait on."""
         return int(self._link.socket)
 
     def send(self, one: Item) -> None:
-        """One transaction."""
         self._link.send_query_prepared(b"insert", _values(one), [1, 1, 1])
         self._link.flush()
 
     def acks(self) -> int:
-        """How many commits were confirmed."""
         self._link.consume_input()
         count = 0
         while not self._link.is_busy():
@@ -237,12 +229,11 @@ class _InsertLane:
         return count
 
     def close(self) -> None:
-        """Hang up."""
         self._link.finish()
 
 
 def _until_sync(link: Any) -> list[Any]:
-    """The results of everything since the last sync."""
+    """Collect results up to the next pipeline sync point."""
     found: list[Any] = []
     while True:
         result = link.get_result()
@@ -255,7 +246,7 @@ def _until_sync(link: Any) -> list[Any]:
 
 def _checked(result: Any) -> Any:
     if _status(result) in {"FATAL_ERROR", "BAD_RESPONSE", "PIPELINE_ABORTED"}:
-        raise BenchError(f"PostgreSQL said: {result.error_message.decode()}")
+        raise BenchError(f"PostgreSQL error: {result.error_message.decode()}")
     return result
 
 

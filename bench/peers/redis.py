@@ -1,7 +1,7 @@
 """Redis with an append-only file that is synced before every reply.
 
-The delay queue is what is usually built on it: a sorted set by due time, from which a Lua script moves
-what is due to a stream with a consumer group.
+The delay queue is the usual design: a Lua script moves due events from a sorted set to a stream
+with a consumer group.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from bench.peers.wire import dial, pipeline, receive
 TAKEN: Final = 1000
 WAIT_MS: Final = 500
 
-#: Appends what is due at once to the stream, many in one request.
+#: Appends a batch of immediately due events to the stream.
 _ADD: Final = b"""
 for i = 1, #ARGV do redis.call('XADD', KEYS[1], '*', 'p', ARGV[i]) end
 return #ARGV
@@ -31,19 +31,18 @@ return #ARGV
 
 
 class Redis(Peer):
-    """Who moves what is due is `redis_mover.py`."""
+    """The Redis adapter. `redis_mover.py` moves due events to the stream."""
 
     name = "Redis"
 
     @classmethod
     def missing(cls) -> str | None:
-        """What is not installed."""
         if importlib.util.find_spec("hiredis") is None:
             return "hiredis is not installed: pip install hiredis, or make bench-peers"
         return lacks("redis-server", "redis-server")
 
     def command(self, home: Path, *, durable: bool) -> list[str]:
-        """It is its own process that syncs, once a turn of its event loop."""
+        """Build the command line. With `durable`, Redis syncs once per event loop iteration."""
         settings = {
             "port": str(self.port),
             "bind": "127.0.0.1",
@@ -55,45 +54,41 @@ class Redis(Peer):
         return ["redis-server", *(word for key in settings for word in (f"--{key}", settings[key]))]
 
     def helper(self) -> list[str]:
-        """The mover."""
         return [sys.executable, "-m", "bench.peers.redis_mover", str(self.port)]
 
     def ping(self) -> None:
-        """While it loads its file, this is an error."""
-        with Dialogue(self.port) as redis:
+        """Send PING, which fails while Redis is loading its data."""
+        with Connection(self.port) as redis:
             redis.ask(b"PING")
 
     def setup(self) -> None:
-        """The stream, and its group."""
-        with Dialogue(self.port) as redis:
+        with Connection(self.port) as redis:
             redis.ask(b"XGROUP", b"CREATE", b"out", b"bench", b"0", b"MKSTREAM")
 
     def pending(self) -> int:
-        """What the mover has not moved."""
-        with Dialogue(self.port) as redis:
+        with Connection(self.port) as redis:
             return int(redis.ask(b"ZCARD", b"due"))
 
     def publish(self, batches: Iterable[list[Item]], batch: int, in_flight: int) -> None:
-        """A batch is one ZADD; of what is due at once, one script."""
+        """Send each batch as one ZADD, or as one script call if it is due immediately."""
         del batch
         with dial(self.port) as wire:
             pipeline(wire, ((_batch(items), 1) for items in batches), _Counter(), in_flight)
 
     def lane(self) -> Lane:
-        """A ZADD, and its reply."""
         return SocketLane(dial(self.port), lambda one: _batch([one]), _Counter())
 
     def consume(self) -> Generator[list[bytes], None, None]:
-        """Acks of the last batch and the request for the next travel together."""
+        """Pipeline the previous batch's acks with the next read."""
         words = (b"GROUP", b"bench", b"c", b"COUNT", b"%d" % TAKEN, b"BLOCK", b"%d" % WAIT_MS)
         read = request(b"XREADGROUP", *words, b"STREAMS", b"out", b">")
-        with Dialogue(self.port) as redis:
+        with Connection(self.port) as redis:
             acks = b""
             while True:
                 redis.send(acks + read)
                 if acks:
-                    redis.answer()
-                streams = redis.answer()
+                    redis.response()
+                streams = redis.response()
                 entries = streams[0][1] if streams else []
                 yield [fields[1] for _, fields in entries]
                 ids = [entry for entry, _ in entries]
@@ -101,14 +96,14 @@ class Redis(Peer):
 
 
 def request(*words: bytes) -> bytes:
-    """One command, as the protocol writes it."""
+    """Encode one command in the Redis protocol."""
     parts = [b"*%d\r\n" % len(words)]
     parts += [b"$%d\r\n%b\r\n" % (len(word), word) for word in words]
     return b"".join(parts)
 
 
 def _batch(items: list[Item]) -> bytes:
-    """Events that all have a due time, or all have none."""
+    """Encode a batch in which either all events or none have a due time."""
     if not items[0].due_ms:
         return request(b"EVAL", _ADD, b"1", b"out", *(one.payload for one in items))
     pairs = (word for one in items for word in (b"%d" % one.due_ms, one.payload))
@@ -116,23 +111,19 @@ def _batch(items: list[Item]) -> bytes:
 
 
 def _reader() -> Any:
-    import hiredis  # noqa: PLC0415 - an optional library: only who measures Redis needs it
+    import hiredis  # noqa: PLC0415 - optional dependency
 
     return hiredis.Reader()
 
 
 @dataclass
 class _Counter:
-    """Counts replies of any kind but errors."""
+    """A counter of successful responses."""
 
     reader: Any = field(default_factory=_reader)
 
     def __call__(self, data: bytes) -> int:
-        """How many are complete now.
-
-        Raises:
-            BenchError: one is an error.
-        """
+        """Count the responses that `data` completes; raise BenchError on an error response."""
         self.reader.feed(data)
         count = 0
         while (reply := self.reader.gets()) is not False:
@@ -141,8 +132,8 @@ class _Counter:
         return count
 
 
-class Dialogue:
-    """Requests and their replies, on a connection that the block ends."""
+class Connection:
+    """A blocking Redis connection. As a context manager, it closes on exit."""
 
     def __init__(self, port: int) -> None:
         self._wire: socket.socket = dial(port)
@@ -155,26 +146,22 @@ class Dialogue:
         self._wire.close()
 
     def send(self, data: bytes) -> None:
-        """Requests; each has an `answer`."""
+        """Send encoded requests without reading their responses."""
         self._wire.sendall(data)
 
-    def answer(self) -> Any:
-        """The next reply.
-
-        Raises:
-            BenchError: it is an error.
-        """
+    def response(self) -> Any:
+        """Read the next response; raise BenchError if it is an error."""
         while (reply := self._reader.gets()) is False:
             self._reader.feed(receive(self._wire))
         return _check(reply)
 
     def ask(self, *words: bytes) -> Any:
-        """A request, and its reply."""
+        """Send one command and return its response."""
         self.send(request(*words))
-        return self.answer()
+        return self.response()
 
 
 def _check(reply: Any) -> Any:
     if isinstance(reply, Exception):
-        raise BenchError(f"redis said: {reply}")
+        raise BenchError(f"redis error: {reply}")
     return reply

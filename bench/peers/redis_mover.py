@@ -1,6 +1,6 @@
-"""Moves what is due from the sorted set to the stream each millisecond: `… redis_mover PORT`.
+"""A process that moves due events from the Redis sorted set to the stream every millisecond.
 
-This is the part that users of Redis write themselves; it ends when the server does.
+Redis users write this part themselves. Usage: `python -m bench.peers.redis_mover PORT`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import time
 from typing import Final
 
 from bench.errors import BenchError
-from bench.peers.redis import Dialogue
+from bench.peers.redis import Connection
 
-#: Moved in one call of the script, and the pause once nothing more is due.
+#: Events moved per script call, and the pause when no more are due.
 MOVED: Final = 1000
 PAUSE_S: Final = 0.001
 
@@ -28,8 +28,8 @@ return #due
 
 
 def move(port: int) -> None:
-    """For as long as the server serves."""
-    with Dialogue(port) as redis:
+    """Move due events until the server closes the connection."""
+    with Connection(port) as redis:
         script = redis.ask(b"SCRIPT", b"LOAD", _MOVE)
         while True:
             moved = redis.ask(b"EVALSHA", script, b"2", b"due", b"out", b"%d" % MOVED)

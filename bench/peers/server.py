@@ -1,4 +1,4 @@
-"""The process of a peer's server, and the processes that it starts itself."""
+"""Process management for the server of a compared system."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 60.0
 POLL_S: Final = 0.005
 
-#: Where `python -m bench…` works.
+#: The working directory for companion processes run with `python -m`.
 ROOT: Final = Path(__file__).parents[2]
 
 
@@ -31,10 +31,10 @@ class Server:
         self._helper: subprocess.Popen[bytes] | None = None
 
     def start(self, *, durable: bool) -> float:
-        """Start on what is in the directory; the seconds until it served.
+        """Start the server on its directory and return the seconds until it was ready.
 
         Raises:
-            BenchError: it ended instead, or took longer than `START_S_MAX`.
+            BenchError: the server exited or was not ready within `START_S_MAX`.
         """
         started_s = time.monotonic()
         with (self._home / "log.txt").open("ab") as log:
@@ -57,10 +57,10 @@ class Server:
         return took_s
 
     def stop(self) -> None:
-        """Ask it to end, and wait; kill it if it does not."""
-        assert self._process is not None, "start comes first"
+        """Stop the server cleanly, or kill it after `STOP_S_MAX`."""
+        assert self._process is not None, "the server was not started"
         self._end_helper()
-        # SIGINT is the fast way out for PostgreSQL, and a clean one for the others.
+        # SIGINT is PostgreSQL's fast shutdown, and a clean shutdown for the other systems.
         self._process.send_signal(signal.SIGINT)
         try:
             self._process.wait(STOP_S_MAX)
@@ -68,12 +68,12 @@ class Server:
             self.kill()
 
     def kill(self) -> None:
-        """End it and its descendants as a crash would; also fine when it has ended."""
+        """Kill the server and its descendants if they are still running."""
         self._end_helper()
         if self._process is None:
             return
         if self._process.poll() is None:
-            for pid in reversed(_family(self._process.pid)):
+            for pid in reversed(_process_tree(self._process.pid)):
                 try:
                     os.kill(pid, signal.SIGKILL)
                 except ProcessLookupError:
@@ -81,14 +81,14 @@ class Server:
         self._process.wait()
 
     def rss_bytes(self) -> int:
-        """Resident memory of all its processes; pages that they share are counted once."""
-        assert self._process is not None, "start comes first"
+        """Return the resident memory of all server processes, counting shared pages once."""
+        assert self._process is not None, "the server was not started"
         total = 0
-        for pid in _family(self._process.pid):
+        for pid in _process_tree(self._process.pid):
             try:
                 rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
             except OSError:
-                continue  # It has ended since.
+                continue  # The process has exited.
             total += int(rollup.partition("\nPss:")[2].split()[0]) * 1024
         return total
 
@@ -106,13 +106,13 @@ class Server:
 
 
 def as_owner(peer: Peer) -> dict[str, Any]:
-    """What to tell subprocess so that a program runs under the account that it insists on."""
+    """Return the subprocess arguments that run a program as the peer's required user."""
     name = peer.owner()
     return {} if name is None else {"user": name, "group": pwd.getpwnam(name).pw_gid}
 
 
-def _family(pid: int) -> list[int]:
-    """A process and its descendants, ancestors first."""
+def _process_tree(pid: int) -> list[int]:
+    """Return the ids of a process and its descendants, ancestors first."""
     parents: dict[int, list[int]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:

@@ -1,7 +1,7 @@
-"""ChronosDB beside what one would use instead: the same works, machine, disk and minutes.
+"""Compare ChronosDB with other systems on the same workloads, machine and disk.
 
-Peers that are not installed are left out, and it is said how to install them. A contestant that syncs
-once for each event gets a tenth of the events.
+Systems that are not installed are skipped, with installation instructions. A system that syncs once
+per event gets a tenth of the events.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from bench.peers.works import WORKS
 
 __all__ = ["CONTESTANTS", "WORKS", "pieces"]
 
-#: By the word that the command line has for each.
+#: The systems by their --peer name.
 CONTESTANTS: Final[Mapping[str, Contestant]] = {
     "chronosdb": Ours(),
     "redis": Theirs(Redis),
@@ -33,9 +33,9 @@ CONTESTANTS: Final[Mapping[str, Contestant]] = {
 def pieces(
     works: Sequence[str], peers: Sequence[str], scale: float
 ) -> tuple[list[Piece], list[str]]:
-    """The works with these names, of these peers and ourselves; none named: all of them.
+    """Build the named workloads for ChronosDB and the named peers; empty selections mean all.
 
-    Also why peers are missing, if some are.
+    Also return a message for each peer that is not installed.
     """
     chosen = [
         one

@@ -1,4 +1,4 @@
-"""Talking to a server over a plain socket: requests in flight, replies counted."""
+"""Pipelined requests over a plain blocking socket."""
 
 from __future__ import annotations
 
@@ -10,30 +10,25 @@ from typing import Final, TypeAlias
 from bench.errors import BenchError
 
 RECEIVE_BYTES: Final = 1 << 20
-#: No reply takes so long.
-PATIENCE_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
 
-#: Takes what was received; says how many events it acks.
+#: Takes received bytes and returns the number of events that they acknowledge.
 Count: TypeAlias = Callable[[bytes], int]
 
 
 def dial(port: int) -> socket.socket:
-    """A connection to a server of this machine.
-
-    Raises:
-        OSError: nobody listens.
-    """
-    wire = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
+    """Connect to a loopback port, or raise OSError."""
+    wire = socket.create_connection(("127.0.0.1", port), timeout=TIMEOUT_S)
     wire.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return wire
 
 
 def receive(wire: socket.socket) -> bytes:
-    """What is there, or the next bytes to come.
+    """Receive the available bytes, blocking until there are some.
 
     Raises:
-        BenchError: the server ended.
-        TimeoutError: nothing came for the socket's timeout.
+        BenchError: the server closed the connection.
+        TimeoutError: the socket timed out.
     """
     data = wire.recv(RECEIVE_BYTES)
     if not data:
@@ -44,10 +39,9 @@ def receive(wire: socket.socket) -> bytes:
 def pipeline(
     wire: socket.socket, requests: Iterable[tuple[bytes, int]], count: Count, window: int
 ) -> None:
-    """Send requests, each of which is owed some acks, with at most `window` acks outstanding.
+    """Send (request, expected acks) pairs with at most `window` acks outstanding.
 
-    Replies are read while a request is sent: a server that waits for its replies to be read must not
-    wait for ever.
+    Responses are read while sending, to avoid a deadlock when the server's send buffer is full.
     """
     owed = 0
     for data, acks in requests:
@@ -59,10 +53,10 @@ def pipeline(
 
 
 def _send(wire: socket.socket, data: bytes, count: Count) -> int:
-    """Send all; how many acks came meanwhile."""
+    """Send all of `data` and return the number of acks received meanwhile."""
     acked, rest = 0, memoryview(data)
     while rest:
-        readable, writable, _ = select.select([wire], [wire], [], PATIENCE_S)
+        readable, writable, _ = select.select([wire], [wire], [], TIMEOUT_S)
         if readable:
             acked += count(receive(wire))
         if writable:
@@ -71,20 +65,16 @@ def _send(wire: socket.socket, data: bytes, count: Count) -> int:
 
 
 class Lines:
-    """Counts reply lines, each of which must start with `good`."""
+    """A counter of response lines, each of which must start with `good`."""
 
     def __init__(self, good: bytes) -> None:
         self._good = good
         self._rest = b""
 
     def __call__(self, data: bytes) -> int:
-        """How many lines are complete now.
-
-        Raises:
-            BenchError: one starts otherwise.
-        """
+        """Count the lines that `data` completes; raise BenchError on an unexpected line."""
         *lines, self._rest = (self._rest + data).split(b"\r\n")
         for line in lines:
             if not line.startswith(self._good):
-                raise BenchError(f"the server said: {line[:200].decode(errors='replace')}")
+                raise BenchError(f"server error: {line[:200].decode(errors='replace')}")
         return len(lines)

@@ -1,4 +1,4 @@
-"""What is measured of each contestant; a table compares all of them on one work."""
+"""The comparison workloads. Each table compares all systems on one workload."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from bench.receiving import Receipts
 
 BATCHES: Final = (1000, 100, 10, 1)
 RATES: Final = (1000, 20_000)
-#: What a contestant with an fsync for each event is given at most.
+#: The highest rate offered to a system that syncs once per event.
 SLOW_RATE_MAX: Final = 1000
-#: And so many times fewer events.
+#: The event count is divided by this number for such a system.
 SLOWER: Final = 10
 
 CALLERS: Final = 8
@@ -33,7 +33,7 @@ SINGLE_RATE: Final = 5000
 SINGLE_S: Final = 20.0
 LATENESS_S: Final = 20.0
 SCATTERED_MS: Final = 2000
-#: From handing out the work to the first event: the client has to connect 64 times.
+#: Delay before the first event, during which the client opens its connections.
 LEAD_MS: Final = 2000
 SETTLE_S: Final = 3.0
 
@@ -41,7 +41,7 @@ Measure: TypeAlias = Callable[[Contestant, int, Lab], Figures]
 
 
 def publish(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
-    """A table for each batch size."""
+    """Build a publish throughput table for each batch size."""
     return [
         _piece(
             f"publish {batch}",
@@ -55,7 +55,7 @@ def publish(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 
 
 def latency(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
-    """Single events at a rate."""
+    """Build the latency workload: single events published at a fixed rate."""
     title = (
         f"single events, {SINGLE_RATE:,}/s offered, {SINGLE_CALLERS} publishers: from send to ack"
         " (one client of ChronosDB shares one connection, the peers have one for each publisher)"
@@ -65,7 +65,7 @@ def latency(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 
 
 def lateness(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
-    """A table for each rate."""
+    """Build a lateness table for each rate."""
     columns = ["p99 ms", "p50 ms", "p99.9 ms", "max ms", "missing", "twice", "early"]
     return [
         _piece(
@@ -82,7 +82,7 @@ def lateness(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 
 
 def burst(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
-    """Everything due in one millisecond."""
+    """Build the workload in which all events are due in the same millisecond."""
     events = int(scale * 100_000)
     title = f"burst: {events:,} events due in one ms (a tenth if a system syncs each event)"
     return [_piece("burst", title, partial(_burst, 1), contestants, events)]
@@ -99,7 +99,7 @@ def scattered(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 
 
 def drain(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
-    """A backlog and one consumer."""
+    """Build the workload in which one consumer drains a backlog."""
     events = int(scale * BEYOND_CACHE)
     title = (
         f"drain in publish order: {events:,} events that are due (a tenth if a system syncs each event),"
@@ -109,7 +109,7 @@ def drain(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 
 
 def pending_events(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
-    """Memory, and the start after a crash."""
+    """Build the workload that measures memory per pending event and crash recovery time."""
     events = int(scale * 1_000_000)
     title = (
         f"pending: {events:,} events due in 1 to 2 h (a tenth if a system syncs each event);"
@@ -128,8 +128,8 @@ def _piece(
     columns: Sequence[str] = (),
     fewer: bool = True,
 ) -> Piece:
-    """A case for each contestant; `fewer` events for slow ones."""
-    assert events > 0, "a work of nothing"
+    """Build a case for each system. With `fewer`, slow systems get fewer events."""
+    assert events > 0, "the workload has no events"
     cases = [
         Case(
             one.name,
@@ -160,12 +160,12 @@ def _lateness(rate: int, contestant: Contestant, events: int, lab: Lab) -> Figur
 
 
 def _fired(contestant: Contestant, events: int, span_ms: int, lab: Lab) -> Receipts:
-    """What came of events published ahead.
+    """Publish events ahead of their due times, consume them and return the receipts.
 
-    Those of a slow contestant are stored without fsync, which would take all day, and served with it.
+    To save time, a slow system is filled without fsync, then restarted with fsync to deliver.
 
     Raises:
-        BenchError: we ourselves broke a promise. What peers do is a figure.
+        BenchError: ChronosDB violated a guarantee. Violations by peers are only counted.
     """
     with contestant.serving(lab, durable=not contestant.slow) as server:
 
@@ -174,7 +174,7 @@ def _fired(contestant: Contestant, events: int, span_ms: int, lab: Lab) -> Recei
                 server.make_durable()
             return server.receive(count, until_ms)
 
-        # A slow one starts anew meanwhile, and some take a while to make a consumer.
+        # Allow time for a slow system's restart, and for creating the consumer.
         spare_ms = (4 if contestant.slow else 2) * SPARE_MS
         # Indexes of random ids get slower as they grow, which the small sample does not show.
         spare_ms += events // 200

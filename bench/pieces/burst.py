@@ -1,4 +1,4 @@
-"""How long events take that all fall due in the same millisecond, and what publishers feel of it."""
+"""Measure delivery of events due in one millisecond, and the effect on publish latency."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from bench.lab import Lab
 from bench.publishing import Pace, Singles, publish_singles
 from bench.quantiles import quantile
 
-#: Single events published meanwhile.
+#: The background load of single publishes.
 BESIDE_CALLERS: Final = 16
 BESIDE_PER_S: Final = 500
-#: They begin this long before the burst, and go on for so long.
+#: The background load's head start before the burst, and its duration.
 BESIDE_BEFORE_MS: Final = 200
 BESIDE_S: Final = 3.0
 
-#: "Meanwhile" is until the last receipt, but at least so long.
+#: Publish latency is measured until the last receipt, but for at least this long.
 MEANWHILE_MS: Final = 100
 
 
 def piece(events: tuple[int, ...] = (100_000, 1_000_000)) -> Piece:
-    """A burst of each size."""
+    """Build a case for each burst size."""
     title = f"burst: due in one ms; meanwhile {BESIDE_PER_S} single events/s are published"
     return Piece(
         "burst", title, [Case(f"{each:,} events", partial(_measure, each)) for each in events]
@@ -37,7 +37,7 @@ def _measure(events: int, lab: Lab) -> Figures:
         beside = lab.start(publish_singles, node.address, "beside", BESIDE_CALLERS, pace)
         late_ms = ahead.result().late_ms()
         last_ms = max(late_ms)
-        meanwhile_ms = _asked_within(beside.result(), ahead.due_ms, max(last_ms, MEANWHILE_MS))
+        meanwhile_ms = _scheduled_within(beside.result(), ahead.due_ms, max(last_ms, MEANWHILE_MS))
     return {
         "first ms": min(late_ms),
         "last ms": last_ms,
@@ -47,10 +47,10 @@ def _measure(events: int, lab: Lab) -> Figures:
     }
 
 
-def _asked_within(singles: Singles, from_ms: int, length_ms: float) -> list[float]:
-    """The waits of events that were to be published in this time."""
+def _scheduled_within(singles: Singles, from_ms: int, length_ms: float) -> list[float]:
+    """Return the latencies of the publishes scheduled within the given period."""
     return [
         open_ms
-        for asked_ns, open_ms in zip(singles.asked_ns, singles.open_ms(), strict=True)
-        if 0 <= asked_ns / 1e6 - from_ms <= length_ms
+        for scheduled_ns, open_ms in zip(singles.scheduled_ns, singles.open_ms(), strict=True)
+        if 0 <= scheduled_ns / 1e6 - from_ms <= length_ms
     ]

@@ -1,4 +1,4 @@
-"""What a node costs that has nothing to do: many topics, and then many groups that wait for events."""
+"""Measure the cost of an idle node with many topics and waiting consumer groups."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from bench.node_process import NodeProcess, cpu_s
 from bench.stopwatch import Spent, Stopwatch
 from chronosdb.client import connect
 
-#: Longer than `checkpoint_interval`: by then what was created is in the views.
+#: Longer than `checkpoint_interval`, so that no checkpoint is outstanding.
 REST_S: Final = 75.0
 #: CPU is counted over this time.
 IDLE_S: Final = 10.0
-#: Topics that are created at one time.
+#: Number of concurrent topic creations.
 CALLERS: Final = 64
 
 
 def piece(topics: tuple[int, ...] = (1000,), groups: int = 1000) -> Piece:
-    """A case for each number of topics; the groups are spread over them, one member each."""
+    """Build a case for each topic count, with single-member groups spread over the topics."""
     title = (
         f"idle: topics of one partition; then {groups:,} groups that wait; CPU counted for {IDLE_S:g} s,"
         f" after {REST_S:g} s of rest; then a crash and a start"
@@ -59,7 +59,7 @@ def _idle_cpu_s(pid: int) -> float:
 
 
 async def make_topics(address: str, count: int) -> Spent:
-    """Create `count` topics; measured from the first request to the last answer."""
+    """Create `count` topics; measured from the first request to the last response."""
     async with connect(address, timeout=WORK_S_MAX) as db:
         limit = anyio.CapacityLimiter(CALLERS)
 
@@ -75,7 +75,7 @@ async def make_topics(address: str, count: int) -> Spent:
 
 
 async def wait_in_groups(address: str, pid: int, topics: int, groups: int) -> float:
-    """Join so many groups; processor seconds of the node while nothing comes."""
+    """Join `groups` groups and return the CPU seconds that the idle node then uses."""
     async with connect(address, timeout=60) as db, AsyncExitStack() as stack:
         for number in range(groups):
             subscription = db.consume(f"t{number % topics}", group=f"g{number}")

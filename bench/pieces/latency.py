@@ -1,4 +1,4 @@
-"""How long a publisher of single events waits for its ack, and how many such acks there are a second."""
+"""Measure the ack latency and throughput of single-event publishes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from bench.load import now_ms
 from bench.publishing import Pace, publish_singles
 from bench.quantiles import spread
 
-#: From handing out the work to the first event: the client has to connect.
+#: Delay before the first event, during which the client connects.
 LEAD_MS: Final = 500
 
 
 def piece(rate: int = 5000, callers: int = 64, seconds: float = 20.0) -> Piece:
-    """At a fixed rate, and as fast as it goes."""
+    """Build a fixed-rate case and an unthrottled case."""
     return Piece(
         "latency",
         f"latency: {callers} callers of one client publish single events for {seconds:g} s;"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from bench.ahead import PATIENCE_MS, publish_ahead
+from bench.ahead import DELIVERY_TIMEOUT_MS, publish_ahead
 from bench.case import Case, Figures, Piece
 from bench.dataset import SPARE_WINDOWS, TOPIC, Dataset, Shape, open_dataset
 from bench.filling import fill
@@ -68,7 +68,7 @@ def _most_windows(shape: Shape) -> int:
 
 def _cold(dataset: Dataset, shape: Shape, due_ms: int) -> Figures:
     dataset.skip_to(due_ms)
-    events, wait_ms = shape.window_events, shape.window_ms + PATIENCE_MS
+    events, wait_ms = shape.window_events, shape.window_ms + DELIVERY_TIMEOUT_MS
     with dataset.node(cold=True) as node:
         usage = Usage(node)
         receipts = dataset.lab.run(

@@ -1,4 +1,4 @@
-"""What partitions cost: a topic of 1, 10, 100 and 1,000 of them on one node."""
+"""Measure the cost of a topic with 1 to 1,000 partitions on one node."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from bench.load import pending
 from bench.node_process import NodeProcess
 from bench.publishing import make_topic, publish
 
-#: Idle CPU is counted over this time, after as long a rest.
+#: Idle CPU is measured over this time, after an equally long pause.
 IDLE_S: Final = 1.0
 
 
 def piece(events: int = 20_000, count: tuple[int, ...] = (1, 10, 100, 1000)) -> Piece:
-    """A case for each number of partitions; events go where the hash of their id says."""
+    """Build a case for each partition count. Events are partitioned by the hash of their id."""
     title = (
         f"partitions: one topic; {events:,} events in batches of 1,000 spread over all partitions,"
         " due in 1 to 2 h; then a crash and a start"

@@ -1,4 +1,4 @@
-"""How many events a second one client can store, by batch size and by requests in flight."""
+"""Measure one client's publish throughput by batch size and concurrency."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What copies cost: one client publishes to a node alone, and to three nodes with one copy and with three."""
+"""Measure the cost of replication: a standalone node, and a cluster with 1 and 3 replicas."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from bench.publishing import Pace, publish, publish_singles
 from bench.quantiles import quantile
 
 NODES: Final = 3
-#: Single events a second, while their acks are timed: few, so that it is waiting that is measured.
+#: The rate for measuring ack latency; low enough that requests do not queue.
 _SINGLES_PER_S: Final = 200
 _SINGLES_S: Final = 2.0
 
 
 def piece(events: int = BEYOND_CACHE, callers: int = 8, batch: int = 1000) -> Piece:
-    """One partition each time, led by one node; all nodes share this machine."""
+    """Build the cases. Each uses one partition, and all nodes share this machine."""
     sizes = partial(_load, events, callers, batch)
-    cases = [Case("a node alone", partial(_measure_alone, partial(sizes, None, None)))]
-    for name, copies, acks in (
+    cases = [Case("a node alone", partial(_measure_standalone, partial(sizes, None, None)))]
+    for name, replicas, acks in (
         ("1 copy", 1, None),
         ("3 copies, acks leader", 3, "leader"),
         ("3 copies, acks quorum", 3, "quorum"),
         ("3 copies, acks all", 3, "all"),
     ):
-        load = partial(sizes, copies, acks)
+        load = partial(sizes, replicas, acks)
         cases.append(Case(f"{NODES} nodes, {name}", partial(_measure_cluster, load)))
     title = f"replication: batches of {batch:,}, {callers} in flight, synced before it counts"
     return Piece("replication", title, cases)
 
 
-def _load(events: int, callers: int, batch: int, copies: int | None, acks: str | None) -> Load:
+def _load(events: int, callers: int, batch: int, replicas: int | None, acks: str | None) -> Load:
     load = pending("bench", events)
-    return replace(load, batch=batch, callers=callers, copies=copies, acks=acks)
+    return replace(load, batch=batch, callers=callers, replicas=replicas, acks=acks)
 
 
-def _measure_alone(load: Callable[[], Load], lab: Lab) -> Figures:
+def _measure_standalone(load: Callable[[], Load], lab: Lab) -> Figures:
     with lab.node() as node:
         return _measure(load(), [node], lab)
 

@@ -1,4 +1,4 @@
-"""How soon a node with many pending events serves again: after a crash, a clean stop, and without views."""
+"""Measure startup with many pending events: after a crash, a clean stop and loss of views."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bench.receiving import until_state
 
 
 def piece(events: int = BEYOND_CACHE) -> Piece:
-    """Crash right after the last ack, start, clean stop, start, crash, views gone, start: on one load."""
+    """Build the case that runs all three kinds of restart on one data directory."""
     title = "restart: seconds from the start of the process until it serves"
     return Piece("restart", title, [Case(f"{events:,} pending", partial(_measure, events))])
 
@@ -35,7 +35,7 @@ def _measure(events: int, lab: Lab) -> Figures:
             stopped_s = node.ready_s
             _check(lab, node, load)
             node.kill()
-        _forget_views(home)
+        _delete_views(home)
         with NodeProcess(home) as node:
             rebuilt_s = node.ready_s
             _check(lab, node, load)
@@ -49,10 +49,10 @@ def _measure(events: int, lab: Lab) -> Figures:
 
 
 def _check(lab: Lab, node: NodeProcess, load: Load) -> None:
-    """What was acked is there."""
+    """Check that acknowledged events are still pending."""
     lab.run(until_state, node.address, load.topic, load.edge_ids(), "pending")
 
 
-def _forget_views(home: Path) -> None:
-    """Leave only the logs, as after damage to the views."""
+def _delete_views(home: Path) -> None:
+    """Delete the views, forcing a rebuild from the logs."""
     shutil.rmtree(home / "data" / "views")

@@ -12,7 +12,7 @@ from typing import Final
 
 import anyio
 
-from bench.ahead import PATIENCE_MS
+from bench.ahead import DELIVERY_TIMEOUT_MS
 from bench.cancelling import cancel_one
 from bench.case import Case, Figures, Piece
 from bench.dataset import TOPIC, Shape, open_dataset
@@ -46,7 +46,7 @@ def _measure(shape: Shape, rate: int, lab: Lab) -> Figures:
         dataset.skip_to(firing.start_ms)
         with dataset.node() as node:
             address, shift_ms, before_s = node.address, node.shift_ms, node.cpu_s()
-            wait_ms = shape.window_ms + PATIENCE_MS
+            wait_ms = shape.window_ms + DELIVERY_TIMEOUT_MS
             consumer = lab.start(
                 receive_from, address, TOPIC, events, firing.start_ms, wait_ms, shift_ms=shift_ms
             )

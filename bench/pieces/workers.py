@@ -1,4 +1,4 @@
-"""What a second core brings: one process, and as many workers, with a client that costs next to nothing."""
+"""Measure how throughput scales with worker processes, using pre-encoded requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ONE: Final = "1 process"
 def piece(
     events: int = BEYOND_CACHE, callers: int = 32, batch: int = 1000, count: tuple[int, ...] = (2,)
 ) -> Piece:
-    """One process, then each number of workers."""
+    """Build a single-process case and a case for each worker count."""
     load = partial(_load, events, callers, batch)
     cases = [Case(ONE, partial(_measure, load, 1))]
     cases += [Case(f"{each} workers", partial(_measure, load, each)) for each in count]
@@ -43,11 +43,11 @@ def _load(events: int, callers: int, batch: int) -> Load:
 def _measure(load: partial[Load], workers: int, lab: Lab) -> Figures:
     work = load()
     with lab.home() as home, NodeProcess(home, _options(workers)) as node:
-        them = _workers(node.pid) or [node.pid]
-        before_s = [cpu_s(pid) for pid in them]
+        pids = _workers(node.pid) or [node.pid]
+        before_s = [cpu_s(pid) for pid in pids]
         spent = lab.run(publish_prepared, node.address, work)
-        busy_s = [cpu_s(pid) - before for pid, before in zip(them, before_s, strict=True)]
-        node.stop()  # in order: killed, it would leave workers that are about to end
+        busy_s = [cpu_s(pid) - before for pid, before in zip(pids, before_s, strict=True)]
+        node.stop()  # A kill would leave the workers running briefly.
     return {
         "events/s": work.count / spent.wall_s,
         "busiest µs/event": max(busy_s) / work.count * 1e6,
@@ -60,18 +60,18 @@ def _measure(load: partial[Load], workers: int, lab: Lab) -> Figures:
 def _options(workers: int) -> Sequence[str]:
     if workers == 1:
         return ()
-    peers = f"127.0.0.1:{_free_row(workers)}"
+    peers = f"127.0.0.1:{_free_port_range(workers)}"
     return ("--workers", str(workers), "--workers-port", "0", "--peer-listen", peers)
 
 
 def _workers(supervisor: int) -> list[int]:
-    """The processes that a supervisor started."""
+    """Return the process ids of a supervisor's children."""
     children = Path(f"/proc/{supervisor}/task").glob("*/children")
     return sorted(int(pid) for path in children for pid in path.read_text().split())
 
 
-def _free_row(count: int) -> int:
-    """The first of so many ports in a row that nobody listens on now."""
+def _free_port_range(count: int) -> int:
+    """Return the first of `count` consecutive free ports."""
     while True:
         first = free_ports(1)[0]
         try:

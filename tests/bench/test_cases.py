@@ -1,4 +1,4 @@
-"""How cases are run, and what is made of their runs."""
+"""Running benchmark cases, and recording and formatting their results."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Lab]:
 
 
 def table(piece: str = "publish", baseline: str | None = None, **cases: list[float]) -> Table:
-    """A table with one figure, events/s, for each run of each case."""
+    """Build a table from each case's events/s values."""
     results = [
         Result(name, [Run({"events/s": value, "hidden": 1}, 0.1, 0.2, 1.5) for value in values])
         for name, values in cases.items()
@@ -41,7 +41,6 @@ def measured(lab, piece, runs):
 
 
 def test_missing_events_fail_the_case_but_keep_its_figures(lab):
-    """The table shows how bad it was, and the commit that was measured."""
     found = measured(lab, Piece("p", "T", [Case("a", lambda _: {"missing": 3, "early": 0})]), 1)
     assert found.results[0].failures == ["3 missing"]
     text = markdown(Record([found]), [])
@@ -50,7 +49,6 @@ def test_missing_events_fail_the_case_but_keep_its_figures(lab):
 
 
 def test_finished_runs_are_saved_before_the_next_one_starts(tmp_path):
-    """Even a killed benchmark keeps them."""
     path = tmp_path / "found.json"
     case = Case("a", lambda _: {"saved": len(read_record(path).tables)})
     options = Options(2, (), path, record=False, data=None, fill_only=False)
@@ -60,7 +58,6 @@ def test_finished_runs_are_saved_before_the_next_one_starts(tmp_path):
 
 
 def test_cases_are_selected_by_a_part_of_their_name():
-    """A text that matches nothing is an error that lists the cases."""
     warm, cold = Case("warm", lambda _: {}), Case("cold", lambda _: {})
     pieces = [Piece(name, "T", [warm, cold]) for name in "ab"]
     assert select(pieces, ["b: co"]) == [Piece("b", "T", [cold])]
@@ -69,7 +66,6 @@ def test_cases_are_selected_by_a_part_of_their_name():
 
 
 def test_cases_are_run_in_rounds(lab: Lab) -> None:
-    """A slow minute falls on all cases of a piece."""
     order: list[str] = []
 
     def case(name: str) -> Case:
@@ -88,8 +84,7 @@ def test_cases_are_run_in_rounds(lab: Lab) -> None:
     assert not found.failed()
 
 
-def test_a_case_that_fails_is_said_and_costs_no_other_case_its_figures(lab: Lab) -> None:
-    """After two failures it is not tried again."""
+def test_a_failing_case_stops_after_two_tries_and_others_continue(lab: Lab) -> None:
     tried: list[int] = []
 
     def fail(_: Lab) -> Figures:
@@ -105,27 +100,23 @@ def test_a_case_that_fails_is_said_and_costs_no_other_case_its_figures(lab: Lab)
 
 
 def test_a_cell_is_the_median_with_the_lowest_and_the_highest() -> None:
-    """One run has no spread, and none has no figure."""
     assert cells.summary([3.0, 1.0, 2.0], " ") == "2 (1 … 3)"
     assert cells.summary([1234.5], " ") == "1,234"
     assert cells.summary([], " ") == ""
 
 
-def test_a_ratio_is_that_of_the_medians_and_the_baseline_has_none() -> None:
-    """Nor has a table without a baseline's figures."""
+def test_ratio_compares_medians_with_the_baseline() -> None:
     found = table(baseline="ours", ours=[10, 20, 30], theirs=[5, 5, 50])
     assert [cells.ratio(found, result) for result in found.results] == ["", "0.25"]
     alone = table(baseline="ours", theirs=[5])
     assert cells.ratio(alone, alone.results[0]) == ""
 
 
-def test_only_the_columns_asked_for_are_shown() -> None:
-    """The others are for plots."""
+def test_only_selected_columns_are_shown() -> None:
     assert cells.columns(table(a=[1])) == ["events/s"]
 
 
-def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
-    """Every run of it."""
+def test_a_record_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "record.json"
     record = Record([table(a=[1, 2]), table("drain", b=[3])])
     write_record(path, record)
@@ -133,8 +124,7 @@ def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
     assert read_record(tmp_path / "none.json") == Record()
 
 
-def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
-    """With its name."""
+def test_an_invalid_results_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "other.json"
     path.write_text('{"tables": 3}')
     with pytest.raises(BenchError, match=r"other\.json"):
@@ -142,7 +132,6 @@ def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
 
 
 def test_measuring_a_piece_again_replaces_its_table_only() -> None:
-    """The newest tables come first."""
     old = Record([table(a=[1]), table("drain", a=[2])])
     new = old.renewed([table(a=[9]), table("burst", a=[3])])
     assert [(one.piece, one.results[0].runs[0].figures["events/s"]) for one in new.tables] == [
@@ -152,22 +141,19 @@ def test_measuring_a_piece_again_replaces_its_table_only() -> None:
     ]
 
 
-def test_the_document_is_changed_between_the_marks_only() -> None:
-    """And can be changed again."""
+def test_only_text_between_the_markers_is_replaced() -> None:
     before = "a\n<!-- measured: bench -->\nold\n<!-- end: bench -->\nz\n"
     once = replaced(before, "bench", "new\n")
     assert once == "a\n<!-- measured: bench -->\n\nnew\n\n<!-- end: bench -->\nz\n"
     assert replaced(once, "bench", "new\n") == once
 
 
-def test_a_document_without_marks_is_left_alone() -> None:
-    """Better an error than figures at the wrong place."""
-    with pytest.raises(BenchError, match="no marks"):
+def test_a_document_without_markers_is_rejected() -> None:
+    with pytest.raises(BenchError, match="no markers"):
         replaced("no marks here", "bench", "new")
 
 
-def test_a_table_in_the_document_says_when_and_where_it_was_measured_and_what_failed() -> None:
-    """A row for each case with figures."""
+def test_markdown_shows_date_machine_figures_and_failures() -> None:
     found = table(baseline="ours", ours=[10, 20, 30], theirs=[5], broken=[])
     found.results[2].failures.append("it did not start")
     text = markdown(Record([found]), [Path("x/bench-publish.svg")])

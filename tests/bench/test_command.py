@@ -13,15 +13,13 @@ from bench.record import read_record
 
 
 @pytest.mark.parametrize("piece", [*PIECES, "peers", "plot", "all", "headline", "record"])
-def test_every_piece_says_what_it_measures_and_with_what_options(piece: str) -> None:
-    """A piece without a text for one of its sizes could not even be listed."""
+def test_every_command_has_help(piece: str) -> None:
     result = CliRunner().invoke(main, [piece, "--help"])
     assert result.exit_code == 0, result.output
     assert "Usage" in result.output
 
 
-def test_every_piece_has_cases_with_names_of_their_own() -> None:
-    """With its default sizes."""
+def test_case_names_are_unique_within_a_piece() -> None:
     for build in PIECES.values():
         names = [case.name for case in build().cases]
         assert names
@@ -29,8 +27,7 @@ def test_every_piece_has_cases_with_names_of_their_own() -> None:
 
 
 @pytest.mark.slow
-def test_a_piece_is_measured_on_a_real_node_and_written_down(tmp_path: Path) -> None:
-    """The smallest that there is."""
+def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
     path = tmp_path / "found.json"
     options = ["--events", "1000", "--batch", "100", "--callers", "1", "--runs", "1"]
     result = CliRunner().invoke(main, ["publish", *options, "--json", str(path)])
@@ -41,7 +38,6 @@ def test_a_piece_is_measured_on_a_real_node_and_written_down(tmp_path: Path) -> 
 
 
 def test_the_headline_fills_ten_million_events_only_once():
-    """Three pieces share that dataset."""
     shapes = [case.shape for piece in headline.pieces() for case in piece.cases if case.shape]
     large = [shape for shape in shapes if shape.count >= 10_000_000]
     assert large == [large[0]] * 3
@@ -49,7 +45,6 @@ def test_the_headline_fills_ten_million_events_only_once():
 
 @pytest.mark.slow
 def test_a_kept_dataset_is_drained_without_waiting_for_its_due_times(tmp_path):
-    """Its events are due tomorrow."""
     data, path = tmp_path / "data", tmp_path / "found.json"
     command = ["drain", "--events", "2000", "--case", "cold", "--runs", "1", "--data", str(data)]
     result = CliRunner().invoke(main, [*command, "--json", str(path)])

@@ -1,4 +1,4 @@
-"""The events that are published."""
+"""Generation of benchmark events, and percentiles."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ LOAD = Load("bench", 25, due_ms=1000, span_ms=10, batch=10)
 
 
 def test_slices_hold_the_same_events_as_the_whole() -> None:
-    """Each once, in order."""
     parts = list(slices(LOAD, 10))
     ids = [event.message_id for part in parts for batch in part.batches() for event in batch]
     whole = [event.message_id for batch in LOAD.batches() for event in batch]
@@ -22,8 +21,7 @@ def test_slices_hold_the_same_events_as_the_whole() -> None:
     assert [part.count for part in parts] == [10, 10, 5]
 
 
-def test_a_peer_gets_events_of_the_same_number_size_and_due_times() -> None:
-    """And each payload says which event it is."""
+def test_peers_get_equivalent_events() -> None:
     items = [one for batch in batches(LOAD) for one in batch]
     ours = [event for batch in LOAD.batches() for event in batch]
     assert [len(one.payload) for one in items] == [len(event.payload) for event in ours]
@@ -34,21 +32,18 @@ def test_a_peer_gets_events_of_the_same_number_size_and_due_times() -> None:
     assert [len(batch) for batch in batches(LOAD)] == [10, 10, 5]
 
 
-def test_what_is_due_at_once_has_no_due_time() -> None:
-    """For a peer that is 0."""
+def test_immediate_items_have_due_time_zero() -> None:
     items = [one for batch in batches(replace(LOAD, due_ms=None)) for one in batch]
     assert {one.due_ms for one in items} == {0}
 
 
-def test_the_first_ids_are_those_of_the_first_events() -> None:
-    """Never more than there are."""
+def test_message_ids_match_the_generated_events() -> None:
     whole = [event.message_id for batch in LOAD.batches() for event in batch]
     assert LOAD.message_ids(3) == whole[:3]
     assert LOAD.message_ids(100) == whole
 
 
-def test_the_curve_of_a_distribution_holds_what_tables_show() -> None:
-    """And does not fall."""
+def test_curve_includes_the_table_percentiles() -> None:
     values = [float(number) for number in range(1000)]
     points = curve(values)
     assert points.items() >= spread(values).items()
@@ -57,7 +52,7 @@ def test_the_curve_of_a_distribution_holds_what_tables_show() -> None:
 
 
 def test_encoded_batches_have_unique_unordered_ids_and_interleaved_windows():
-    """Datasets rely on both to find the events of a window by number."""
+    """Datasets rely on these properties to find a window's events by number."""
     encoded = [EventBatch(blob) for blob in replace(LOAD, windows=3).encoded_batches()]
     ids = [one.decode() for batch in encoded for one in batch.ids()]
     assert ids == LOAD.message_ids(25) != sorted(ids)

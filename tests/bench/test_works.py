@@ -1,4 +1,4 @@
-"""The works that all contestants do, on one that only pretends."""
+"""The comparison workloads, run against a fake system."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from bench.stopwatch import Spent
 
 
 @dataclass
-class Pretender:
-    """Takes a second for everything; every event comes 2 ms late, but for those that get `lost`."""
+class FakeSystem:
+    """A fake system: operations take 1 s, `lost` events vanish, and the rest are 2 ms late."""
 
     name: str = "Pretender"
     slow: bool = False
     lost: int = 0
-    said: list[str] = field(default_factory=list)
+    calls: list[str] = field(default_factory=list)
     stored: int = 0
     due_ms: int = 0
 
@@ -38,15 +38,15 @@ class Pretender:
     @contextmanager
     def serving(self, lab: Lab, *, durable: bool) -> Iterator[Serving]:
         del lab
-        self.said.append(f"start durable={durable}")
+        self.calls.append(f"start durable={durable}")
         yield self
-        self.said.append("end")
+        self.calls.append("end")
 
     def publish(self, load: Load) -> Spent:
-        self.said.append(f"publish {load.count}")
+        self.calls.append(f"publish {load.count}")
         self.stored += load.count
         self.due_ms = load.due_ms or 0
-        # After so slow a sample the due times are far away: no test depends on how fast it is.
+        # A slow sample puts due times far ahead, so tests do not depend on machine speed.
         return Spent(wall_s=1000.0 if load.topic == "sample" else 1.0, cpu_s=0.5)
 
     def singles(self, callers: int, pace: Pace) -> Singles:
@@ -56,7 +56,7 @@ class Pretender:
 
     def receive(self, count: int, until_ms: int) -> Future[Receipts]:
         del until_ms
-        self.said.append("receive")
+        self.calls.append("receive")
         receipts, future = Receipts(), Future[Receipts]()
         for number in range(count - self.lost):
             receipts.due_ms.append(self.due_ms)
@@ -66,17 +66,17 @@ class Pretender:
         return future
 
     def drain(self, load: Load) -> Spent:
-        self.said.append(f"drain {load.count}")
+        self.calls.append(f"drain {load.count}")
         return Spent(wall_s=1.0, cpu_s=0.5)
 
     def rss_bytes(self) -> int:
         return 1_000_000 + 100 * self.stored
 
     def make_durable(self) -> None:
-        self.said.append("durable")
+        self.calls.append("durable")
 
     def crash(self, load: Load) -> float:
-        self.said.append(f"crash {load.count}")
+        self.calls.append(f"crash {load.count}")
         return 0.25
 
 
@@ -89,43 +89,38 @@ def lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Lab]:
 
 
 def measured(pieces: list[Piece], lab: Lab) -> Figures:
-    """The figures of the only case of the first piece."""
+    """Run the only case of the first piece."""
     (case,) = pieces[0].cases
     return case.measure(lab)
 
 
-def test_memory_is_what_the_server_grew_by_for_each_event(lab: Lab) -> None:
-    """And the start after a crash is the contestant's own."""
-    figures = measured(works.pending_events([Pretender()], 0.001), lab)
+def test_pending_reports_memory_per_event_and_restart_time(lab: Lab) -> None:
+    figures = measured(works.pending_events([FakeSystem()], 0.001), lab)
     assert figures["bytes/event"] == 100
     assert figures["start after kill -9 s"] == 0.25
     assert figures["events"] == 1000
 
 
-def test_lateness_is_from_the_due_time_to_the_receipt(lab: Lab) -> None:
-    """What does not come is a figure, when it is a peer that loses it."""
-    figures = measured(works.lateness([Pretender(lost=3)], 0.01), lab)
+def test_lateness_reports_percentiles_and_missing_events(lab: Lab) -> None:
+    figures = measured(works.lateness([FakeSystem(lost=3)], 0.01), lab)
     assert figures["p99 ms"] == 2
     assert (figures["missing"], figures["twice"], figures["early"]) == (3, 0, 0)
 
 
 def test_a_burst_ends_with_its_last_receipt(lab: Lab) -> None:
-    """In events a second, from the due time on."""
-    figures = measured(works.burst([Pretender()], 0.001), lab)
+    figures = measured(works.burst([FakeSystem()], 0.001), lab)
     assert figures["last ms"] == 2
     assert figures["events/s"] == 50_000
 
 
 def test_single_events_are_timed_from_send_to_ack(lab: Lab) -> None:
-    """Whatever their rate."""
-    assert measured(works.latency([Pretender()], 0.01), lab)["p50 ms"] == 3
+    assert measured(works.latency([FakeSystem()], 0.01), lab)["p50 ms"] == 3
 
 
-def test_who_syncs_each_event_gets_fewer_and_stores_ahead_without(lab: Lab) -> None:
-    """But serves with fsync: it is started anew before anybody consumes."""
-    slow = Pretender(slow=True)
+def test_a_slow_system_is_filled_without_fsync_but_delivers_with_it(lab: Lab) -> None:
+    slow = FakeSystem(slow=True)
     measured(works.burst([slow], 0.1), lab)
-    assert slow.said == [
+    assert slow.calls == [
         "start durable=False",
         "publish 5000",
         "publish 1000",
@@ -135,24 +130,21 @@ def test_who_syncs_each_event_gets_fewer_and_stores_ahead_without(lab: Lab) -> N
     ]
 
 
-def test_publishing_is_measured_with_fsync_of_everybody(lab: Lab) -> None:
-    """Events a second by the client's clock, at every batch size."""
-    slow = Pretender(slow=True)
+def test_publishing_is_always_measured_with_fsync(lab: Lab) -> None:
+    slow = FakeSystem(slow=True)
     pieces = works.publish([slow], 1.0)
     assert [piece.name for piece in pieces] == [f"publish {batch}" for batch in works.BATCHES]
     figures = measured(pieces, lab)
-    assert slow.said[0] == "start durable=True"
-    assert slow.said[1] == f"publish {figures['events/s']:.0f}"
+    assert slow.calls[0] == "start durable=True"
+    assert slow.calls[1] == f"publish {figures['events/s']:.0f}"
 
 
-def test_who_syncs_each_event_is_left_out_at_high_rates() -> None:
-    """It would be measured how long a queue gets."""
-    low, high = works.lateness([Pretender(), Pretender("Slow", slow=True)], 1.0)
+def test_slow_systems_are_skipped_at_high_rates() -> None:
+    low, high = works.lateness([FakeSystem(), FakeSystem("Slow", slow=True)], 1.0)
     assert [case.name for case in low.cases] == ["Pretender", "Slow"]
     assert [case.name for case in high.cases] == ["Pretender"]
 
 
 def test_a_scattered_drain_counts_only_the_events_that_arrived(lab):
-    """A peer gets no credit for the others."""
-    figures = measured(works.scattered([Pretender(lost=200)], 0.001), lab)
+    figures = measured(works.scattered([FakeSystem(lost=200)], 0.001), lab)
     assert (figures["events/s"], figures["missing"]) == (500_000, 200)
