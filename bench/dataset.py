@@ -1,9 +1,9 @@
 """Large data directories that are filled once and shared by many runs.
 
-The events of a dataset are due in *windows* that begin an hour apart. Event n belongs to window
-n % windows, so the events of each window are spread over the whole log. A run starts a node with its wall
-clock just before or after a window, and never waits for hours or fills the directory again. Between runs
-the dataset's clock stands still; it never goes back.
+The events of a dataset are due in *windows* that begin an hour apart. Event n belongs to window n %
+windows, so the events of each window are spread over the whole log. A run starts a node with its
+wall clock just before or after a window, and never waits for hours or fills the directory again.
+Between runs the dataset's clock stands still; it never goes back.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ class Dataset:
 
     @contextmanager
     def node(self, *, cold: bool = False, crash: bool = False) -> Iterator[NodeProcess]:
-        """Run a node on the dataset's clock; `cold` evicts its files, `crash` ends it by SIGKILL."""
+        """Run a node on the dataset's clock; `cold` evicts its files, `crash` kills it on exit."""
         (page_cache.evict if cold else page_cache.preload)(self.home)
         with NodeProcess(self.home, shift_ms=self.manifest.clock_ms - now_ms()) as node:
             try:
@@ -147,7 +147,7 @@ def open_dataset(lab: Lab, shape: Shape, pending_windows: int = 0) -> Iterator[D
     home = lab.datasets / str(shape)
     path = home / "manifest.json"
     manifest = msgspec.json.decode(path.read_bytes(), type=Manifest) if path.exists() else None
-    # A dataset has no manifest while it is in use, so one left by a killed benchmark is filled again.
+    # A dataset has no manifest while in use, so one left by a killed benchmark is refilled.
     path.unlink(missing_ok=True)
     if manifest is None or manifest.used + pending_windows > shape.windows:
         manifest = _fill(lab, home, shape)
@@ -174,7 +174,7 @@ def _fill(lab: Lab, home: Path, shape: Shape) -> Manifest:
 
 
 def _wait_for_index(home: Path) -> None:
-    """Let the node index what it stored, as it would in the hours that the dataset's clock skips."""
+    """Let the node index its events, as it would in the hours that the clock skips."""
     seen = None
     while (files := set(home.rglob("*.events*"))) != seen or any(home.rglob("*.events.tmp")):
         seen = files

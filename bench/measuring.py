@@ -73,7 +73,7 @@ def measure(pieces: Sequence[Piece], section: str, options: Options) -> int:
 
 
 def select(pieces: Sequence[Piece], texts: Sequence[str]) -> Sequence[Piece]:
-    """Keep the cases whose "piece: case" contains one of `texts`; all of them if there are no texts.
+    """Keep the cases whose "piece: case" contains one of `texts`, or all if `texts` is empty.
 
     Raises:
         BenchError: a text matches no case.

@@ -42,7 +42,7 @@ async def _send_all(
 
 
 async def publish_encoded(address: str, load: Load) -> Spent:
-    """Publish all of `load` to a topic of one partition, encoding each batch straight from columns."""
+    """Publish `load` to a topic of one partition, encoding each batch straight from columns."""
     await make_topic(address, load)
     partition = Partition(load.topic, 0)
     batches = map(memoryview, load.encoded_batches())

@@ -142,7 +142,7 @@ async def publish_singles(address: str, topic: str, callers: int, pace: Pace) ->
 async def paced(
     request: Callable[[], Awaitable[None]], turns_ns: Iterator[int], callers: int, singles: Singles
 ) -> None:
-    """Make one request at each turn, at most `callers` at a time, and note the times in `singles`."""
+    """Make one request at each turn, at most `callers` at a time, and time them in `singles`."""
 
     async def caller() -> None:
         for scheduled_ns in turns_ns:

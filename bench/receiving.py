@@ -120,7 +120,7 @@ async def _record(
 
 
 async def drain(address: str, topic: str, count: int, seconds: float = inf) -> Counted:
-    """Consume `count` fired events for at most `seconds`; measured from subscribing to the last ack."""
+    """Consume `count` fired events for at most `seconds`; timed until the last ack."""
     seen = 0
     async with connect(address, timeout=60) as db:
         watch = Stopwatch()

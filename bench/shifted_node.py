@@ -1,6 +1,7 @@
 """Run `chronos-node` with a shifted wall clock: `python shifted_node.py SHIFT_MS [NODE OPTIONS]`.
 
-The clock runs at its normal speed. The shift lets a benchmark skip the hours until stored events are due.
+The clock runs at its normal speed. The shift lets a benchmark skip the hours until stored events
+are due.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ async def receive(peer: Peer, count: int, until_ms: int) -> Receipts:
 
 
 async def drain(peer: Peer, count: int) -> Spent:
-    """Consume a backlog of `count` events, each of them read; measured until the last is received."""
+    """Read a backlog of `count` events; measured until the last is received."""
     watch = Stopwatch()
     with contextlib.closing(peer.consume()) as consumed:
         for payloads in consumed:

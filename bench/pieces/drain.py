@@ -1,4 +1,4 @@
-"""Measure how fast one consumer reads and acks a backlog, scattered over the log or in log order."""
+"""Measure how fast one consumer drains a backlog, scattered over the log or in log order."""
 
 from __future__ import annotations
 

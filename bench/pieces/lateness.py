@@ -1,4 +1,4 @@
-"""Measure how late events arrive: on a warm node, and after a cold restart with many others pending."""
+"""Measure lateness on a warm node, and after a cold restart with many others pending."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def _published_last(shape: Shape, lab: Lab) -> Figures:
 
 
 def _most_windows(shape: Shape) -> int:
-    """Return how many windows must be pending: a reused dataset may shrink by a tenth of `others`."""
+    """Return the pending windows required: a reused dataset may shrink by a tenth of `others`."""
     return 1 + (shape.windows - SPARE_WINDOWS) * 9 // 10
 
 

@@ -1,6 +1,7 @@
 """Measure the steady state: events are published, cancelled, fired and acked at the same time.
 
-For every two events published, one old event is cancelled and one fires, so the number pending is constant.
+For every two events published, one old event is cancelled and one fires, so the number pending is
+constant.
 """
 
 from __future__ import annotations

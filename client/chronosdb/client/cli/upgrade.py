@@ -15,8 +15,8 @@ from chronosdb.wire.units import format_duration
 def upgrade() -> None:
     """Follow a rolling upgrade, and finalize it.
 
-    Restart one node at a time with the new version. Until the upgrade is finalized, new formats stay
-    off and any node can be rolled back.
+    Restart one node at a time with the new version. Until the upgrade is finalized, new formats
+    stay off and any node can be rolled back.
     """
 
 

@@ -158,8 +158,8 @@ def _node_options() -> list[click.Option]:
 def restore(app: App, /, directory: str, number: int | None, **settings: Any) -> None:
     """Restore a backup from DIR into a new or empty data directory.
 
-    Pass the settings that the node will start with: all flags and variables of chronos-node work here.
-    For a cluster, restore the same backup on each node of initial_cluster, then start them.
+    Pass the settings that the node will start with: all flags and variables of chronos-node work
+    here. For a cluster, restore the same backup on each node of initial_cluster, then start them.
     """
     env = Environment()
     with _reported(directory):
