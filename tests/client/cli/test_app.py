@@ -101,7 +101,7 @@ def test_a_closed_pipe_is_silent() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("closed", "argv", "code", "says"),
+    ("closed", "argv", "code", "message"),
     [
         (">&-", ("--help",), Exit.OK, ""),
         ("2>&-", ("completion", "fish"), Exit.OK, ""),

@@ -316,7 +316,7 @@ def test_transfer_rejects_non_voters_and_unknown_nodes(
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "message"),
     [
         (["remove", "n3"], "Permanently remove node n3? Cannot prompt"),
         (["remove", "n3", "--force"], "lose all data that has no other replica"),

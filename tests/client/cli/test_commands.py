@@ -123,7 +123,7 @@ def test_a_non_utf8_payload_is_preserved(chronos: Run, broker: FakeBroker) -> No
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "message"),
     [
         ([], "pass a PAYLOAD or --file FILE"),
         (["x", "--at", "5", "--after", "5s"], "--at and --after cannot be combined"),
@@ -262,7 +262,7 @@ class HalfClosed(io.StringIO):
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "message"),
     [
         (["--group", "g", "--follow", "--until-idle", "1"], "cannot be combined"),
         (["--group", "g", "--no-ack"], "--no-ack needs --count"),

@@ -87,7 +87,7 @@ def test_only_an_absolute_time_is_part_of_the_event_identity() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         (b"{", "truncated"),
         (b"[]", "Expected `object`"),

@@ -37,7 +37,7 @@ def test_times_are_parsed_and_rounded_up_to_milliseconds(text: str, ms: int) -> 
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("2030-01-31T08:00:00", "has no time zone"),
         ("2030-01-31", "has no time zone"),

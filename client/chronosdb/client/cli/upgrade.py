@@ -23,7 +23,7 @@ def upgrade() -> None:
 @upgrade.command()
 @pass_app
 def status(app: App) -> None:
-    """Show the cluster's feature level and the level that each node supports."""
+    """Show the feature levels of the cluster and of each node."""
     _show(app, app.run(lambda db: db.cluster.upgrade_status()))
 
 

@@ -62,7 +62,7 @@ def backup() -> None:
 @click.option("--quick", is_flag=True, help="Check reused files by size, not by checksum.")
 @pass_app
 def create(app: App, directory: str, *, keep: int, quick: bool) -> None:
-    """Add a backup of the running node or cluster to DIR, on this machine.
+    """Back up the running node or cluster to the local directory DIR.
 
     Only records that DIR does not have yet are copied. After an interruption, run it again.
     """
