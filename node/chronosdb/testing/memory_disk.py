@@ -377,7 +377,7 @@ class MemoryDisk:
         self._inode(path).bad_blocks.add(pos // BLOCK_BYTES)
 
     def flip_bit(self, path: str, pos: int) -> None:
-        """Make the byte at ``pos`` read wrong until it is written; ``copy`` still gives the right one."""
+        """Corrupt reads of the byte at `pos` until it is rewritten. `copy` is unaffected."""
         self._inode(path).flipped.add(pos)
 
     def has_media_errors(self, path: str) -> bool:

@@ -12,7 +12,7 @@ class PolicyError(SchedError):
 
 
 class CorruptStateError(SchedError):
-    """Stored bytes are not a cursor or pending set of this version: rebuild the view from the log."""
+    """A stored cursor or pending set is invalid: the view must be rebuilt from the log."""
 
 
 class RecurrenceError(SchedError):

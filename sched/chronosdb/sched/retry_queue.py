@@ -48,7 +48,7 @@ class RetryQueue:
         self._due.drop(start, stop)
 
     def set_back(self, by_ms: int, latest_ms: int) -> RetryRows:
-        """Make every retry that is due after `latest_ms` due `by_ms` earlier; return the new rows."""
+        """Move retries due after `latest_ms` earlier by `by_ms`, and return the new rows."""
         changed = RetryTable()
         for table in (self._waiting, self._due):
             rows = table.rows()

@@ -1,7 +1,7 @@
 """Retries by position, packed at 20 bytes each.
 
-Rows are sorted by position and stored in pages of a few kilobytes. Pages are immutable: a change replaces
-one, so a copy of the table shares all of them and costs nothing per row.
+Rows are sorted by position and stored in pages of a few kilobytes. Pages are immutable: a change
+replaces one, so a copy of the table shares all of them and costs nothing per row.
 """
 
 from __future__ import annotations

@@ -146,7 +146,8 @@ class Wheel:
     def peek(self, start_ms: int, stop_ms: int, limit: int) -> Timers:
         """Return timers due in `[start_ms, stop_ms)` and after the wheel's time, in no order.
 
-        If there are more than `limit`, the `limit` earliest are among those returned. None is removed.
+        If there are more than `limit`, the `limit` earliest are among those returned. None is
+        removed.
         """
         found: list[bytes] = []
         span_ms = range(start_ms, stop_ms)

@@ -152,7 +152,7 @@ async def test_an_unknown_topic_partition_or_subscription_is_not_found(clock):
     async with topic_broker(clock) as (_, client):
         with pytest.raises(NotFound, match="no topic 'nope'"):
             await client.publish(event("a"), topic="nope")
-        with pytest.raises(NotFound, match="has 1 partitions; 1 is none"):
+        with pytest.raises(NotFound, match="has 1 partitions; there is no partition 1"):
             await client.publish(event("a"), partition=1)
         with pytest.raises(NotFound, match="no topic 'nope'"):
             await client.subscribe(topic="nope")

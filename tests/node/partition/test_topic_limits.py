@@ -121,7 +121,7 @@ async def test_topic_limits_override_node_limits(clock):
 async def test_a_schedule_must_fit_within_max_delay(clock):
     """Occurrences are published up to five seconds ahead, plus the jitter."""
     async with topic_broker(clock, topic={"max_delay_ms": 6000}) as (node, _), node.library() as db:
-        with pytest.raises(InvalidArgument, match=r"up to 6001 ms ahead .* \(max_delay_ms=6000\)"):
+        with pytest.raises(InvalidArgument, match=r"up to 6001 ms ahead .*max_delay_ms=6000"):
             await db.schedules.put("s", "t", b"x", every=60, jitter=1.001)
         await db.schedules.put("s", "t", b"x", every=60, jitter=1)
         async with db.consume("t", group="g") as events:

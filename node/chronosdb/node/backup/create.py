@@ -1,7 +1,7 @@
 """Creating a backup: take a cut, then copy the records that the directory does not have yet.
 
-If retention deletes records before they are copied, the live events among them have moved beyond the
-cut. A new cut is taken then; it reuses everything copied so far, so each round is shorter.
+If retention deletes records before they are copied, the live events among them have moved beyond
+the cut. A new cut is taken then; it reuses everything copied so far, so each round is shorter.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ class _Copier:
         )
 
     async def _copy_cut(self, cut: Cut) -> ClusterView | None:
-        """Copy all logs; return the metadata that goes with them, or None if a new cut is needed."""
+        """Copy all logs; return the matching metadata, or None if a new cut is needed."""
         self._logs = {
             log: _reusable(log, self._logs.get(log), span) for log, span in cut.ranges.items()
         }

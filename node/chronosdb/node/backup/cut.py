@@ -1,6 +1,7 @@
 """Choosing where a backup ends in each log, so that no event falls between two partitions.
 
-Partitions commit independently, and three things write to one place and then record that in another:
+Partitions commit independently, and three things write to one place and then record that in
+another:
 
 - The scheduler publishes an occurrence, then advances the schedule. So the metadata is read first.
 - A dead letter is published to the dead-letter topic, then settled in its source. So the source is cut

@@ -114,7 +114,7 @@ def _redrive_digest(partition: Partition) -> str:
 
 
 def _read_records(log: Log, request: m.ReadLog, end_lsn: int) -> bytes:
-    """Read committed records, or raise Conflict if the log does not pass through the start point."""
+    """Read committed records, or raise Conflict if the log does not contain the start point."""
     lsn = request.start.lsn
     try:
         if lsn < end_lsn and _contains(log, request.start):

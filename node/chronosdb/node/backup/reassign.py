@@ -16,7 +16,8 @@ def reassign(
 ) -> ClusterView:
     """Give every partition new replicas, all in sync, and a new epoch; unassign all consumers.
 
-    `used_epochs` has the epochs found in logs, by topic id and partition: a log can be ahead of the view.
+    `used_epochs` has the epochs found in logs, by topic id and partition: a log can be ahead of the
+    view.
     """
 
     def moved(topic: TopicInfo) -> TopicInfo:

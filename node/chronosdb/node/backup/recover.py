@@ -1,7 +1,7 @@
 """Turning a stopped member of a cluster that lost its majority into a cluster of one.
 
-Only metadata is rewritten. The node keeps its logs, its name and its cluster id; all other members are
-recorded as removed, so the peer handshake refuses them for good.
+Only metadata is rewritten. The node keeps its logs, its name and its cluster id; all other members
+are recorded as removed, so the peer handshake refuses them for good.
 """
 
 from __future__ import annotations

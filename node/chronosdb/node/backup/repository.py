@@ -1,7 +1,7 @@
 """A backup directory: numbered manifests, and the immutable blobs that they share.
 
-Blobs are durable before the manifest that names them, and are deleted after it. A crash at any moment
-therefore leaves every manifest complete. All methods block.
+Blobs are durable before the manifest that names them, and are deleted after it. A crash at any
+moment therefore leaves every manifest complete. All methods block.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Repository:
         return [int(match[1]) for match in matches if match]
 
     def select(self, number: int | None) -> list[int]:
-        """Return `[number]`, or all numbers for None; raises BackupError if there is no such backup."""
+        """Return `[number]`, or all backup numbers for None. Raises BackupError if missing."""
         numbers = self.numbers()
         if not numbers:
             raise BackupError(
@@ -83,7 +83,7 @@ class Repository:
         return self._read_manifest(self._manifest_path(self.select(number)[-1]))
 
     def base(self) -> Manifest | None:
-        """Return the newest readable manifest to build on; it may be that of an interrupted backup."""
+        """Return the newest readable manifest, which may belong to an interrupted backup."""
         for path in (self._partial, *map(self._manifest_path, reversed(self.numbers()))):
             with suppress(CorruptBackup):
                 return self._read_manifest(path)

@@ -1,7 +1,7 @@
 """Restoring a backup into the empty data directory of a node, a cluster member, or workers.
 
-The members of a new cluster are restored independently. Each computes the same metadata and placement
-from the backup and `initial_cluster`, and writes the logs that it holds.
+The members of a new cluster are restored independently. Each computes the same metadata and
+placement from the backup and `initial_cluster`, and writes the logs that it holds.
 """
 
 from __future__ import annotations

@@ -185,7 +185,7 @@ class Dispatcher:
             group.queue.policy = policy
 
     def set_policy(self, policy: RetryPolicy) -> None:
-        """Use `policy` for all groups from now on. Open leases and scheduled retries keep their times."""
+        """Apply `policy` to all groups. Existing leases and retries keep their times."""
         for group in self._groups.values():
             group.queue.policy = policy
 

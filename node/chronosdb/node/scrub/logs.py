@@ -1,4 +1,4 @@
-"""Scrubbing a log: verify its records, repair the corrupt ones, and remember those that stay corrupt."""
+"""Scrubbing a log: verifying its records, and repairing or reporting the corrupt ones."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ class Scrubber:
         """Scrub until cancelled.
 
         Raises:
-            ViewsDamaged: timers are missing or unreadable; the views must be rebuilt.
+            ViewsCorrupt: timers are missing or unreadable; the views must be rebuilt.
             LogFailed: the disk failed during a repair.
         """
         if not self._enabled:

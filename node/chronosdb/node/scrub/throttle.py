@@ -26,7 +26,7 @@ class Throttle:
 
     @asynccontextmanager
     async def step(self) -> AsyncIterator[None]:
-        """Wait for the next turn. A step counts as `STEP_BYTES` at least, however little it reads."""
+        """Wait until the next scrub step may run. Each counts as at least `STEP_BYTES`."""
         async with self._turn:
             await trio.sleep(self._pause_s)
             self._pause_s = STEP_BYTES / self._bytes_per_s

@@ -1,4 +1,4 @@
-"""Checking a partition's timers against its pending set: an event without a timer would never fire."""
+"""Checking that every pending event of a partition has a timer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def count_lost_timers(
     the store, and that row stays until its event fires, is cancelled or is rescheduled.
 
     Raises:
-        ViewsDamaged: a row cannot be read.
+        ViewsCorrupt: a row cannot be read.
     """
     opened = target.opened
     if opened is None:

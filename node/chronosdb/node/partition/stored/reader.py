@@ -195,7 +195,7 @@ class CachedRecords:
         return list(_slices(self.stored, offsets))
 
     def fired(self, runs: Iterable[Run]) -> Due:
-        """Return the offsets and due times at runs of positions, up to the first that is not cached."""
+        """Return the offsets and due times at runs of positions, up to the first cache miss."""
         return joined(list(_dues(self.fire, runs)))
 
 
@@ -245,7 +245,8 @@ class EventReader:
     def fired(self, runs: Iterable[Run], enough: float = inf) -> Due:
         """Return the offsets and due times at runs of positions.
 
-        The result ends early after `enough` of them, or before an unreadable record that is not the first.
+        The result ends early after `enough` of them, or before an unreadable record that is not the
+        first.
         """
         parts: list[Due] = []
         try:

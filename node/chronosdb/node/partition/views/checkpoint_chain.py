@@ -1,10 +1,11 @@
 """Detects a checkpoint that the store has lost while keeping a later one.
 
-LevelDB silently skips a truncated manifest, a missing log file and zeroed blocks of its log. Checkpoints
-are incremental, so the newest one would look complete without the timers and ids of the lost one.
+LevelDB silently skips a truncated manifest, a missing log file and zeroed blocks of its log.
+Checkpoints are incremental, so the newest one would look complete without the timers and ids of the
+lost one.
 
-Checkpoint n therefore writes link n and deletes link n - 1; the first also writes link 0, which stays.
-A lost checkpoint leaves its predecessor's link behind, or, if it was the first, no link 0.
+Checkpoint n therefore writes link n and deletes link n - 1; the first also writes link 0, which
+stays. A lost checkpoint leaves its predecessor's link behind, or, if it was the first, no link 0.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """The age of records whose timestamps cannot be trusted, for retention and the dedup window.
 
-Log time never goes back. After a clock was years ahead, every new record carries that future time and
-would never grow old. While log time is ahead, each replica therefore marks how far its log had come at
-each point of its *uptime*: monotonic time, summed over restarts. Uptime never runs faster than real time,
-whatever the wall clock does, so a record is at least as old as the first mark after it. Downtime and lost
-marks only delay expiry.
+Log time never goes back. After a clock was years ahead, every new record carries that future time
+and would never grow old. While log time is ahead, each replica therefore marks how far its log had
+come at each point of its *uptime*: monotonic time, summed over restarts. Uptime never runs faster
+than real time, whatever the wall clock does, so a record is at least as old as the first mark after
+it. Downtime and lost marks only delay expiry.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class LogAge:
             self._thin()
 
     def credible(self, log_ms: int) -> int:
-        """Return `log_ms`, or the clock if it is so far ahead that it would make recent records look old."""
+        """Return `log_ms`, or the wall-clock time if `log_ms` is implausibly far ahead."""
         if self._now_ms is not None and log_ms > self._now_ms + CREDIBLE_STEP_MS:
             return self._now_ms
         return log_ms

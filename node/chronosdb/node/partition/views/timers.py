@@ -158,7 +158,7 @@ class Timers:
         self.wheel.insert(due.due_ms, due.offsets)
 
     def sweep(self, now_ms: int) -> None:
-        """Remove fired and cancelled timers from the wheel of a follower, which never expires any."""
+        """Remove fired and cancelled timers from a follower's wheel, which never expires any."""
         self._keep_share(now_ms)
         waiting: list[Due] = []
         while True:
@@ -187,7 +187,7 @@ class Timers:
         )
 
     def upcoming(self, start_ms: int, stop_ms: int, limit: int) -> Due:
-        """Return about the first `limit` pending timers that the wheel has in a range, in no order."""
+        """Return roughly the wheel's first `limit` pending timers in a range, unsorted."""
         due = Due(*self.wheel.peek(start_ms, stop_ms, limit))
         mask = self.pending.filter(due.offsets) if len(self.cancelled) else None
         return due if mask is None else due.where(mask)
