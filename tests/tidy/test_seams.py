@@ -17,7 +17,7 @@ SEAMS = {
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
     "node/chronosdb/node/runtime/streams.py": "the node's sockets",
     "node/chronosdb/node/runtime/threads.py": "the node's threads",
-    "seeded randomness for tests": "the seeded chance of a test's world",
+    "node/chronosdb/testing/random_source.py": "seeded randomness for tests",
     "wal/chronosdb/wal/os_disk.py": "the disk",
 }
 

@@ -189,6 +189,15 @@ async def test_leadership_can_be_transferred(autojump_clock: MockClock) -> None:
         assert cluster.leaders() == [successor]
 
 
+async def test_a_leader_that_has_stopped_ignores_a_transfer(autojump_clock: MockClock) -> None:
+    async with world(autojump_clock, "a", "b", "c") as cluster:
+        leader = await cluster.leader()
+        stopped = leader.metadata
+        await leader.crash()
+        with pytest.raises(Timeout):
+            await stopped.transfer(cluster.running[0].name)
+
+
 async def _join(cluster: World, name: str) -> None:
     """Admit a node, start it, and give it a vote."""
     asked = cluster.running[0].metadata

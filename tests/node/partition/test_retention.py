@@ -344,3 +344,14 @@ async def test_a_group_created_after_a_crash_in_a_pass_gets_every_retained_event
         first = open_log(node.disk).segments()[0].start.position
         assert [d.position for d in got] == list(range(first, open_log(node.disk).next_position))
         assert {d.offset < start for d in got} == {True, False}
+
+
+async def test_a_pass_on_a_closed_partition_does_nothing(clock):
+    """The retention task may have listed the partition before the node began to stop."""
+    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
+        await days(node, client, 3)
+        [partition] = node.node.mode.partition_manager.open_partitions()
+        await node.stop()
+        before = segments(node)
+        await partition.trimmer.run(node.now_ms + DAY_MS)
+        assert segments(node) == before > 1
