@@ -1,4 +1,4 @@
-"""Payments on asyncio: captured a while after the order, by three workers; a refused one is left for a clerk."""
+"""Delayed payment capture with three asyncio workers. Declined payments become dead letters."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ TOPIC = "captures"
 
 
 async def capture(order: str) -> None:
-    """Whatever talks to the bank; it is told the order's id, so that a second attempt costs nothing."""
+    """Simulate a bank call. The order id serves as its idempotency key."""
     await asyncio.sleep(0.005)
     if order == "order-7":
         raise ValueError("card expired")
 
 
 async def work(events: Subscription, captured: asyncio.Queue[str]) -> None:
-    """Capture what is due. What the bank refuses is given back, and comes again a little later."""
+    """Capture payments as they become due. Declined ones are retried after a backoff."""
     async for event in events:
         try:
-            async with event:  # acks when the block succeeds, gives the event back when it fails
+            async with event:  # Acks on success, nacks on an exception.
                 await capture(event.message_id)
             captured.put_nowait(event.message_id)
         except ValueError as error:
@@ -29,7 +29,7 @@ async def work(events: Subscription, captured: asyncio.Queue[str]) -> None:
 
 
 async def given_up(db: Client) -> str:
-    """What went wrong for good. A dead letter is on disk a moment after the last refusal."""
+    """Wait for the first dead letter, which is stored shortly after the last failed attempt."""
     while True:
         async for letter in db.dlq.list(TOPIC):
             return f"{letter.message_id}, {letter.reason}"
@@ -37,17 +37,17 @@ async def given_up(db: Client) -> str:
 
 
 async def main(address: str, count: int = 20) -> None:
-    """Run until every payment is captured or given up; a service would never stop."""
+    """Run until every payment is captured or dead-lettered. A real service would keep running."""
     captured: asyncio.Queue[str] = asyncio.Queue()
     async with connect(address) as db:
         await db.create_topic(TOPIC, partitions=2, max_attempts=2, backoff_ms=50)
-        async with db.publisher(TOPIC) as publisher:  # makes batches of single events
+        async with db.publisher(TOPIC) as publisher:  # Batches single events.
             for n in range(count):
                 await publisher.send(b"9.90 EUR", message_id=f"order-{n}", after=0.2 + n / 100)
         async with db.consume(TOPIC, group="bank", mode="shared") as events:
             workers = [asyncio.create_task(work(events, captured)) for _ in range(3)]
             orders = {await captured.get() for _ in range(count - 1)}
-            print("for the clerk:", await given_up(db))
+            print("needs review:", await given_up(db))
             for worker in workers:
                 worker.cancel()
         print(f"{len(orders)} payments captured")

@@ -1,4 +1,4 @@
-"""Webhooks from threads: blocking calls at their time, eight at once, with the client that needs no await."""
+"""Scheduled webhooks, sent from eight threads with the blocking client."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ TOPIC = "webhooks"
 
 
 def call(url: str, body: bytes) -> None:
-    """Whatever blocks while it waits for another service."""
+    """Simulate a blocking HTTP request."""
     time.sleep(0.02)
     print(f"POST {url} {body.decode()}")
 
 
 def handle(event: SyncDelivery) -> None:
-    """Call one webhook. If that raises, the event is given back, and comes again after a while."""
+    """Call one webhook. If the call raises, the event is retried after a backoff."""
     with event:
         call(str(event.meta["url"]), event.payload)
 
 
 def plan(db: SyncClient, count: int) -> None:
-    """Store the calls, in one batch for each partition; those of one customer share a partition."""
+    """Schedule the calls in batches. The key keeps each customer's calls in one partition."""
     now_ms = int(time.time() * 1000)
     calls = [
         Event(
@@ -43,7 +43,7 @@ def plan(db: SyncClient, count: int) -> None:
 
 
 def main(address: str, count: int = 40) -> None:
-    """Make `count` calls and end; without `islice`, never end. Credits bound what waits for a thread."""
+    """Make `count` calls, then exit. `credits` limits the events queued for the threads."""
     with connect(address) as db:
         db.create_topic(TOPIC, partitions=4)
         plan(db, count)

@@ -1,4 +1,4 @@
-"""Reminders on trio: each is sent at its time, and can be moved or called off until then."""
+"""Reminders on trio, which can be rescheduled or cancelled until they are sent."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ TOPIC = "reminders"
 
 
 async def remind(db: Client, appointment: str, text: str, after_s: float) -> None:
-    """Store a reminder; doing so again, after a crash or a lost answer, changes nothing."""
+    """Schedule a reminder. The message id makes this safe to repeat after a crash or timeout."""
     result = await db.publish(TOPIC, text.encode(), message_id=appointment, after=after_s)
     print(f"{appointment}: {'known already' if result.duplicate else 'noted'}")
 
 
 async def send(event: Delivery) -> None:
-    """Whatever sends a message to a person; here it is printed."""
+    """Simulate sending a notification by printing it."""
     await trio.sleep(0.01)
     print(f"{event.message_id}: {event.payload.decode()}")
 
 
 async def work(db: Client, last: str) -> None:
-    """Send what falls due, until the reminder `last` is sent; a service would never stop."""
+    """Send due reminders, stopping after `last`. A real service would keep running."""
     async with db.consume(TOPIC, group="senders") as events:
         async for event in events:
             try:
-                async with event:  # acks when the block succeeds, else gives the event back
+                async with event:  # Acks on success, nacks on an exception.
                     await send(event)
-            except OSError as error:  # so it comes again a little later, and others meanwhile
+            except OSError as error:  # The event is retried later; continue with the next.
                 print(f"{event.message_id}, attempt {event.attempt}: {error}")
             else:
                 if event.message_id == last:
@@ -38,7 +38,7 @@ async def work(db: Client, last: str) -> None:
 
 
 async def main(address: str) -> None:
-    """Take a few reminders in, change two, and send those that remain."""
+    """Schedule three reminders, reschedule one, cancel one, and send the remaining two."""
     async with connect(address) as db, trio.open_nursery() as nursery:
         await db.create_topic(TOPIC)
         nursery.start_soon(work, db, "barber")

@@ -1,8 +1,4 @@
-"""Several nodes in memory that replicate everything at once: who leads, dies or falls silent is the test's to say.
-
-What is stored and settled is stored and settled everywhere, as a real cluster has it for whatever was
-acked. Each node has a view of who leads that the test may hold back.
-"""
+"""An in-memory cluster with instant replication and test-controlled leaders and failures."""
 
 from __future__ import annotations
 
@@ -17,49 +13,43 @@ from chronosdb.client.runtime.background import background_tasks
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import NotLeader, Overloaded
 from chronosdb.wire.limits import PROTOCOL_VERSION
-from tests.client.fake_node import FakeNode, Member, Partition, Peer, failed
+from tests.client.fake_node import FakeNode, Member, Partition, Peer
 
 NAMES = ("n1", "n2", "n3")
 
 
 def address(name: str) -> str:
-    """Where the node of this name is, as nodes say it; "" of nobody."""
+    """Return a node's advertised address, or "" for an empty name."""
     return f"{name}:9000" if name else ""
 
 
 class ClusterNode(FakeNode):
-    """One of the nodes."""
-
     def __init__(self, cluster: FakeCluster, tasks: TaskGroup, name: str) -> None:
         super().__init__(tasks)
         self.name = name
-        #: It takes connections and frames, and says nothing any more.
+        #: While true, the node receives messages but never responds.
         self.silent = False
-        #: It does not hear of changes: what it says of leaders is what it knew then.
+        #: If set, the node reports this stale (version, leaders) pair.
         self.view: tuple[int, dict[tuple[str, int], str]] | None = None
-        #: What became of credits, by subscription.
-        self.recalled: list[int] = []
         self._cluster = cluster
         self.topics = cluster.topics
         self._partitions = cluster.partitions
         self._cursors = cluster.cursors
 
     async def dial(self, host: str, port: int) -> ByteStream:
-        """As `FakeNode.dial`; while the node is silent nothing comes of it."""
+        """Connect, or hang forever if the node is unresponsive."""
         if self.silent:
             self.dialled.append((host, port))
             await anyio.sleep_forever()
         return await super().dial(host, port)
 
     def handle(self, peer: Peer, message: m.Message) -> None:
-        """Answer one message, if it is for this node."""
         if self.silent:
             self.received.append(message)
             return
         super().handle(peer, message)
 
     def leads(self, topic: str, number: int) -> bool:
-        """Whether it serves a partition; nobody does while the test says so."""
         return self._cluster.leaders[topic, number] == self.name
 
     def _answer(self, peer: Peer, message: m.Message) -> None:
@@ -74,20 +64,19 @@ class ClusterNode(FakeNode):
                 welcome = m.Welcome(
                     PROTOCOL_VERSION, "cluster", self.name, self.now_ms, 2**24, address(self.name)
                 )
-                peer.say(welcome)
+                peer.send(welcome)
             case m.DescribeTopic():
                 self._topic(message.name)
-                peer.say(self._described(message.request, message.name))
+                peer.send(self._described(message.request, message.name))
             case m.CreateTopic():
                 made = self._create(message).created
                 self._cluster.place(message.name, message.partitions)
-                peer.say(self._described(message.request, message.name, created=made))
+                peer.send(self._described(message.request, message.name, created=made))
             case m.Recall():
                 member = self._member(peer, message.subscription)
                 taken = min(message.credits, member.credits)
                 member.credits -= taken
-                self.recalled.append(taken)
-                peer.say(m.Recalled(message.request, taken))
+                peer.send(m.Recalled(message.request, taken))
             case _:
                 super()._answer(peer, message)
 
@@ -95,7 +84,7 @@ class ClusterNode(FakeNode):
         self._topic(topic)
         leader = self._cluster.leaders[topic, number]
         if not leader:
-            raise Overloaded("nobody leads it now", details={"leader": ""})
+            raise Overloaded("the partition has no leader", details={"leader": ""})
         if leader != self.name:
             known = self._view()[1][topic, number]
             hint = known if known != self.name else ""
@@ -118,7 +107,7 @@ class ClusterNode(FakeNode):
 
 
 class FakeCluster:
-    """The nodes, and who leads what. Partitions of a new topic are led in turn."""
+    """Fake nodes and their leader assignments, which start out round-robin."""
 
     def __init__(self, tasks: TaskGroup, names: Sequence[str] = NAMES) -> None:
         self.topics: dict[str, m.TopicInfo] = {}
@@ -133,7 +122,6 @@ class FakeCluster:
             self.add(name)
 
     def add(self, name: str) -> ClusterNode:
-        """One more node."""
         self.nodes[name] = ClusterNode(self, self._tasks, name)
         return self.nodes[name]
 
@@ -141,58 +129,57 @@ class FakeCluster:
         return self.nodes[name]
 
     async def dial(self, host: str, port: int) -> ByteStream:
-        """The stream factory to give to `connect`."""
+        """Open an in-memory stream. Pass this to `connect` as `stream_factory`."""
         return await self.nodes[host].dial(host, port)
 
     def place(self, topic: str, partitions: int) -> None:
-        """Partitions without a leader get one."""
+        """Assign leaders to new partitions."""
         names = list(self.nodes)
         for number in range(partitions):
             self.leaders.setdefault((topic, number), names[number % len(names)])
 
     def lead(self, topic: str, number: int, name: str, *, tell: bool = True) -> None:
-        """From now on `name` leads a partition; "": nobody does."""
+        """Make `name` the leader of a partition; "" leaves it leaderless."""
         self.leaders = {**self.leaders, (topic, number): name}
         self.version += 1
         for cursor in (at for (of, n, _), at in self.cursors.items() if (of, n) == (topic, number)):
             cursor.leases.clear()
         for node in self.nodes.values():
             for peer in node.peers if tell and not node.silent and node.view is None else ():
-                peer.say(m.LeadersChanged(topic))
+                peer.send(m.LeadersChanged(topic))
             if not node.silent:
                 node._deliver()
 
     def fail_over(self, name: str, to: str, *, tell: bool = True) -> None:
-        """Another node leads all that one led."""
+        """Move all leaderships from node `name` to node `to`."""
         for (topic, number), leader in list(self.leaders.items()):
             if leader == name:
                 self.lead(topic, number, to, tell=tell)
 
     def kill(self, name: str) -> None:
-        """A node dies, and still leads what it led, as far as the others know."""
+        """Kill a node without electing new leaders."""
         node = self.nodes[name]
         node.down = True
         node.cut_all()
 
     def cursor_of(self, partition: int) -> set[int]:
-        """What group "g" has settled of a partition of "orders"."""
+        """Return the positions that group "g" has settled in a partition of "orders"."""
         return self.cursors["orders", partition, "g"].settled
 
     def total(self, kind: type[m.Message]) -> int:
-        """How many messages of a kind arrived anywhere."""
+        """Count the messages of `kind` received by all nodes."""
         return sum(len(node.got(kind)) for node in self.nodes.values())
 
 
 @asynccontextmanager
 async def running_cluster(names: Sequence[str] = NAMES) -> AsyncIterator[FakeCluster]:
-    """Nodes for the length of a block."""
     async with background_tasks() as tasks:
         yield FakeCluster(tasks, names)
 
 
 @asynccontextmanager
 async def client_of(cluster: FakeCluster, addresses: str = "n1") -> AsyncIterator[Client]:
-    """A client that begins at `addresses`, with waits of the longest length."""
+    """Yield a client connected to `addresses`, without backoff jitter."""
     seams = Seams(now_ms=lambda: cluster["n1"].now_ms, unit=lambda: 0.0)
     async with connect(addresses, stream_factory=cluster.dial, seams=seams) as client:
         yield client
@@ -202,10 +189,7 @@ async def client_of(cluster: FakeCluster, addresses: str = "n1") -> AsyncIterato
 async def cluster_and_client(
     partitions: int = 3, addresses: str = "n1"
 ) -> AsyncIterator[tuple[FakeCluster, Client]]:
-    """Three nodes with the topic "orders", and a client; partition i is led by node i + 1."""
+    """Yield three nodes and a client. Node i + 1 leads partition i of the topic "orders"."""
     async with running_cluster() as cluster, client_of(cluster, addresses) as client:
         await client.create_topic("orders", partitions)
         yield cluster, client
-
-
-__all__ = ["FakeCluster", "address", "client_of", "cluster_and_client", "failed", "running_cluster"]

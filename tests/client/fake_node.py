@@ -1,7 +1,7 @@
-"""A node in memory: the real protocol session, no disk, no timers, and every fault at the test's command.
+"""An in-memory node with a real protocol session and scriptable faults.
 
-It keeps the promises that the client relies on (docs/protocol.md): one answer per request, dedup by
-id, positions in order, leases that end with their connection, no delivery beyond the credits.
+It provides the guarantees that the client relies on: one response per request, deduplication,
+ordered positions, leases that end with their connection, and credit limits.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 
 M = TypeVar("M", bound=m.Message)
 
-#: What a test puts in the place of the node's next answer to a message.
+#: A handler that replaces the node's next response to a message type.
 Script: TypeAlias = Callable[["Peer", m.Message], None]
 
 WALL_MS = 1_700_000_000_000
@@ -55,7 +55,7 @@ class Partition:
     fired: list[Stored] = field(default_factory=list)
 
     def store(self, batch: EventBatch, i: int, now_ms: int) -> tuple[int, bool]:
-        """Where event `i` is, and whether it was there before."""
+        """Store event `i`; return its offset and whether it was a duplicate."""
         message_id = batch.message_id(i)
         if old := self.by_id.get(message_id):
             if not batch.same_content(i, old.batch, 0):
@@ -111,17 +111,17 @@ class Peer:
         self._session = Session(Role.SERVER)
         self._out = out
 
-    def say(self, *messages: m.Message) -> None:
-        """Send messages; a peer that is gone hears nothing."""
-        self.say_bytes(b"".join(self._session.send(message) for message in messages))
+    def send(self, *messages: m.Message) -> None:
+        """Send messages, ignoring a closed connection."""
+        self.send_bytes(b"".join(self._session.send(message) for message in messages))
 
-    def say_bytes(self, data: bytes) -> None:
-        """Send bytes that may be no message."""
+    def send_bytes(self, data: bytes) -> None:
+        """Send raw bytes, which may be malformed."""
         with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):
             self._out.send_nowait(data)
 
     def cut(self) -> None:
-        """Break the connection without a word."""
+        """Drop the connection without sending Closing."""
         self._out.close()
         self.node.forget(self)
 
@@ -144,7 +144,7 @@ class FakeNode:
         self.received: list[m.Message] = []
         #: Every address dialled.
         self.dialled: list[tuple[str, int]] = []
-        #: While True nobody can connect.
+        #: While true, connections are refused.
         self.down = False
         self.peers: list[Peer] = []
         self.members: list[Member] = []
@@ -154,13 +154,13 @@ class FakeNode:
         self._cursors: dict[tuple[str, int, str], Cursor] = defaultdict(Cursor)
         self._tasks = tasks
 
-    # ---- the test's side ---------------------------------------------------------------------
+    # ---- test controls -----------------------------------------------------------------------
 
     async def dial(self, host: str, port: int) -> ByteStream:
-        """The stream factory to give to `connect`."""
+        """Open an in-memory stream. Pass this to `connect` as `stream_factory`."""
         self.dialled.append((host, port))
         if self.down:
-            raise ConnectionRefusedError(f"nobody listens at {host}:{port}")
+            raise ConnectionRefusedError(f"connection refused by {host}:{port}")
         to_node, from_client = anyio.create_memory_object_stream[bytes](math.inf)
         to_client, from_node = anyio.create_memory_object_stream[bytes](math.inf)
         peer = Peer(self, to_client)
@@ -173,7 +173,7 @@ class FakeNode:
         self._scripts[kind].extend(scripts)
 
     def got(self, kind: type[M]) -> list[M]:
-        """The messages of `kind` that arrived."""
+        """Return the received messages of `kind`."""
         return [message for message in self.received if isinstance(message, kind)]
 
     def cut_all(self) -> None:
@@ -182,12 +182,12 @@ class FakeNode:
             peer.cut()
 
     def advance(self, ms: int) -> None:
-        """Let wall time pass."""
+        """Advance the wall clock and deliver due events."""
         self.now_ms += ms
         self._deliver()
 
     def forget(self, peer: Peer) -> None:
-        """A connection has ended: its leases go back."""
+        """Remove a closed connection and release its leases."""
         if peer in self.peers:
             self.peers.remove(peer)
         for member in [member for member in self.members if member.peer is peer]:
@@ -195,13 +195,11 @@ class FakeNode:
         self._deliver()
 
     def cursor(self, topic: str, partition: int, group: str) -> Cursor:
-        """A group's progress."""
         return self._cursors[topic, partition, group]
 
-    # ---- the protocol's side -------------------------------------------------------------------
+    # ---- protocol handlers -------------------------------------------------------------------
 
     def handle(self, peer: Peer, message: m.Message) -> None:
-        """Answer one message."""
         self.received.append(message)
         if scripts := self._scripts[type(message)]:
             scripts.popleft()(peer, message)
@@ -209,27 +207,27 @@ class FakeNode:
         try:
             self._answer(peer, message)
         except ChronosError as error:
-            peer.say(failed(message, error))
+            peer.send(failed(message, error))
         self._deliver()
 
     def _answer(self, peer: Peer, message: m.Message) -> None:
         match message:
             case m.Hello():
                 peer.hello = message
-                peer.say(m.Welcome(PROTOCOL_VERSION, "cluster", "node", self.now_ms, 16 * 2**20))
+                peer.send(m.Welcome(PROTOCOL_VERSION, "cluster", "node", self.now_ms, 16 * 2**20))
             case m.Ping():
-                peer.say(m.Pong(message.request, self.now_ms))
+                peer.send(m.Pong(message.request, self.now_ms))
             case m.CreateTopic():
-                peer.say(self._create(message))
+                peer.send(self._create(message))
             case m.DescribeTopic():
-                peer.say(m.TopicReply(message.request, self._topic(message.name)))
+                peer.send(m.TopicReply(message.request, self._topic(message.name)))
             case m.ListTopics():
                 topics = [self.topics[name] for name in sorted(self.topics)]
-                peer.say(m.TopicsReply(message.request, topics))
+                peer.send(m.TopicsReply(message.request, topics))
             case m.Publish():
-                peer.say(self._publish(message))
+                peer.send(self._publish(message))
             case m.Get():
-                peer.say(self._get(message))
+                peer.send(self._get(message))
             case _:
                 self._answer_member(peer, message)
 
@@ -237,14 +235,14 @@ class FakeNode:
         match message:
             case m.Subscribe():
                 self._topic(message.topic)
-                peer.say(m.Done(message.request))
+                peer.send(m.Done(message.request))
                 its = message
                 self.members.append(
                     Member(peer, its.subscription, its.topic, its.group, its.credits)
                 )
             case m.Unsubscribe():
                 self._leave(self._member(peer, message.subscription))
-                peer.say(m.Done(message.request))
+                peer.send(m.Done(message.request))
             case m.Credit():
                 self._member(peer, message.subscription).credits += message.credits
             case m.Ack():
@@ -253,15 +251,15 @@ class FakeNode:
                     cursor.settled.update(range(start, stop))
                     for position in range(start, stop):
                         cursor.leases.pop(position, None)
-                peer.say(m.Done(message.request))
+                peer.send(m.Done(message.request))
             case m.Nack():
                 leases = self._cursor_of(peer, message).leases
                 del leases[self._leased(peer, message, [message.position])[0]]
-                peer.say(m.Done(message.request))
+                peer.send(m.Done(message.request))
             case m.Extend():
                 runs = pairs(message.runs)
                 self._leased(peer, message, [p for run in runs for p in range(*run)])
-                peer.say(m.Done(message.request))
+                peer.send(m.Done(message.request))
 
     def _create(self, message: m.CreateTopic) -> m.TopicReply:
         leaders = [""] * message.partitions
@@ -297,7 +295,7 @@ class FakeNode:
     def _leased(
         self, peer: Peer, message: m.Nack | m.Extend, positions: Sequence[int]
     ) -> list[int]:
-        """Those of `positions` that are still the sender's."""
+        """Return the `positions` still leased to the sender."""
         leases = self._cursor_of(peer, message).leases
         theirs = {p: lease for p, lease in leases.items() if lease.member.peer is peer}
         held = [p for p in positions if p in theirs and theirs[p].attempt == message.attempt]
@@ -321,7 +319,7 @@ class FakeNode:
             for position in positions:
                 cursor.attempts[position] += 1
                 cursor.leases[position] = Lease(member, cursor.attempts[position])
-            member.peer.say(
+            member.peer.send(
                 deliver(
                     member.subscription,
                     number,
@@ -366,7 +364,6 @@ def deliver(
     attempts: Sequence[int],
     events: Sequence[Stored],
 ) -> m.Deliver:
-    """The frame that carries `events`."""
     batch = BatchBuilder()
     for event in events:
         batch.add(event.batch, 0, 1)
@@ -384,7 +381,7 @@ def deliver(
 
 
 def one_delivery(**columns: bytes) -> m.Deliver:
-    """A frame of one event that nobody published, with some columns replaced."""
+    """Build a Deliver frame of one synthetic event, overriding the given columns."""
     event = bytes.fromhex("01000000") + bytes(8 + 4 + 4 + 2) + b"\x01\x00a"
     whole = {
         "positions": array("q", [0]).tobytes(),
@@ -398,42 +395,45 @@ def one_delivery(**columns: bytes) -> m.Deliver:
     return m.Deliver(1, 0, 0, 30_000, since_ms=0, **views)
 
 
+def settled(node: FakeNode) -> set[int]:
+    return node.cursor("orders", 0, "g").settled
+
+
 def pairs(runs: memoryview) -> Iterable[tuple[int, int]]:
-    """The runs of an Ack."""
+    """Decode the position ranges of an Ack."""
     numbers = runs.cast("B").cast("q").tolist()
     return zip(numbers[0::2], numbers[1::2], strict=True)
 
 
 def failed(message: m.Message, error: ChronosError) -> m.Failed:
-    """The answer that says `error`."""
+    """Build the error response to `message`."""
     request: int = getattr(message, "request", 0)
     return m.Failed(request, error.code, error.message, error.retryable, error.details)
 
 
 def fails_with(error: ChronosError) -> Script:
-    """A script: answer with `error`."""
-    return lambda peer, message: peer.say(failed(message, error))
+    """Return a script that responds with `error`."""
+    return lambda peer, message: peer.send(failed(message, error))
 
 
 def cuts(peer: Peer, _message: m.Message) -> None:
-    """A script: break the connection instead of answering."""
+    """Drop the connection instead of responding."""
     peer.cut()
 
 
 def stays_silent(_peer: Peer, _message: m.Message) -> None:
-    """A script: never answer."""
+    """Ignore the request."""
 
 
 @asynccontextmanager
 async def running_node() -> AsyncIterator[FakeNode]:
-    """A node for the length of a block."""
     async with background_tasks() as tasks:
         yield FakeNode(tasks)
 
 
 @asynccontextmanager
 async def client_of(node: FakeNode, *, timeout_s: float = 10.0) -> AsyncIterator[Client]:
-    """A client of `node`, with its clock and with waits of the longest length."""
+    """Yield a client that uses the node's clock and no backoff jitter."""
     seams = Seams(now_ms=lambda: node.now_ms, unit=lambda: 0.0)
     async with connect("node", timeout=timeout_s, stream_factory=node.dial, seams=seams) as client:
         yield client
@@ -443,7 +443,7 @@ async def client_of(node: FakeNode, *, timeout_s: float = 10.0) -> AsyncIterator
 async def node_and_client(
     topic: str = "orders", partitions: int = 1
 ) -> AsyncIterator[tuple[FakeNode, Client]]:
-    """A node with one topic, and a client of it."""
+    """Yield a node with one topic and a connected client."""
     async with running_node() as node, client_of(node) as client:
         await client.create_topic(topic, partitions)
         yield node, client

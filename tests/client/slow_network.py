@@ -1,4 +1,4 @@
-"""A network that takes its time."""
+"""A bandwidth-limited transport."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _PIECE_BYTES = 16 * 1024
 
 
 def slow_line(dial: StreamFactory, bytes_a_second: float) -> StreamFactory:
-    """As `dial`, but what a client sends takes its time."""
+    """Wrap `dial` so that the client's sends are throttled."""
 
     async def dial_slowly(host: str, port: int) -> ByteStream:
         stream = await dial(host, port)

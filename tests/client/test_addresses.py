@@ -18,9 +18,7 @@ from chronosdb.wire.errors import InvalidArgument
         (" n1.example.org:1 , n2:65535 ", [("n1.example.org", 1), ("n2", 65535)]),
     ],
 )
-def test_addresses_are_read_as_people_write_them(
-    text: str, expected: list[tuple[str, int]]
-) -> None:
+def test_valid_addresses_are_parsed(text: str, expected: list[tuple[str, int]]) -> None:
     assert list(parse_addresses(text)) == expected
 
 
@@ -32,7 +30,7 @@ def test_addresses_are_read_as_people_write_them(
         *("a\nb", ".", "a..b", "x" * 64, "é:9000"),
     ],
 )
-def test_nonsense_is_refused_with_the_part_that_is_wrong(text: str) -> None:
+def test_malformed_addresses_are_rejected(text: str) -> None:
     with pytest.raises(InvalidArgument, match=r"host:9000|port"):
         parse_addresses(text)
 
@@ -43,14 +41,14 @@ def test_the_number_of_addresses_is_bounded() -> None:
         parse_addresses(",".join(["a"] * (MAX_ADDRESSES + 1)))
 
 
-def test_an_address_that_is_no_text_is_refused() -> None:
+def test_non_string_address_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match="must be a str, not int"):
         parse_addresses(9000)  # type: ignore[arg-type]
 
 
 @given(st.text(max_size=40))
 def test_any_text_gives_addresses_or_a_clear_error(text: str) -> None:
-    """And what it gives reads back as the same addresses."""
+    """Parsed addresses must also round-trip through `str`."""
     try:
         found = parse_addresses(text)
     except InvalidArgument:
@@ -58,5 +56,5 @@ def test_any_text_gives_addresses_or_a_clear_error(text: str) -> None:
     assert parse_addresses(",".join(map(str, found))) == found
 
 
-def test_an_address_is_written_as_it_is_read() -> None:
+def test_address_formatting() -> None:
     assert [str(Address("::1", 1)), str(Address("a", 2))] == ["[::1]:1", "a:2"]

@@ -12,13 +12,13 @@ from tests.client.fake_node import WALL_MS
 
 
 @pytest.mark.parametrize("name", ["a", "A.b_c-9", "..a", "x" * 249])
-def test_names_that_the_protocol_allows_pass(name: str) -> None:
+def test_valid_names_are_accepted(name: str) -> None:
     assert a.check_name("topic", name) == name
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a b", "a/b", "é", "a\n", "x" * 250, None, b"a"])
-def test_other_names_are_refused(name: Any) -> None:
-    with pytest.raises(InvalidArgument, match="is not a name"):
+def test_invalid_names_are_rejected(name: Any) -> None:
+    with pytest.raises(InvalidArgument, match="is not a valid name"):
         a.check_name("topic", name)
 
 
@@ -45,8 +45,8 @@ def test_retention_is_given_in_seconds_and_only_once() -> None:
 
 
 @pytest.mark.parametrize("ms", [0, 1, 2007, 4014, 86_400_001, 3_162_239_999_999])
-def test_whole_milliseconds_stay_as_they_are(ms: int) -> None:
-    """Written as seconds most of them are no binary fraction."""
+def test_whole_milliseconds_are_not_rounded_up(ms: int) -> None:
+    """Most of these values have no exact float representation in seconds."""
     assert a.span_ms("every", ms / 1000, 2**62) == ms
     assert a.span_ms("every", (ms + 0.01) / 1000, 2**62) == ms + 1
 
@@ -58,17 +58,17 @@ def test_whole_milliseconds_stay_as_they_are(ms: int) -> None:
         (dt.datetime(1970, 1, 1, 0, 0, 1, tzinfo=dt.UTC), 1000),
     ],
 )
-def test_a_group_starts_at_a_word_or_a_time(start: Any, expected: Any) -> None:
+def test_start_accepts_a_keyword_or_a_time(start: Any, expected: Any) -> None:
     assert a.check_start(start) == expected
 
 
 @pytest.mark.parametrize("start", ["first", None, True, 1.5])
-def test_a_group_starts_nowhere_else(start: Any) -> None:
+def test_invalid_start_is_rejected(start: Any) -> None:
     with pytest.raises(InvalidArgument, match="start must be"):
         a.check_start(start)
 
 
-def test_a_mode_is_one_of_two() -> None:
+def test_mode_is_ordered_or_shared() -> None:
     assert [a.check_mode("ordered"), a.check_mode("shared")] == ["ordered", "shared"]
     with pytest.raises(InvalidArgument, match="'ordered' or 'shared', not 'both'"):
         a.check_mode("both")
@@ -76,7 +76,7 @@ def test_a_mode_is_one_of_two() -> None:
 
 @pytest.mark.parametrize("timeout", [0, -1, math.nan, math.inf, "1", None, True])
 def test_a_timeout_is_positive_and_finite(timeout: Any) -> None:
-    with pytest.raises(InvalidArgument, match="timeout must be seconds"):
+    with pytest.raises(InvalidArgument, match="timeout must be a positive number"):
         a.check_timeout(timeout)
 
 
@@ -90,7 +90,6 @@ def test_texts_are_unicode_of_bounded_length(value: Any) -> None:
     ("after", "ms"), [(0, 0), (30, 30_000), (0.5, 500), (0.0001, 1), (1.0001, 1001)]
 )
 def test_after_counts_from_now_and_rounds_up(after: float, ms: int) -> None:
-    """Rounding up, because an event is never early."""
     assert a.due_time(None, after, lambda: WALL_MS) == (WALL_MS + ms, True)
 
 
@@ -115,7 +114,7 @@ def test_at_is_an_aware_datetime_or_epoch_ms() -> None:
         a.due_time(at.replace(tzinfo=None), None, lambda: 0)
 
 
-def test_neither_is_now_and_both_are_a_mistake() -> None:
+def test_at_and_after_are_optional_and_mutually_exclusive() -> None:
     assert a.due_time(None, None, lambda: 0) == (None, True)
     with pytest.raises(TypeError, match="not both"):
         a.due_time(5, 5, lambda: 0)

@@ -1,4 +1,4 @@
-"""The client's own stream on asyncio: bytes arrive whole and in order, and both directions wait."""
+"""Ordering and backpressure of the asyncio stream."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from anyio.abc import ByteStream, SocketAttribute, SocketStream
 from chronosdb.client.runtime.asyncio_stream import AsyncioStream
 from chronosdb.client.runtime.seams import open_tcp
 
-#: More than the system and the stream hold between them.
-MUCH = bytes(range(256)) * 256 * 1024
+#: Larger than the kernel and stream buffers combined.
+LARGE = bytes(range(256)) * 256 * 1024
 
 
 def over_tcp(test: Callable[[], Awaitable[None]]) -> Callable[[str], None]:
-    """Trio's streams are anyio's own: what passes there is what the rest of the client expects."""
+    """Run `test` on both backends. anyio's stream on trio is the reference behaviour."""
 
     async def limited() -> None:
         with anyio.fail_after(30):
@@ -35,7 +35,7 @@ def over_tcp(test: Callable[[], Awaitable[None]]) -> Callable[[str], None]:
 
 @asynccontextmanager
 async def pair() -> AsyncIterator[tuple[ByteStream, SocketStream]]:
-    """The client's end of a connection, and the other."""
+    """Yield the client and server ends of a TCP connection."""
     accepted: list[SocketStream] = []
     arrived, over = anyio.Event(), anyio.Event()
 
@@ -57,7 +57,7 @@ async def pair() -> AsyncIterator[tuple[ByteStream, SocketStream]]:
         tasks.cancel_scope.cancel()
 
 
-def test_asyncio_gets_a_stream_of_its_own() -> None:
+def test_asyncio_uses_the_custom_stream() -> None:
     async def check() -> None:
         async with pair() as (ours, _):
             assert isinstance(ours, AsyncioStream)
@@ -65,10 +65,10 @@ def test_asyncio_gets_a_stream_of_its_own() -> None:
     anyio.run(check, backend="asyncio")
 
 
-def test_a_connection_for_which_there_is_no_descriptor_left_is_closed(
+def test_socket_is_closed_when_file_descriptors_run_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It takes two for a moment; the one it has goes back at once, for the next attempt."""
+    """Connecting briefly needs two descriptors. The first must not leak."""
 
     def none_left(_: TransportSocket) -> socket.socket:
         raise OSError(errno.EMFILE, "Too many open files")
@@ -103,41 +103,41 @@ async def test_a_peer_that_does_not_read_makes_the_sender_wait() -> None:
         sent = anyio.Event()
 
         async def send() -> None:
-            await ours.send(MUCH)
+            await ours.send(LARGE)
             sent.set()
 
         tasks.start_soon(send)
         await anyio.sleep(0.05)
         assert not sent.is_set()
-        assert await received(theirs, len(MUCH)) == MUCH
+        assert await received(theirs, len(LARGE)) == LARGE
         await sent.wait()
 
 
 @over_tcp
-async def test_what_nobody_reads_makes_the_peer_wait() -> None:
+async def test_unread_data_blocks_the_peer() -> None:
     async with pair() as (ours, theirs), anyio.create_task_group() as tasks:
         sent = anyio.Event()
 
         async def send() -> None:
-            await theirs.send(MUCH)
+            await theirs.send(LARGE)
             sent.set()
 
         tasks.start_soon(send)
         await anyio.sleep(0.05)
         assert not sent.is_set()
-        assert await received(ours, len(MUCH)) == MUCH
+        assert await received(ours, len(LARGE)) == LARGE
         await sent.wait()
 
 
 @over_tcp
-async def test_no_more_is_returned_than_was_asked_for() -> None:
+async def test_receive_respects_max_bytes() -> None:
     async with pair() as (ours, theirs):
         await theirs.send(b"abc")
         assert [await ours.receive(2), await ours.receive(2)] == [b"ab", b"c"]
 
 
 @over_tcp
-async def test_what_came_before_the_end_is_still_read() -> None:
+async def test_data_before_eof_is_readable() -> None:
     async with pair() as (ours, theirs):
         await theirs.send(b"last words")
         await theirs.aclose()
@@ -148,7 +148,7 @@ async def test_what_came_before_the_end_is_still_read() -> None:
 
 
 @over_tcp
-async def test_closing_wakes_who_waits() -> None:
+async def test_closing_wakes_the_reader() -> None:
     async with pair() as (ours, _), anyio.create_task_group() as tasks:
 
         async def read() -> None:

@@ -1,4 +1,4 @@
-"""Single publishes that meet: one frame, and to each its own result."""
+"""Concurrent publishes share a frame but get individual results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.client.virtual_time import both_backends
 
 
 async def publish_at_once(db: Client, *ids: str, topic: str = "orders") -> dict[str, Outcome]:
-    """What became of each, when one task per id publishes it."""
+    """Publish each id from its own task, and return the outcomes by id."""
     outcomes: dict[str, Outcome] = {}
 
     async def one(message_id: str) -> None:
@@ -32,19 +32,19 @@ async def publish_at_once(db: Client, *ids: str, topic: str = "orders") -> dict[
     return outcomes
 
 
-async def give_up_soon(db: Client, message_id: str) -> None:
-    """Publish, with less patience than it takes."""
+async def publish_and_cancel(db: Client, message_id: str) -> None:
+    """Start a publish and cancel it after 10 ms."""
     with anyio.move_on_after(0.01):
         await publish_at_once(db, message_id)
 
 
 def frames(node: FakeNode) -> list[set[bytes]]:
-    """The ids in each Publish that arrived."""
+    """Return the ids in each received Publish."""
     return [set(EventBatch(message.batch).ids()) for message in node.got(m.Publish)]
 
 
 @both_backends
-async def test_publishes_of_one_turn_travel_in_one_frame() -> None:
+async def test_concurrent_publishes_share_a_frame() -> None:
     async with node_and_client() as (node, db):
         await publish_at_once(db, "warm")
         outcomes = await publish_at_once(db, "a", "b", "c")
@@ -58,8 +58,7 @@ async def test_publishes_of_one_turn_travel_in_one_frame() -> None:
 
 
 @both_backends
-async def test_what_is_published_while_a_frame_is_on_its_way_travels_in_the_next() -> None:
-    """However many turns it comes in; a frame costs about as much as twenty events."""
+async def test_publishes_during_a_request_share_the_next_frame() -> None:
     async with node_and_client() as (node, db):
         first: list[tuple[Peer, m.Publish]] = []
 
@@ -75,13 +74,12 @@ async def test_what_is_published_while_a_frame_is_on_its_way_travels_in_the_next
                 await anyio.sleep(0.001)
             [(peer, message)] = first
             assert frames(node) == [{b"a"}]
-            peer.say(m.Published(message.request, 0))
+            peer.send(m.Published(message.request, 0))
         assert frames(node) == [{b"a"}, {b"b", b"c"}]
 
 
 @both_backends
-async def test_nobody_waits_long_for_a_frame_of_others() -> None:
-    """The leader that it went to may have died."""
+async def test_stuck_frame_does_not_block_later_publishes() -> None:
     async with node_and_client() as (node, db):
         await db.topics()
         node.script(m.Publish, stays_silent)
@@ -95,7 +93,7 @@ async def test_nobody_waits_long_for_a_frame_of_others() -> None:
 
 
 @both_backends
-async def test_what_is_refused_spoils_none_of_the_others() -> None:
+async def test_rejected_event_does_not_fail_the_others() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"taken", message_id="b")
         outcomes = await publish_at_once(db, "a", "b", "c", "d")
@@ -105,8 +103,7 @@ async def test_what_is_refused_spoils_none_of_the_others() -> None:
 
 
 @both_backends
-async def test_partitions_and_acks_are_apart() -> None:
-    """One that fails says nothing about the others."""
+async def test_frames_are_split_by_partition_and_acks() -> None:
     async with node_and_client() as (node, db):
         await db.create_topic("wide", 4)
         await publish_at_once(db, *(f"e{i}" for i in range(40)), topic="wide")
@@ -118,7 +115,7 @@ async def test_partitions_and_acks_are_apart() -> None:
 
 
 @both_backends
-async def test_a_caller_that_gives_up_takes_nobody_along() -> None:
+async def test_cancelled_caller_does_not_affect_the_others() -> None:
     async with node_and_client() as (_, db):
         outcomes: dict[str, Outcome] = {}
 
@@ -126,17 +123,17 @@ async def test_a_caller_that_gives_up_takes_nobody_along() -> None:
             outcomes.update(await publish_at_once(db, "a", "b"))
 
         async with anyio.create_task_group() as tasks:
-            with anyio.CancelScope() as hasty:
+            with anyio.CancelScope() as scope:
                 tasks.start_soon(patient)
-                hasty.cancel()
+                scope.cancel()
                 await db.publish("orders", b"x", message_id="first")
-        assert hasty.cancelled_caught
+        assert scope.cancelled_caught
         assert all(isinstance(outcome, PublishResult) for outcome in outcomes.values())
 
 
 @both_backends
-async def test_what_its_caller_gave_up_is_not_stored_later() -> None:
-    """Who was told since that there is no such event relies on that; others of its frame are stored."""
+async def test_cancelled_publish_is_not_retried() -> None:
+    """An event that `get` reported as missing must not appear later."""
     async with node_and_client() as (node, db):
         for others in ((), ("a", "b")):
             node.script(m.Publish, *[fails_with(Overloaded("later"))] * 4)
@@ -151,13 +148,12 @@ async def test_what_its_caller_gave_up_is_not_stored_later() -> None:
 
 
 @both_backends
-async def test_nor_is_it_when_one_of_its_frame_is_refused() -> None:
-    """The others are published again then, without that one."""
+async def test_cancelled_publish_is_omitted_when_its_frame_is_split() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"taken", message_id="b")
         node.script(m.Publish, fails_with(Overloaded("later")))
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(give_up_soon, db, "x")
+            tasks.start_soon(publish_and_cancel, db, "x")
             tasks.start_soon(publish_at_once, db, "a", "b", "c")
         assert frames(node)[1:3] == [{b"a", b"b", b"c", b"x"}, {b"a", b"b", b"c"}]
         assert await db.get("orders", "x") is None
@@ -165,13 +161,12 @@ async def test_nor_is_it_when_one_of_its_frame_is_refused() -> None:
 
 
 @both_backends
-async def test_nor_what_is_given_up_while_it_is_published_without_one_that_was_refused() -> None:
-    """Its caller may lose patience then, too."""
+async def test_publish_cancelled_after_a_split_is_not_retried() -> None:
     async with node_and_client() as (node, db):
         await db.topics()
         node.script(m.Publish, fails_with(ids_taken(["b"])), *[fails_with(Overloaded("later"))] * 4)
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(give_up_soon, db, "x")
+            tasks.start_soon(publish_and_cancel, db, "x")
             tasks.start_soon(publish_at_once, db, "b")
         assert frames(node)[:2] == [{b"b", b"x"}, {b"x"}]
         await anyio.sleep(5)
@@ -179,12 +174,12 @@ async def test_nor_what_is_given_up_while_it_is_published_without_one_that_was_r
 
 
 @both_backends
-async def test_an_error_that_all_meet_is_an_exception_of_each() -> None:
-    """Two tasks that raise one exception would write their tracebacks into each other's."""
+async def test_each_caller_gets_its_own_exception() -> None:
+    """A shared exception object would mix the tasks' tracebacks."""
 
     def overloaded(peer: Peer, message: m.Message) -> None:
         assert isinstance(message, m.Publish)
-        peer.say(m.Failed(message.request, Overloaded.code, "later", False, {}))
+        peer.send(m.Failed(message.request, Overloaded.code, "later", False, {}))
 
     async with node_and_client() as (node, db):
         node.script(m.Publish, overloaded, overloaded, overloaded)
@@ -194,7 +189,7 @@ async def test_an_error_that_all_meet_is_an_exception_of_each() -> None:
 
 
 @both_backends
-async def test_nobody_waits_for_a_client_that_was_closed() -> None:
+async def test_closing_the_client_fails_waiting_publishes() -> None:
     outcomes: dict[str, Outcome] = {}
 
     async def waiting(db: Client) -> None:
@@ -209,7 +204,7 @@ async def test_nobody_waits_for_a_client_that_was_closed() -> None:
 
 
 @both_backends
-async def test_a_closed_client_takes_nothing_in() -> None:
+async def test_closed_client_rejects_publishes() -> None:
     async with node_and_client() as (_, db):
         await db.publish("orders", b"x")
     with pytest.raises(ConnectionLost, match="closed"):

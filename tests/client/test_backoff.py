@@ -28,8 +28,6 @@ def test_waits_never_overflow() -> None:
 
 
 @pytest.mark.parametrize(("first", "cap", "times"), [(0, 1, 2), (2, 1, 2), (1, 2, 0.5)])
-def test_a_policy_that_makes_no_sense_cannot_be_built(
-    first: float, cap: float, times: float
-) -> None:
+def test_invalid_backoff_is_rejected(first: float, cap: float, times: float) -> None:
     with pytest.raises(AssertionError):
         Backoff(first, cap, times)

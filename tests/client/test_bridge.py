@@ -1,4 +1,4 @@
-"""From threads to the event loop, without a client."""
+"""The bridge between threads and the event loop."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from chronosdb.client import ConnectionLost
 from chronosdb.client.sync.bridge import Bridge
 
 
-def test_a_loop_that_the_event_loop_s_own_thread_collects_ends_as_well() -> None:
-    """One that was left half-way and lies in a cycle is collected wherever the collector happens to run."""
+def test_iterator_collected_on_the_event_loop_thread_is_closed() -> None:
+    """An abandoned iterator in a reference cycle can be collected on any thread."""
     ended = threading.Event()
 
     async def without_end() -> AsyncIterator[bytes]:
@@ -30,8 +30,7 @@ def test_a_loop_that_the_event_loop_s_own_thread_collects_ends_as_well() -> None
         assert ended.wait(timeout=10)
 
 
-def test_what_is_iterated_need_not_be_a_generator() -> None:
-    """As the dead letters of a topic are not."""
+def test_iterate_accepts_non_generator_iterators() -> None:
 
     class Letters:
         def __init__(self) -> None:
@@ -49,7 +48,7 @@ def test_what_is_iterated_need_not_be_a_generator() -> None:
         assert list(Bridge(portal).iterate(Letters)) == ["ann", "bob"]
 
 
-def test_a_loop_that_a_closed_client_refuses_leaves_nothing_open() -> None:
+def test_iterating_on_a_closed_bridge_leaks_nothing() -> None:
     async def one() -> AsyncIterator[int]:
         yield 1
 

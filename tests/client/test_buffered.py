@@ -1,4 +1,4 @@
-"""The buffered publisher: single events in, batches out, results for each."""
+"""Batching, backpressure and per-event results of the buffered publisher."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.client.virtual_time import both_backends
 
 
 class Broker:
-    """Stores what it is given in 10 ms; refuses a batch with an event called "bad"."""
+    """A fake that stores a batch in 10 ms, or rejects it if an id starts with "bad"."""
 
     def __init__(self) -> None:
         self.batches: list[list[str]] = []
@@ -54,8 +54,7 @@ def publisher(
 
 
 @both_backends
-async def test_events_of_one_moment_travel_together() -> None:
-    """What is sent within the linger is one batch; each gets its own result."""
+async def test_events_within_the_linger_time_share_a_batch() -> None:
     broker = Broker()
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks)
@@ -67,7 +66,6 @@ async def test_events_of_one_moment_travel_together() -> None:
 
 @both_backends
 async def test_a_full_batch_does_not_linger() -> None:
-    """No batch is larger than it may be, and none waits when it is full."""
     broker = Broker()
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks, max_batch=10)
@@ -81,8 +79,7 @@ async def test_a_full_batch_does_not_linger() -> None:
 
 
 @both_backends
-async def test_one_refused_event_spoils_none_of_the_others() -> None:
-    """The batch is sent again without it; ids stay, so that nothing is stored twice."""
+async def test_rejected_event_does_not_fail_the_others() -> None:
     broker = Broker()
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks)
@@ -98,15 +95,14 @@ async def test_one_refused_event_spoils_none_of_the_others() -> None:
 
 
 @both_backends
-async def test_sending_waits_while_too_much_is_under_way() -> None:
-    """Back-pressure: no more than `max_buffered` events are without a result."""
+async def test_send_waits_while_the_buffer_is_full() -> None:
     broker = Broker()
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks, max_buffered=5)
         handles = [await buffered.send(b"") for _ in range(5)]
-        with anyio.move_on_after(0.001) as patience:
+        with anyio.move_on_after(0.001) as scope:
             await buffered.send(b"")
-        assert patience.cancelled_caught
+        assert scope.cancelled_caught
         assert not any(handle.done for handle in handles)
         await buffered.send(b"")
         assert all(handle.done for handle in handles)
@@ -114,8 +110,8 @@ async def test_sending_waits_while_too_much_is_under_way() -> None:
 
 
 @both_backends
-async def test_an_outage_is_the_error_of_every_event_it_met() -> None:
-    """Nothing is tried twice here: the client below has done so within its deadline."""
+async def test_outage_fails_every_event_in_the_batch() -> None:
+    """The publisher does not retry, because the underlying client already has."""
     broker = Broker()
     broker.down = True
     async with anyio.create_task_group() as tasks:
@@ -129,8 +125,7 @@ async def test_an_outage_is_the_error_of_every_event_it_met() -> None:
 
 
 @both_backends
-async def test_a_bad_argument_is_an_error_of_its_call() -> None:
-    """It takes no room and reaches no batch."""
+async def test_invalid_argument_fails_only_its_own_call() -> None:
     broker = Broker()
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks, max_buffered=1)
@@ -143,13 +138,12 @@ async def test_a_bad_argument_is_an_error_of_its_call() -> None:
     assert len(broker.stored) == 1
     wrong: Any
     for wrong in (None, "5ms", -1, math.nan):
-        with pytest.raises(InvalidArgument, match="linger must be seconds"):
+        with pytest.raises(InvalidArgument, match="linger must be 0 or more seconds"):
             check_linger(wrong)
 
 
 @both_backends
-async def test_flushing_waits_for_what_was_sent_before_it_only() -> None:
-    """However much others go on sending."""
+async def test_flush_does_not_wait_for_later_events() -> None:
     broker = Broker()
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks)
@@ -167,8 +161,7 @@ async def test_flushing_waits_for_what_was_sent_before_it_only() -> None:
 
 
 @both_backends
-async def test_nobody_waits_for_a_client_that_has_ended() -> None:
-    """Whoever awaits a handle, or sends, is told."""
+async def test_closing_the_client_fails_handles_and_sends() -> None:
     broker = Broker()
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks, max_buffered=2)
@@ -183,8 +176,7 @@ async def test_nobody_waits_for_a_client_that_has_ended() -> None:
 
 
 @both_backends
-async def test_an_answer_that_comes_while_the_client_ends_does_no_harm() -> None:
-    """By then whoever waited for it was told that the client is closed."""
+async def test_response_during_shutdown_is_ignored() -> None:
 
     async def publish(events: Sequence[Event]) -> list[PublishResult]:
         ids = [event.message_id or "" for event in events]
@@ -206,8 +198,8 @@ async def test_an_answer_that_comes_while_the_client_ends_does_no_harm() -> None
 
 
 @both_backends
-async def test_headers_are_those_of_the_moment_in_which_they_were_given() -> None:
-    """A loop may use one dict for all of its events; they are encoded when their batch leaves."""
+async def test_send_copies_the_headers() -> None:
+    """Callers may reuse one dict, although headers are encoded only when the batch is sent."""
     async with node_and_client() as (_, db):
         headers: dict[str, int] = {}
         async with db.publisher("orders") as buffered:
@@ -219,8 +211,7 @@ async def test_headers_are_those_of_the_moment_in_which_they_were_given() -> Non
 
 
 @both_backends
-async def test_a_partition_that_takes_nothing_spoils_none_of_the_others() -> None:
-    """Each event has the outcome that it met itself, and none waits for that of another partition."""
+async def test_overloaded_partition_does_not_affect_the_others() -> None:
     async with node_and_client(partitions=2) as (node, db):
 
         def full(peer: Peer, message: m.Message) -> None:
@@ -228,7 +219,7 @@ async def test_a_partition_that_takes_nothing_spoils_none_of_the_others() -> Non
             if message.partition:
                 fails_with(Overloaded("too many are pending"))(peer, message)
             else:
-                peer.say(m.Published(message.request, 0))
+                peer.send(m.Published(message.request, 0))
             node.script(m.Publish, full)
 
         node.script(m.Publish, full)
@@ -248,7 +239,7 @@ async def test_a_partition_that_takes_nothing_spoils_none_of_the_others() -> Non
 
 @both_backends
 async def test_events_of_one_key_stay_in_order() -> None:
-    """However many wait, and also while the client is just hearing of the topic's partitions."""
+    """Covers a backlog of batches on a client that has not cached the topic yet."""
     async with node_and_client(partitions=2) as (node, _), client_of(node) as db:
         key = next(k for k in (b"a", b"b", b"c", b"d") if partition_for(k, b"", 2))
         async with db.publisher("orders", max_batch=1) as buffered:

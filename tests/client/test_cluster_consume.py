@@ -1,4 +1,4 @@
-"""One member, several nodes: deliveries from all of them, acks to whoever leads, credits shared."""
+"""Consuming from several nodes: deliveries, ack routing and credit sharing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from chronosdb.client import Client, Delivery, Event, LeaseLost, NotFound, NotLeader, Subscription
 from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
-from chronosdb.client.consuming.membership import FIRST_ASK_S, TURN_S
+from chronosdb.client.consuming.membership import FIRST_REFRESH_S, ROTATION_S
 from chronosdb.client.consuming.node_subscription import NodeSubscription
 from chronosdb.client.network import leader_cache
 from chronosdb.wire import messages as m
@@ -21,7 +21,7 @@ from tests.client.fake_cluster import (
     cluster_and_client,
     running_cluster,
 )
-from tests.client.fake_node import fails_with
+from tests.client.fake_node import fails_with, stays_silent
 from tests.client.virtual_time import both_backends
 
 
@@ -38,7 +38,7 @@ def settled(cluster: FakeCluster) -> int:
 
 
 def granted(cluster: FakeCluster) -> dict[str, int]:
-    """Credits that each node has not spent."""
+    """Return each node's unused credits."""
     return {
         name: sum(member.credits for member in node.members) for name, node in cluster.nodes.items()
     }
@@ -74,7 +74,7 @@ async def test_acks_go_to_the_leader_of_their_partition() -> None:
 
 
 @both_backends
-async def test_a_member_has_one_name_everywhere_and_another_each_time() -> None:
+async def test_member_name_is_shared_across_nodes_and_unique_per_subscription() -> None:
     async with cluster_and_client() as (cluster, db):
         for _ in range(2):
             async with db.consume("orders", group="g"):
@@ -88,7 +88,7 @@ async def test_a_member_has_one_name_everywhere_and_another_each_time() -> None:
 
 @both_backends
 async def test_joining_waits_for_every_node() -> None:
-    """So that a new group that starts at the latest misses nothing from then on."""
+    """Otherwise a new group that starts at "latest" could miss events."""
     async with cluster_and_client() as (cluster, db), db.consume("orders", group="g"):
         assert [len(node.members) for node in cluster.nodes.values()] == [1, 1, 1]
 
@@ -102,7 +102,7 @@ async def test_joining_does_not_wait_for_a_dead_node_for_ever() -> None:
 
 
 @both_backends
-async def test_joining_at_no_node_says_why() -> None:
+async def test_join_reports_the_error_if_all_nodes_fail() -> None:
     async with cluster_and_client() as (cluster, db):
         for node in cluster.nodes.values():
             node.script(m.Subscribe, *[fails_with(NotLeader("not yet"))] * 1000)
@@ -121,7 +121,7 @@ async def test_a_topic_that_does_not_exist_is_not_found() -> None:
 
 @both_backends
 async def test_the_loss_of_one_node_does_not_disturb_the_others() -> None:
-    """What it had sent and nobody had seen comes again, from the new leader; nothing else does."""
+    """Only the dead node's buffered events are redelivered."""
     async with cluster_and_client() as (cluster, db):
         await publish(db, 60)
         async with db.consume("orders", group="g") as events:
@@ -136,7 +136,7 @@ async def test_the_loss_of_one_node_does_not_disturb_the_others() -> None:
 
 
 @both_backends
-async def test_an_event_in_hand_is_acked_at_the_new_leader() -> None:
+async def test_held_event_is_acked_at_the_new_leader() -> None:
     async with cluster_and_client() as (cluster, db):
         await publish(db, 60)
         async with db.consume("orders", group="g") as events:
@@ -150,7 +150,7 @@ async def test_an_event_in_hand_is_acked_at_the_new_leader() -> None:
 
 @both_backends
 async def test_an_ack_waits_until_there_is_a_leader() -> None:
-    """And those of other partitions do not wait with it."""
+    """Acks for other partitions are not delayed."""
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
         await publish(db, 60)
         async with db.consume("orders", group="g") as events:
@@ -170,17 +170,16 @@ async def test_an_ack_waits_until_there_is_a_leader() -> None:
 
 
 @both_backends
-async def test_acks_do_not_wait_for_a_node_that_has_not_heard_of_the_topic() -> None:
-    """As one that was restarted: the others know better."""
+async def test_node_with_stale_metadata_does_not_block_acks() -> None:
     async with cluster_and_client() as (cluster, db):
         await publish(db, 60)
         async with db.consume("orders", group="g") as events:
             held = await take(events, 60)
-            await anyio.sleep(100)  # by now it seldom asks who leads
+            await anyio.sleep(100)  # Let the refresh interval reach its maximum.
             refusal = fails_with(NotFound("no topic orders"))
             cluster["n2"].script(m.DescribeTopic, *[refusal] * 100)
             for peer in cluster["n2"].peers:
-                peer.say(m.LeadersChanged("orders"))
+                peer.send(m.LeadersChanged("orders"))
             await anyio.sleep(0.1)
             with anyio.fail_after(1):
                 for event in held:
@@ -189,8 +188,8 @@ async def test_acks_do_not_wait_for_a_node_that_has_not_heard_of_the_topic() -> 
 
 
 @both_backends
-async def test_a_lease_ends_with_the_term_of_its_leader() -> None:
-    """Also when the node goes on living and leads other partitions."""
+async def test_lease_ends_with_a_leader_change() -> None:
+    """The old leader stays up and keeps leading other partitions."""
     async with cluster_and_client(partitions=6) as (cluster, db):
         await publish(db, 60)
         async with db.consume("orders", group="g") as events:
@@ -202,7 +201,7 @@ async def test_a_lease_ends_with_the_term_of_its_leader() -> None:
 
 
 @both_backends
-async def test_a_partition_that_moves_takes_its_member_along() -> None:
+async def test_subscription_follows_the_leader() -> None:
     async with (
         cluster_and_client(partitions=1) as (cluster, db),
         db.consume("orders", group="g") as events,
@@ -215,7 +214,7 @@ async def test_a_partition_that_moves_takes_its_member_along() -> None:
 
 
 @both_backends
-async def test_a_move_that_nobody_told_is_noticed_before_long() -> None:
+async def test_unannounced_leader_change_is_detected() -> None:
     async with (
         cluster_and_client(partitions=1) as (cluster, db),
         db.consume("orders", group="g") as events,
@@ -228,20 +227,19 @@ async def test_a_move_that_nobody_told_is_noticed_before_long() -> None:
 
 
 @both_backends
-async def test_a_member_that_has_just_joined_soon_asks_again_who_leads() -> None:
-    """It may have joined while leaders were elected, and was told of those of before."""
+async def test_new_member_refreshes_leaders_early() -> None:
+    """A member that joins during an election may have been given stale leaders."""
     async with (
         cluster_and_client(partitions=1) as (cluster, db),
         db.consume("orders", group="g"),
     ):
         cluster.lead("orders", 0, "n2", tell=False)
-        await anyio.sleep(2 * FIRST_ASK_S)
+        await anyio.sleep(2 * FIRST_REFRESH_S)
         assert cluster.nodes["n2"].members
 
 
 @both_backends
 async def test_credits_are_split_and_never_exceeded() -> None:
-    """Whatever is with the nodes, buffered and in hand: together no more than the user allows."""
     async with (
         cluster_and_client() as (cluster, db),
         db.consume("orders", group="g", credits=10) as events,
@@ -279,13 +277,12 @@ async def test_credits_move_when_nodes_come_and_go() -> None:
 
 
 @both_backends
-async def test_one_credit_is_handed_round() -> None:
-    """Three nodes have events, and the application wants one at a time."""
+async def test_single_credit_rotates_between_nodes() -> None:
     async with cluster_and_client() as (cluster, db):
         await publish(db, 30)
         async with db.consume("orders", group="g", credits=1) as events:
             for _ in range(30):
-                with anyio.fail_after(4 * TURN_S):
+                with anyio.fail_after(4 * ROTATION_S):
                     event = await anext(events)
                 assert sum(granted(cluster).values()) == 0
                 assert sum(len(cursor.leases) for cursor in cluster.cursors.values()) == 1
@@ -294,8 +291,8 @@ async def test_one_credit_is_handed_round() -> None:
 
 
 @both_backends
-async def test_what_the_application_does_not_hold_reaches_every_node() -> None:
-    """It keeps two of three credits for ever; events of each node come all the same."""
+async def test_free_credits_reach_every_node() -> None:
+    """The application holds two of the three credits throughout."""
     async with (
         cluster_and_client() as (cluster, db),
         db.consume("orders", group="g", credits=3) as events,
@@ -303,7 +300,7 @@ async def test_what_the_application_does_not_hold_reaches_every_node() -> None:
         await publish(db, 30)
         kept = await take(events, 2)
         for _ in range(28):
-            with anyio.fail_after(4 * TURN_S):
+            with anyio.fail_after(4 * ROTATION_S):
                 event = await anext(events)
             assert sum(len(cursor.leases) for cursor in cluster.cursors.values()) == 3
             await event.ack()
@@ -315,14 +312,14 @@ async def test_what_the_application_does_not_hold_reaches_every_node() -> None:
 
 
 @both_backends
-async def test_a_node_whose_events_are_kept_gets_credits_that_others_do_not_use() -> None:
+async def test_unused_credits_move_to_the_busy_node() -> None:
     async with (
         cluster_and_client() as (cluster, db),
         db.consume("orders", group="g", credits=9) as events,
     ):
         await db.publish_many("orders", [Event(payload=b"", key=b"one partition")] * 20)
         for _ in range(9):
-            with anyio.fail_after(4 * TURN_S):
+            with anyio.fail_after(4 * ROTATION_S):
                 await anext(events)
             leased = sum(len(cursor.leases) for cursor in cluster.cursors.values())
             assert leased + sum(granted(cluster).values()) <= 9
@@ -330,7 +327,7 @@ async def test_a_node_whose_events_are_kept_gets_credits_that_others_do_not_use(
 
 
 @both_backends
-async def test_credits_rest_while_every_node_has_some() -> None:
+async def test_credits_do_not_move_while_every_node_has_some() -> None:
     async with cluster_and_client() as (cluster, db), db.consume("orders", group="g", credits=4):
         await anyio.sleep(1)
         before = cluster.total(m.Recall), cluster.total(m.Credit)
@@ -339,7 +336,7 @@ async def test_credits_rest_while_every_node_has_some() -> None:
 
 
 @both_backends
-async def test_a_refusal_for_good_ends_the_membership_everywhere() -> None:
+async def test_permanent_error_ends_the_membership_on_all_nodes() -> None:
     async with cluster_and_client() as (cluster, db), db.consume("orders", group="g") as events:
         cluster.topics.clear()
         cluster["n2"].cut_all()
@@ -351,7 +348,6 @@ async def test_a_refusal_for_good_ends_the_membership_everywhere() -> None:
 
 @both_backends
 async def test_a_member_without_leaders_waits_for_one() -> None:
-    """A topic whose partitions have none yet."""
     async with running_cluster() as cluster, client_of(cluster) as db:
         await db.create_topic("orders", 2)
         cluster.lead("orders", 0, "")
@@ -365,30 +361,30 @@ async def test_a_member_without_leaders_waits_for_one() -> None:
 
 
 @both_backends
-async def test_a_seat_that_is_left_while_the_answer_comes_is_left() -> None:
-    """The wait for the answer ends with it, and not by being cancelled."""
+async def test_leaving_races_with_the_subscribe_response() -> None:
+    """The response wakes the subscribing task before the cancellation does."""
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
-        cluster["n1"].script(m.Subscribe, lambda _peer, _message: None)
-        terms = SubscriptionOptions("orders", "g", "shared", "earliest", "member")
+        cluster["n1"].script(m.Subscribe, stays_silent)
+        options = SubscriptionOptions("orders", "g", "shared", "earliest", "member")
         inbox = Inbox(10)
-        seat = NodeSubscription(
-            db._cluster, "n1:9000", number=1, terms=terms, inbox=inbox, changed=lambda: None
+        subscription = NodeSubscription(
+            db._cluster, "n1:9000", number=1, options=options, inbox=inbox, changed=lambda: None
         )
-        tasks.start_soon(seat.keep)
+        tasks.start_soon(subscription.keep)
         await anyio.wait_all_tasks_blocked()
         connection = await db._cluster.node("n1:9000")
         [subscribe] = cluster["n1"].got(m.Subscribe)
         connection._resolve(subscribe.request, m.Done(subscribe.request))
-        seat.leave()
+        subscription.leave()
         await anyio.wait_all_tasks_blocked()
-        seat.return_credits()
-        assert not seat.confirmed
+        subscription.return_credits()
+        assert not subscription.confirmed
         assert (inbox.credits.granted, inbox.credits.spare) == (0, 10)
 
 
 @both_backends
 async def test_acks_find_their_leaders_after_the_cluster_was_restored() -> None:
-    """From a backup of before: what its nodes say has smaller versions than what they said last."""
+    """A restore from backup lowers the metadata version."""
     async with cluster_and_client() as (cluster, db):
         cluster.version = 100
         await db.topic("orders")
@@ -407,10 +403,10 @@ async def test_acks_find_their_leaders_after_the_cluster_was_restored() -> None:
 
 
 @both_backends
-async def test_who_deals_with_very_many_topics_can_still_ack(
+async def test_acks_work_when_the_leader_cache_overflows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The client knows the leaders of so many only; it forgets none that are in use."""
+    """The cache must not evict topics that are in use."""
     monkeypatch.setattr(leader_cache, "MAX_KNOWN", 5)
     async with cluster_and_client() as (cluster, db), db.consume("orders", group="g") as events:
         await publish(db, 20)

@@ -1,4 +1,4 @@
-"""A replay goes on at the next leader: nothing is missing, nothing comes twice."""
+"""A replay resumes at a new leader without gaps or duplicates."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 from chronosdb.client import NotFound, NotLeader
 from chronosdb.wire import messages as m
 from tests.client.fake_cluster import FakeCluster, cluster_and_client
-from tests.client.fake_node import fails_with
-from tests.client.test_replay import CUT, cut, ends, frame, opens
+from tests.client.fake_node import cuts, fails_with
+from tests.client.test_replay import CUT, ends, frame, opens
 from tests.client.virtual_time import both_backends
 
 
 def asked(cluster: FakeCluster, name: str) -> list[tuple[int, m.ReplayPlace | None]]:
-    """The partitions that a node was asked to replay, and from where."""
+    """Return the (partition, resume point) of each Replay request that a node received."""
     return [(message.partition, message.place) for message in cluster[name].got(m.Replay)]
 
 
@@ -33,7 +33,7 @@ async def test_each_partition_is_replayed_by_its_leader() -> None:
 
 
 @both_backends
-async def test_it_goes_on_where_the_old_leader_was_killed() -> None:
+async def test_replay_resumes_after_the_leader_is_killed() -> None:
     async with (
         cluster_and_client(partitions=1) as (cluster, db),
         anyio.create_task_group() as tasks,
@@ -55,8 +55,8 @@ async def test_it_goes_on_where_the_old_leader_was_killed() -> None:
 
 
 @both_backends
-async def test_it_goes_on_where_a_leader_gave_way() -> None:
-    """The node lives and ends the stream; the others are not disturbed."""
+async def test_replay_resumes_after_a_leadership_transfer() -> None:
+    """The old leader ends its stream; the other streams are unaffected."""
     async with cluster_and_client() as (cluster, db):
         moved = NotLeader("moved", details={"leader": "n3:9000"})
         cluster["n1"].script(m.Replay, opens(frame([0, 1]), ends(moved)), fails_with(moved))
@@ -72,7 +72,7 @@ async def test_it_goes_on_where_a_leader_gave_way() -> None:
 
 
 @both_backends
-async def test_a_token_of_one_leader_is_good_at_the_next() -> None:
+async def test_token_is_valid_at_a_new_leader() -> None:
     async with cluster_and_client(partitions=1) as (cluster, db):
         cluster["n1"].script(m.Replay, opens(frame([0, 1])))
         replay = db.replay("orders")
@@ -85,12 +85,10 @@ async def test_a_token_of_one_leader_is_good_at_the_next() -> None:
 
 
 @both_backends
-async def test_a_leader_that_lacks_the_topic_is_only_late_but_one_that_lacks_the_events_is_not() -> (
-    None
-):
+async def test_unknown_topic_is_retried_but_deleted_events_are_not() -> None:
     async with cluster_and_client() as (cluster, db):
         late = fails_with(NotFound("no topic orders"))
-        cluster["n2"].script(m.Replay, late, cut, opens(frame([0]), ends()))
+        cluster["n2"].script(m.Replay, late, cuts, opens(frame([0]), ends()))
         replay = db.replay("orders", partition=1)
         assert [event.offset async for event in replay] == [0]
         gone = NotFound("deleted", details={"offset": 7})

@@ -1,4 +1,4 @@
-"""Requests find the node that leads, whatever happens to nodes and leaders meanwhile."""
+"""Request routing during node failures and leader changes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from chronosdb.client.publishing import columns, publisher
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.client.fake_cluster import FakeCluster, client_of, cluster_and_client, running_cluster
-from tests.client.fake_node import Peer, fails_with
+from tests.client.fake_node import Peer, fails_with, stays_silent
 from tests.client.virtual_time import both_backends
 
 #: Keys of partitions 0 and 1 of three.
@@ -33,7 +33,7 @@ def events(count: int) -> list[Event]:
 
 
 def published(cluster: FakeCluster) -> dict[str, set[int]]:
-    """The partitions that each node was asked to publish to."""
+    """Return the partitions for which each node received a publish."""
     return {
         name: {message.partition for message in node.got(m.Publish)}
         for name, node in cluster.nodes.items()
@@ -41,7 +41,7 @@ def published(cluster: FakeCluster) -> dict[str, set[int]]:
 
 
 @both_backends
-async def test_each_partition_is_published_to_at_its_leader() -> None:
+async def test_publishes_go_to_the_partition_leaders() -> None:
     async with cluster_and_client(partitions=6) as (cluster, db):
         results = await db.publish_many("orders", events(60))
         assert [r.message_id for r in results] == [f"id-{i}" for i in range(60)]
@@ -50,7 +50,7 @@ async def test_each_partition_is_published_to_at_its_leader() -> None:
 
 @both_backends
 async def test_there_is_one_connection_to_each_node() -> None:
-    """Also to the first, which is known under the name it gives itself."""
+    """The default connection is reused for the address that its node advertises."""
     async with cluster_and_client(partitions=6, addresses="n1") as (cluster, db):
         await db.publish_many("orders", events(60))
         await db.publish_many("orders", events(60))
@@ -74,8 +74,7 @@ async def test_frames_to_several_leaders_do_not_wait_for_each_other() -> None:
 
 
 @both_backends
-async def test_every_request_about_a_partition_goes_to_its_leader() -> None:
-    """Get here; the others go the same way (see `Cluster.call`)."""
+async def test_get_goes_to_the_partition_leader() -> None:
     async with cluster_and_client() as (cluster, db):
         results = await db.publish_many("orders", events(9))
         for result in results:
@@ -85,8 +84,7 @@ async def test_every_request_about_a_partition_goes_to_its_leader() -> None:
 
 
 @both_backends
-async def test_a_node_that_does_not_lead_says_who_does() -> None:
-    """And is believed at once, without a wait."""
+async def test_leader_hint_is_followed_without_backoff() -> None:
     async with cluster_and_client() as (cluster, db):
         cluster.lead("orders", 0, "n3", tell=False)
         began_s = anyio.current_time()
@@ -95,11 +93,13 @@ async def test_a_node_that_does_not_lead_says_who_does() -> None:
             await db.publish("orders", b"", key=KEY_0)
             await anyio.sleep(0.2)
         assert anyio.current_time() - began_s == pytest.approx(0.6)
-        assert len(cluster["n1"].got(m.Publish)) == 1, "asked once, then it was known"
+        assert len(cluster["n1"].got(m.Publish)) == 1, (
+            "the new leader should be cached after one attempt"
+        )
 
 
 @both_backends
-async def test_leaders_are_asked_for_again_when_a_node_says_that_they_changed() -> None:
+async def test_leader_change_notice_triggers_a_refresh() -> None:
     async with cluster_and_client() as (cluster, db):
         cluster.lead("orders", 0, "n3")
         await anyio.sleep(0.01)
@@ -109,8 +109,8 @@ async def test_leaders_are_asked_for_again_when_a_node_says_that_they_changed() 
 
 
 @both_backends
-async def test_the_node_that_says_so_is_the_one_that_is_asked() -> None:
-    """Another one may not know yet; and what it says is older, and does not count."""
+async def test_refresh_asks_the_notifying_node() -> None:
+    """Another node may have stale metadata, which the client must ignore."""
     async with cluster_and_client() as (cluster, db):
         await db.publish_many("orders", events(30))
         one = cluster["n1"]
@@ -126,8 +126,8 @@ async def test_the_node_that_says_so_is_the_one_that_is_asked() -> None:
 
 
 @both_backends
-async def test_a_killed_leader_costs_the_time_until_there_is_another() -> None:
-    """In the middle of a large publish over four partitions: every event is stored once."""
+async def test_publish_resumes_as_soon_as_a_new_leader_is_elected() -> None:
+    """The leader dies during a large publish; every event is still stored once."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(columns, "FRAME_EVENTS", 50)
         patch.setattr(publisher, "IN_FLIGHT_BYTES", 10_000)
@@ -152,7 +152,7 @@ async def test_a_killed_leader_costs_the_time_until_there_is_another() -> None:
 
 
 @both_backends
-async def test_a_new_leader_is_found_although_nobody_tells() -> None:
+async def test_unannounced_new_leader_is_found() -> None:
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
         cluster.kill("n2")
         tasks.start_soon(
@@ -172,18 +172,17 @@ async def test_a_new_leader_is_found_although_nobody_tells() -> None:
 
 
 @both_backends
-async def test_without_a_leader_the_deadline_says_so() -> None:
+async def test_missing_leader_is_reported_at_the_deadline() -> None:
     async with cluster_and_client() as (cluster, db):
         cluster.lead("orders", 0, "")
-        with pytest.raises(Overloaded, match="nobody leads"):
+        with pytest.raises(Overloaded, match="has no leader"):
             await db.publish("orders", b"", key=KEY_0)
         asked = len(cluster["n1"].got(m.Publish)) + len(cluster["n1"].got(m.DescribeTopic))
-        assert 40 < asked < 120, "looked for often, and not in a loop without a wait"
+        assert 40 < asked < 120, "expected frequent polling without a busy loop"
 
 
 @both_backends
-async def test_what_the_last_leader_may_have_stored_is_not_said_to_be_stored_nowhere() -> None:
-    """The next one takes nothing."""
+async def test_overloaded_new_leader_does_not_mask_an_unknown_outcome() -> None:
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
         await db.publish("orders", b"", key=KEY_1)
         cluster["n2"].silent = True
@@ -199,7 +198,7 @@ async def test_what_the_last_leader_may_have_stored_is_not_said_to_be_stored_now
 
 
 @both_backends
-async def test_a_loop_of_nodes_that_name_each_other_ends_with_the_deadline() -> None:
+async def test_redirect_loop_ends_at_the_deadline() -> None:
     async with cluster_and_client() as (cluster, db):
         for one, other in (("n1", "n2:9000"), ("n2", "n1:9000")):
             refusal = NotLeader("no", details={"leader": other})
@@ -210,8 +209,8 @@ async def test_a_loop_of_nodes_that_name_each_other_ends_with_the_deadline() -> 
 
 
 @both_backends
-async def test_a_leader_that_falls_silent_is_left_when_others_say_that_it_leads_no_more() -> None:
-    """Long before its connection is given up; and stored once, however often it was sent."""
+async def test_client_leaves_an_unresponsive_former_leader() -> None:
+    """Failover happens well before the connection times out."""
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
         await db.publish_many("orders", events(30))
         cluster["n2"].silent = True
@@ -227,12 +226,12 @@ async def test_a_leader_that_falls_silent_is_left_when_others_say_that_it_leads_
 
 
 @both_backends
-async def test_a_leader_cut_off_from_the_others_cannot_keep_its_clients() -> None:
-    """It answers all but publishes, says that it still leads, and is heard more than anybody else."""
+async def test_client_leaves_a_partitioned_leader() -> None:
+    """The old leader ignores publishes, still claims to lead, and is the most active node."""
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
         await db.publish_many("orders", events(30))
         cluster["n2"].view = cluster.version, cluster.leaders
-        cluster["n2"].script(m.Publish, *[lambda _peer, _message: None] * 10)
+        cluster["n2"].script(m.Publish, *[stays_silent] * 10)
         began_s = anyio.current_time()
 
         async def publish() -> None:
@@ -240,21 +239,20 @@ async def test_a_leader_cut_off_from_the_others_cannot_keep_its_clients() -> Non
             assert anyio.current_time() - began_s < 2.5
             tasks.cancel_scope.cancel()
 
-        async def be_heard() -> None:
+        async def keep_sending() -> None:
             while True:
                 for peer in cluster["n2"].peers:
-                    peer.say(m.LeadersChanged("others"))
+                    peer.send(m.LeadersChanged("others"))
                 await anyio.sleep(0.01)
 
         tasks.start_soon(publish)
-        tasks.start_soon(be_heard)
+        tasks.start_soon(keep_sending)
         await anyio.sleep(1.2)
         cluster.fail_over("n2", "n3", tell=False)
 
 
 @both_backends
-async def test_a_silent_node_that_is_all_the_client_knows_is_left_for_one_it_has_heard_of() -> None:
-    """It leads everything, so that there is a connection to no other."""
+async def test_client_fails_over_to_a_node_it_never_connected_to() -> None:
     async with (
         cluster_and_client(partitions=1) as (cluster, db),
         anyio.create_task_group() as tasks,
@@ -273,7 +271,7 @@ async def test_a_silent_node_that_is_all_the_client_knows_is_left_for_one_it_has
 
 
 @both_backends
-async def test_a_first_node_that_falls_silent_is_no_reason_to_know_nothing() -> None:
+async def test_refresh_works_when_the_default_node_is_unresponsive() -> None:
     async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
         await db.publish_many("orders", events(30))
         cluster["n1"].silent = True
@@ -289,7 +287,7 @@ async def test_a_first_node_that_falls_silent_is_no_reason_to_know_nothing() -> 
 
 
 @both_backends
-async def test_a_silent_node_of_a_cluster_is_given_up_within_a_usual_deadline() -> None:
+async def test_unresponsive_node_is_replaced_within_the_default_timeout() -> None:
     async with cluster_and_client() as (cluster, db):
         cluster["n1"].silent = True
         began_s = anyio.current_time()
@@ -299,8 +297,8 @@ async def test_a_silent_node_of_a_cluster_is_given_up_within_a_usual_deadline() 
 
 
 @both_backends
-async def test_the_loss_of_all_nodes_that_were_given_is_survived() -> None:
-    """The others are known from what nodes say of topics."""
+async def test_client_survives_the_loss_of_all_configured_nodes() -> None:
+    """The client discovers the other nodes from topic descriptions."""
     async with cluster_and_client(addresses="n1") as (cluster, db):
         cluster.kill("n1")
         cluster.fail_over("n1", "n2")
@@ -309,7 +307,7 @@ async def test_the_loss_of_all_nodes_that_were_given_is_survived() -> None:
 
 
 @both_backends
-async def test_nodes_that_came_later_are_known_too() -> None:
+async def test_added_nodes_are_discovered() -> None:
     async with cluster_and_client(addresses="n1") as (cluster, db):
         cluster.add("n4")
         cluster.lead("orders", 0, "n4")
@@ -322,7 +320,7 @@ async def test_nodes_that_came_later_are_known_too() -> None:
 
 
 @both_backends
-async def test_a_dead_address_among_those_given_does_not_matter() -> None:
+async def test_dead_configured_address_is_skipped() -> None:
     async with running_cluster() as cluster:
         cluster.kill("n1")
         async with client_of(cluster, "n1,n2") as db:
@@ -332,7 +330,7 @@ async def test_a_dead_address_among_those_given_does_not_matter() -> None:
 
 
 @both_backends
-async def test_a_node_that_lacks_a_new_topic_is_only_late() -> None:
+async def test_not_found_from_a_lagging_leader_is_retried() -> None:
     async with cluster_and_client() as (cluster, db):
         refusal = fails_with(NotFound("no topic orders"))
         cluster["n2"].script(m.Publish, *[refusal] * 3)
@@ -340,7 +338,7 @@ async def test_a_node_that_lacks_a_new_topic_is_only_late() -> None:
 
 
 @both_backends
-async def test_so_is_one_that_another_node_has_named() -> None:
+async def test_not_found_from_a_hinted_leader_is_retried() -> None:
     async with cluster_and_client() as (cluster, db):
         moved = NotLeader("no", details={"leader": "n3:9000"})
         cluster["n2"].script(m.Publish, fails_with(moved))
@@ -349,7 +347,7 @@ async def test_so_is_one_that_another_node_has_named() -> None:
 
 
 @both_backends
-async def test_a_new_topic_is_found_although_the_first_node_has_not_heard_of_it() -> None:
+async def test_new_topic_is_found_when_the_default_node_lags() -> None:
     async with cluster_and_client() as (cluster, db), client_of(cluster, "n2") as other:
         await other.create_topic("new")
         refusal = fails_with(NotFound("no topic new"))
@@ -360,8 +358,8 @@ async def test_a_new_topic_is_found_although_the_first_node_has_not_heard_of_it(
 
 
 @both_backends
-async def test_two_connections_to_a_node_are_not_two_nodes_without_a_topic() -> None:
-    """As when the others were restarted: what one of them has not heard of yet is there all the same."""
+async def test_two_connections_to_one_node_count_as_one_not_found() -> None:
+    """The default connection fails over to a node that already has a connection."""
     async with cluster_and_client() as (cluster, other), client_of(cluster, "n2,n1") as db:
         await db.publish("orders", b"", key=KEY_0)
         cluster.kill("n2")
@@ -383,7 +381,7 @@ async def test_a_topic_that_no_node_has_is_not_found() -> None:
 
 
 @both_backends
-async def test_a_connection_that_nobody_uses_is_closed() -> None:
+async def test_idle_connection_is_closed() -> None:
     async with cluster_and_client() as (cluster, db):
         await db.publish_many("orders", events(30))
         await anyio.sleep(2 * IDLE_S)
@@ -393,11 +391,11 @@ async def test_a_connection_that_nobody_uses_is_closed() -> None:
 
 
 @both_backends
-async def test_a_node_of_another_cluster_is_not_taken_for_a_leader() -> None:
+async def test_node_of_another_cluster_is_rejected() -> None:
     async with cluster_and_client() as (cluster, db):
 
         def stranger(peer: Peer, _hello: m.Message) -> None:
-            peer.say(m.Welcome(PROTOCOL_VERSION, "other", "n2", 0, 2**24, "n2:9000"))
+            peer.send(m.Welcome(PROTOCOL_VERSION, "other", "n2", 0, 2**24, "n2:9000"))
 
         cluster["n2"].script(m.Hello, *[stranger] * 1000)
         with pytest.raises(Exception, match="belongs to another cluster"):
@@ -406,7 +404,7 @@ async def test_a_node_of_another_cluster_is_not_taken_for_a_leader() -> None:
 
 
 @both_backends
-async def test_leaving_says_goodbye_to_every_node() -> None:
+async def test_closing_notifies_every_node() -> None:
     async with running_cluster() as cluster:
         async with client_of(cluster) as db:
             await db.create_topic("orders", 3)
@@ -421,13 +419,13 @@ async def test_leaving_says_goodbye_to_every_node() -> None:
 async def test_a_publish_that_is_never_answered_ends_with_the_deadline() -> None:
     async with cluster_and_client() as (cluster, db):
         await db.publish_many("orders", events(30))
-        cluster["n2"].script(m.Publish, *[lambda _peer, _message: None] * 9)
+        cluster["n2"].script(m.Publish, *[stays_silent] * 9)
         with pytest.raises(Timeout):
             await db.publish("orders", b"", key=KEY_1)
 
 
 @both_backends
-async def test_a_request_that_waits_for_a_leader_ends_with_the_client() -> None:
+async def test_closing_fails_requests_that_wait_for_a_leader() -> None:
     async with running_cluster() as cluster:
         outcomes: list[str] = []
 

@@ -51,9 +51,7 @@ def test_columns_encode_as_single_rows_do(events: list[Event]) -> None:
 
 
 @given(EVENTS, st.integers(1, 5))
-def test_every_event_goes_once_to_the_partition_that_the_protocol_names(
-    events: list[Event], partitions: int
-) -> None:
+def test_events_are_grouped_by_their_partition(events: list[Event], partitions: int) -> None:
     made = columns(events)
     groups = made.by_partition(partitions)
     assert sorted(i for group in groups.values() for i in group) == list(range(len(events)))
@@ -65,14 +63,14 @@ def test_every_event_goes_once_to_the_partition_that_the_protocol_names(
         assert made.encode(group) == encode_batch(rows)
 
 
-def test_frames_are_cut_by_events() -> None:
+def test_frames_are_split_by_event_count() -> None:
     made = columns([Event(payload=b"")] * (2 * FRAME_EVENTS + 1))
     pieces = list(made.cut(range(len(made.ids))))
     assert [len(piece) for piece in pieces] == [FRAME_EVENTS, FRAME_EVENTS, 1]
 
 
 @pytest.mark.parametrize("size", [100_000, FRAME_BYTES // 2, FRAME_BYTES, 2 * FRAME_BYTES])
-def test_frames_are_cut_by_bytes_but_hold_one_event_at_least(size: int) -> None:
+def test_frames_are_split_by_size_but_never_empty(size: int) -> None:
     made = columns([Event(payload=bytes(size))] * 12)
     pieces = list(made.cut(range(12)))
     assert [i for piece in pieces for i in piece] == list(range(12))
@@ -80,7 +78,7 @@ def test_frames_are_cut_by_bytes_but_hold_one_event_at_least(size: int) -> None:
         assert len(piece) == 1 or len(made.encode(piece)) <= FRAME_BYTES + 4
 
 
-def test_events_without_an_id_get_ascending_ones_and_others_keep_theirs() -> None:
+def test_missing_ids_are_generated_in_ascending_order() -> None:
     made = columns([Event(payload=b""), Event(payload=b"", message_id="mine"), Event(payload=b"")])
     first, mine, last = made.message_ids
     assert (mine, len(first), len(last)) == ("mine", 32, 32)

@@ -22,19 +22,19 @@ from chronosdb.client.network.dialer import DIAL_S
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION
-from tests.client.fake_node import Script, client_of, fails_with, running_node
+from tests.client.fake_node import Script, client_of, fails_with, running_node, stays_silent
 from tests.client.virtual_time import both_backends
 
 
 def welcome(**changed: Any) -> Script:
-    """A greeting of another kind than usual."""
+    """Return a script that sends a Welcome with some fields overridden."""
     usual = {"version": PROTOCOL_VERSION, "cluster_id": "c", "node_id": "n", "server_ms": 0}
     fields = {**usual, "max_frame_bytes": 2**24, **changed}
-    return lambda peer, _: peer.say(m.Welcome(**fields))
+    return lambda peer, _: peer.send(m.Welcome(**fields))
 
 
 @both_backends
-async def test_a_client_says_who_it_is() -> None:
+async def test_hello_carries_the_client_name_and_token() -> None:
     async with running_node() as node:
         async with connect_function(
             "node:1", token="secret", client_name="billing", stream_factory=node.dial
@@ -43,8 +43,8 @@ async def test_a_client_says_who_it_is() -> None:
         assert node.dialled == [("node", 1)]
 
 
-def test_on_asyncio_another_task_may_close_a_client_than_opened_it() -> None:
-    """Fixtures of pytest-asyncio do so, and hooks of web frameworks."""
+def test_another_asyncio_task_may_close_the_client() -> None:
+    """pytest-asyncio fixtures and web framework hooks open and close in different tasks."""
 
     async def main() -> None:
         async with running_node() as node:
@@ -59,7 +59,6 @@ def test_on_asyncio_another_task_may_close_a_client_than_opened_it() -> None:
 
 
 def test_on_asyncio_a_background_task_that_fails_ends_the_block() -> None:
-    """Whoever is in it waits for nothing that will never come; and is not cancelled after that."""
 
     async def fail() -> None:
         raise ZeroDivisionError
@@ -81,7 +80,6 @@ def test_on_asyncio_a_background_task_that_fails_ends_the_block() -> None:
 
 
 def test_trio_may_run_inside_a_task_of_asyncio() -> None:
-    """So it does in a notebook."""
 
     async def ping() -> None:
         async with running_node() as node, client_of(node) as db:
@@ -111,14 +109,14 @@ async def test_a_first_connection_that_fails_raises_at_once() -> None:
     async with running_node() as node:
         node.down = True
         started_s = anyio.current_time()
-        with pytest.raises(ConnectionLost, match="connecting to node:9000: nobody listens"):
+        with pytest.raises(ConnectionLost, match="connecting to node:9000: connection refused"):
             async with client_of(node):
                 raise AssertionError("not reached")
         assert anyio.current_time() == started_s
 
 
 @both_backends
-async def test_an_address_that_never_answers_gives_way_to_the_next() -> None:
+async def test_unresponsive_address_is_skipped() -> None:
     async with running_node() as node:
 
         async def dial(host: str, port: int) -> ByteStream:
@@ -132,8 +130,7 @@ async def test_an_address_that_never_answers_gives_way_to_the_next() -> None:
 
 
 @both_backends
-async def test_of_many_addresses_one_that_answers_is_enough() -> None:
-    """Also the last one: two of five machines may be off, and the others serve."""
+async def test_one_responsive_address_is_enough() -> None:
     async with running_node() as node:
 
         async def dial(host: str, port: int) -> ByteStream:
@@ -160,9 +157,9 @@ async def test_the_deadline_bounds_connecting_too() -> None:
 
 
 @both_backends
-async def test_a_node_that_accepts_but_says_nothing_is_given_up() -> None:
+async def test_handshake_times_out() -> None:
     async with running_node() as node:
-        node.script(m.Hello, lambda _peer, _hello: None)
+        node.script(m.Hello, stays_silent)
         with pytest.raises(ConnectionLost, match="did not answer within 5 s"):
             async with client_of(node):
                 raise AssertionError("not reached")
@@ -176,14 +173,14 @@ async def test_a_node_that_accepts_but_says_nothing_is_given_up() -> None:
         (fails_with(AuthError("wrong token")), AuthError, "wrong token"),
         (welcome(version=99), ProtocolError, "speaks protocol 99, this client "),
         (welcome(max_frame_bytes=4096), ProtocolError, "frames of 4096 bytes"),
-        (lambda peer, _: peer.say(m.Closing("full")), ConnectionLost, "full"),
+        (lambda peer, _: peer.send(m.Closing("full")), ConnectionLost, "full"),
         (lambda peer, _: peer.cut(), ConnectionLost, "closed the connection"),
-        (lambda peer, _: peer.say_bytes(b"HTTP/1.1 400 Bad Request\r\n"), ProtocolError, "frame"),
-        (lambda peer, _: peer.say_bytes(b"\0\0\0\2\x91\x06"), ProtocolError, "not a message"),
+        (lambda peer, _: peer.send_bytes(b"HTTP/1.1 400 Bad Request\r\n"), ProtocolError, "frame"),
+        (lambda peer, _: peer.send_bytes(b"\0\0\0\2\x91\x06"), ProtocolError, "not a message"),
     ],
 )
 @both_backends
-async def test_a_greeting_that_is_no_welcome_is_a_clear_error(
+async def test_failed_handshake_raises_a_clear_error(
     greeting: Script, error: type[Exception], text: str
 ) -> None:
     async with running_node() as node:
@@ -196,8 +193,7 @@ async def test_a_greeting_that_is_no_welcome_is_a_clear_error(
 
 
 @both_backends
-async def test_of_several_failures_the_one_that_may_pass_is_raised() -> None:
-    """As long as one node may come back, trying again makes sense."""
+async def test_retryable_connect_error_takes_precedence() -> None:
     async with running_node() as node:
 
         async def dial(host: str, port: int) -> ByteStream:
@@ -234,7 +230,7 @@ async def test_bad_arguments_are_refused_before_dialling(
 
 
 @both_backends
-async def test_leaving_says_goodbye_and_closes_the_stream() -> None:
+async def test_exit_sends_closing_and_closes_the_stream() -> None:
     async with running_node() as node:
         async with client_of(node):
             pass
@@ -244,8 +240,7 @@ async def test_leaving_says_goodbye_and_closes_the_stream() -> None:
 
 
 @both_backends
-async def test_an_error_of_the_block_comes_out_as_it_is() -> None:
-    """Not wrapped in a group, with its own cause."""
+async def test_block_exception_propagates_unwrapped() -> None:
     async with running_node() as node:
         cause = KeyError("why")
         with pytest.raises(ValueError, match="mine") as caught:
@@ -263,7 +258,9 @@ async def test_an_error_of_the_block_comes_out_as_it_is() -> None:
     ],
 )
 @both_backends
-async def test_a_closed_client_says_so(use: Callable[[Client], Awaitable[object]]) -> None:
+async def test_closed_client_raises_connection_lost(
+    use: Callable[[Client], Awaitable[object]],
+) -> None:
     async with running_node() as node:
         async with client_of(node) as db:
             await db.create_topic("orders")
@@ -272,9 +269,9 @@ async def test_a_closed_client_says_so(use: Callable[[Client], Awaitable[object]
 
 
 @both_backends
-async def test_a_request_of_another_task_ends_with_the_client() -> None:
+async def test_closing_fails_requests_of_other_tasks() -> None:
     async with running_node() as node:
-        node.script(m.Ping, lambda _peer, _ping: None)
+        node.script(m.Ping, stays_silent)
         outcomes: list[BaseException] = []
 
         async def wait(node_client: Any) -> None:

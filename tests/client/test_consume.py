@@ -26,7 +26,7 @@ async def publish(db: Client, count: int, topic: str = "orders") -> None:
 
 
 @both_backends
-async def test_a_delivery_shows_everything_about_the_event() -> None:
+async def test_delivery_exposes_all_event_fields() -> None:
     async with node_and_client() as (node, db):
         await db.publish(
             "orders", b"p", message_id="a", key=b"k", meta={"n": None}, at=WALL_MS + 100
@@ -73,7 +73,7 @@ async def test_iteration_waits_for_events_that_are_not_due_yet() -> None:
 
 
 @both_backends
-async def test_no_more_than_the_credits_is_ever_on_the_way_or_in_hand() -> None:
+async def test_credits_limit_unsettled_events() -> None:
     async with node_and_client() as (node, db):
         await publish(db, 10)
         async with db.consume("orders", group="g", credits=4) as events:
@@ -87,7 +87,7 @@ async def test_no_more_than_the_credits_is_ever_on_the_way_or_in_hand() -> None:
 
 
 @both_backends
-async def test_batches_hold_what_is_there_up_to_a_limit() -> None:
+async def test_batches_return_buffered_events_up_to_the_limit() -> None:
     async with node_and_client(partitions=2) as (_, db):
         await publish(db, 10)
         async with db.consume("orders", group="g") as events:
@@ -142,7 +142,7 @@ async def test_several_tasks_share_a_subscription() -> None:
 
 
 @both_backends
-async def test_leaving_gives_back_at_once_what_was_not_handed_out() -> None:
+async def test_leaving_releases_buffered_events() -> None:
     async with node_and_client() as (node, db):
         await publish(db, 10)
         async with db.consume("orders", group="g") as events:
@@ -175,7 +175,7 @@ async def test_leaving_does_not_wait_long_for_a_node_that_hangs() -> None:
 
 
 @both_backends
-async def test_an_error_of_the_block_passes_and_the_subscription_is_left() -> None:
+async def test_block_exception_propagates_and_unsubscribes() -> None:
     async with node_and_client() as (node, db):
         with pytest.raises(ValueError, match="mine"):
             async with db.consume("orders", group="g"):
@@ -184,7 +184,7 @@ async def test_an_error_of_the_block_passes_and_the_subscription_is_left() -> No
 
 
 @both_backends
-async def test_the_terms_of_a_subscription_arrive() -> None:
+async def test_subscription_options_reach_the_node() -> None:
     async with node_and_client() as (node, db):
         start = dt.datetime(1970, 1, 1, 0, 0, 1, tzinfo=dt.UTC)
         async with (
@@ -219,7 +219,7 @@ async def test_an_unknown_topic_cannot_be_consumed() -> None:
     ],
 )
 @both_backends
-async def test_bad_terms_are_refused_before_anything_is_sent(arguments: dict[str, Any]) -> None:
+async def test_invalid_options_are_rejected_before_sending(arguments: dict[str, Any]) -> None:
     async with node_and_client() as (node, db):
         with pytest.raises(InvalidArgument):
             async with db.consume(**{"topic": "orders", "group": "g", **arguments}):
@@ -236,7 +236,7 @@ async def test_a_batch_holds_at_least_one_event(limit: Any) -> None:
 
 
 @both_backends
-async def test_a_busy_node_is_asked_again_until_it_takes_the_subscription() -> None:
+async def test_subscribe_is_retried_while_the_node_is_overloaded() -> None:
     async with node_and_client() as (node, db):
         await publish(db, 1)
         node.script(m.Subscribe, *[fails_with(Overloaded("starting"))] * 3)
@@ -261,7 +261,7 @@ async def test_a_delivery_whose_columns_disagree_ends_the_connection(column: str
 
         def send_broken(peer: Peer, message: m.Message) -> None:
             assert isinstance(message, m.Ping)
-            peer.say(one_delivery(), one_delivery(**{column: b"\0" * 5}))
+            peer.send(one_delivery(), one_delivery(**{column: b"\0" * 5}))
 
         node.script(m.Ping, send_broken)
         async with db.consume("orders", group="g"):
@@ -272,7 +272,7 @@ async def test_a_delivery_whose_columns_disagree_ends_the_connection(column: str
 @both_backends
 async def test_a_node_that_sends_more_than_the_credits_breaks_the_protocol() -> None:
     async with node_and_client() as (node, db):
-        node.script(m.Ping, lambda peer, _: peer.say(*[one_delivery()] * 3))
+        node.script(m.Ping, lambda peer, _: peer.send(*[one_delivery()] * 3))
         async with db.consume("orders", group="g", credits=2):
             with pytest.raises(ProtocolError, match="sent 1 events; it had 0 credits"):
                 await db.ping()
@@ -286,7 +286,7 @@ async def test_deliveries_that_arrive_after_leaving_are_dropped() -> None:
 
         def deliver_late(peer: Peer, message: m.Message) -> None:
             assert isinstance(message, m.Ping)
-            peer.say(one_delivery(), m.Pong(message.request, 0))
+            peer.send(one_delivery(), m.Pong(message.request, 0))
 
         node.script(m.Ping, deliver_late)
         await db.ping()

@@ -12,108 +12,113 @@ CAPACITY = 8
 
 
 class Node:
-    """A node, as it knows its credits. What is granted or asked back reaches it at once."""
+    """A model node that sees grants and recalls immediately."""
 
-    def __init__(self, line: NodeCredits) -> None:
-        self.line = line
+    def __init__(self, account: NodeCredits) -> None:
+        self.account = account
         self.attached = False
         self.credits = 0
 
 
 class Flow(RuleBasedStateMachine):
-    """Nodes that send what they may, an application that settles as it likes, nodes that come and go."""
+    """A model of random deliveries, settlements and node changes."""
 
     nodes = Bundle[Node]("nodes")
 
     def __init__(self) -> None:
         super().__init__()
         self.credits = Credits(CAPACITY)
-        self.there: list[Node] = []
-        #: Lines with events in the application's hands, also of nodes that are gone.
+        self.active: list[Node] = []
+        #: Accounts with events held by the application, including removed accounts.
         self.holding: list[NodeCredits] = []
 
     @rule(target=nodes)
-    def come(self) -> Node:
+    def add_node(self) -> Node:
         node = Node(self.credits.add())
-        self.there.append(node)
+        self.active.append(node)
         return node
 
     @rule(node=consumes(nodes))
-    def go(self, node: Node) -> None:
-        self.credits.remove(node.line)
-        self.there.remove(node)
-        self.level()
+    def remove_node(self, node: Node) -> None:
+        self.credits.remove(node.account)
+        self.active.remove(node)
+        self.rebalance()
 
     @rule(node=nodes)
     def attach_or_detach(self, node: Node) -> None:
         node.attached = not node.attached
         if node.attached:
-            node.credits = self.credits.attach(node.line)
+            node.credits = self.credits.attach(node.account)
         else:
-            self.credits.detach(node.line)
+            self.credits.detach(node.account)
             node.credits = 0
-        self.level()
+        self.rebalance()
 
     @rule(node=nodes, data=st.data())
     def receive(self, node: Node, data: st.DataObject) -> None:
         count = data.draw(st.integers(0, node.credits))
-        self.credits.receive(node.line, count)
+        self.credits.receive(node.account, count)
         node.credits -= count
 
     @rule(node=nodes, data=st.data())
     def hand_out(self, node: Node, data: st.DataObject) -> None:
-        self.credits.hand_out(node.line, data.draw(st.integers(0, node.line.buffered)))
-        if node.line not in self.holding:
-            self.holding.append(node.line)
-        self.level()
+        self.credits.hand_out(node.account, data.draw(st.integers(0, node.account.buffered)))
+        if node.account not in self.holding:
+            self.holding.append(node.account)
+        self.rebalance()
 
     @rule(data=st.data())
     def settle(self, data: st.DataObject) -> None:
         if self.holding:
-            line = data.draw(st.sampled_from(self.holding))
-            self.credits.settle(line, data.draw(st.integers(0, line.held)))
-            self.level()
+            account = data.draw(st.sampled_from(self.holding))
+            self.credits.settle(account, data.draw(st.integers(0, account.held)))
+            self.rebalance()
 
     @rule()
     def take_turns(self) -> None:
-        self.credits.turn()
-        self.level()
+        self.credits.rotate()
+        self.rebalance()
 
-    def level(self) -> None:
-        """What a membership does whenever something has changed."""
-        for node in self.there:
-            count = self.credits.excess(node.line)
-            self.credits.recalled(node.line, count)
+    def rebalance(self) -> None:
+        """Recall and grant credits as `Membership` does after each change."""
+        for node in self.active:
+            count = self.credits.excess(node.account)
+            self.credits.recalled(node.account, count)
             node.credits -= count
-        for node in self.there:
+        for node in self.active:
             if node.attached:
-                node.credits += self.credits.give_back(node.line)
+                node.credits += self.credits.next_grant(node.account)
 
     @invariant()
     def no_credit_is_made_or_lost(self) -> None:
-        its = self.credits
-        assert its.granted + its.buffered + its.held + its.spare == its.capacity
-        assert its.held == sum(line.held for line in {id(x): x for x in self.holding}.values())
-        assert its.granted == sum(node.credits for node in self.there)
-        assert min(its.granted, its.buffered, its.held, its.spare) >= 0
+        credits_ = self.credits
+        assert (
+            credits_.granted + credits_.buffered + credits_.held + credits_.spare
+            == credits_.capacity
+        )
+        assert credits_.held == sum(
+            account.held for account in {id(x): x for x in self.holding}.values()
+        )
+        assert credits_.granted == sum(node.credits for node in self.active)
+        assert min(credits_.granted, credits_.buffered, credits_.held, credits_.spare) >= 0
 
     @invariant()
-    def shares_are_equal_and_all_there_is(self) -> None:
-        shares = [self.credits.share(node.line) for node in self.there]
+    def shares_are_even_and_complete(self) -> None:
+        shares = [self.credits.share(node.account) for node in self.active]
         if shares:
             assert sum(shares) == CAPACITY - self.credits.held
             assert max(shares) - min(shares) <= 1
 
     @invariant()
-    def every_node_has_its_share_unless_the_application_has_a_choice(self) -> None:
-        if self.credits.buffered or not all(node.attached for node in self.there):
+    def every_node_has_its_share_when_the_buffer_is_empty(self) -> None:
+        if self.credits.buffered or not all(node.attached for node in self.active):
             return
-        for node in self.there:
-            assert node.line.granted == self.credits.share(node.line)
+        for node in self.active:
+            assert node.account.granted == self.credits.share(node.account)
 
     @invariant()
-    def one_node_has_all_that_is_not_in_use(self) -> None:
-        if len(self.there) == 1 and self.there[0].attached and not self.credits.buffered:
+    def single_node_has_all_free_credits(self) -> None:
+        if len(self.active) == 1 and self.active[0].attached and not self.credits.buffered:
             assert self.credits.granted == CAPACITY - self.credits.held
 
 
@@ -122,9 +127,9 @@ TestFlow.settings = settings(max_examples=40, stateful_step_count=40)
 
 
 def attached(credits_: Credits) -> NodeCredits:
-    line = credits_.add()
-    credits_.attach(line)
-    return line
+    account = credits_.add()
+    credits_.attach(account)
+    return account
 
 
 def test_more_events_than_credits_break_the_protocol() -> None:
@@ -133,88 +138,85 @@ def test_more_events_than_credits_break_the_protocol() -> None:
         credits_.receive(attached(credits_), 4)
 
 
-def test_more_credits_than_there_are_cannot_come_back() -> None:
+def test_node_cannot_return_more_credits_than_it_has() -> None:
     credits_ = Credits(3)
     with pytest.raises(ProtocolError, match="returned 4 credits; it had 3"):
         credits_.recalled(attached(credits_), 4)
 
 
-def test_credits_go_back_by_halves_while_there_is_work() -> None:
-    """So that the node sends batches, not single events."""
+def test_grants_are_batched_while_events_are_buffered() -> None:
     credits_ = Credits(8)
-    line = attached(credits_)
-    credits_.receive(line, 8)
-    credits_.hand_out(line, 7)
+    account = attached(credits_)
+    credits_.receive(account, 8)
+    credits_.hand_out(account, 7)
     given = []
     for _ in range(7):
-        credits_.settle(line, 1)
-        given.append(credits_.give_back(line))
+        credits_.settle(account, 1)
+        given.append(credits_.next_grant(account))
     assert given == [0, 0, 0, 4, 0, 0, 0]
 
 
-def test_credits_go_back_at_once_when_nothing_is_buffered() -> None:
-    """An application with many events in hand and an empty buffer would starve otherwise."""
+def test_grants_are_immediate_when_the_buffer_is_empty() -> None:
+    """Otherwise an application that holds many events would starve."""
     credits_ = Credits(8)
-    line = attached(credits_)
-    credits_.receive(line, 8)
-    credits_.hand_out(line, 8)
-    credits_.settle(line, 1)
-    assert credits_.give_back(line) == 1
+    account = attached(credits_)
+    credits_.receive(account, 8)
+    credits_.hand_out(account, 8)
+    credits_.settle(account, 1)
+    assert credits_.next_grant(account) == 1
 
 
-def test_a_node_with_nothing_left_gets_credits_although_others_keep_the_buffer_full() -> None:
+def test_node_without_credits_gets_a_grant_despite_a_full_buffer() -> None:
     credits_ = Credits(16)
     busy, empty = credits_.add(), credits_.add()
-    for line in (busy, empty):
-        credits_.attach(line)
-        credits_.receive(line, 8)
+    for account in (busy, empty):
+        credits_.attach(account)
+        credits_.receive(account, 8)
     credits_.hand_out(empty, 8)
     credits_.settle(empty, 1)
-    assert credits_.give_back(empty) == 1
+    assert credits_.next_grant(empty) == 1
 
 
-def test_a_node_that_comes_gets_its_share_from_those_that_have_more() -> None:
+def test_new_node_gets_its_share_by_recall() -> None:
     credits_ = Credits(9)
     first = attached(credits_)
     second = attached(credits_)
     assert (credits_.excess(first), second.granted) == (5, 0)
     credits_.recalled(first, 5)
-    assert credits_.give_back(second) == 5
+    assert credits_.next_grant(second) == 5
 
 
-def test_fewer_credits_than_nodes_are_handed_round() -> None:
-    """Each has one in its turn, and nobody has one out of turn."""
+def test_scarce_credits_rotate_between_nodes() -> None:
     credits_ = Credits(1)
-    lines = [credits_.add() for _ in range(3)]
+    accounts = [credits_.add() for _ in range(3)]
     assert credits_.scarce
     seen = set()
     for _ in range(3):
-        for line in lines:
-            credits_.recalled(line, credits_.excess(line))
-        given = [credits_.give_back(line) for line in lines]
+        for account in accounts:
+            credits_.recalled(account, credits_.excess(account))
+        given = [credits_.next_grant(account) for account in accounts]
         seen.add(given.index(1))
-        credits_.turn()
+        credits_.rotate()
     assert seen == {0, 1, 2}
 
 
-def test_a_node_whose_events_the_application_keeps_gets_its_part_of_the_rest() -> None:
+def test_node_with_held_events_gets_a_share_of_the_rest() -> None:
     credits_ = Credits(9)
-    lines = [credits_.add() for _ in range(3)]
-    for line in lines:
-        credits_.attach(line)
-    credits_.receive(lines[0], 3)
+    accounts = [credits_.add() for _ in range(3)]
+    for account in accounts:
+        credits_.attach(account)
+    credits_.receive(accounts[0], 3)
     starved = [credits_.starved]
-    credits_.hand_out(lines[0], 3)
+    credits_.hand_out(accounts[0], 3)
     starved.append(credits_.starved)
-    for line in lines:
-        credits_.recalled(line, credits_.excess(line))
-    assert [credits_.give_back(line) for line in lines] == [2, 0, 0]
+    for account in accounts:
+        credits_.recalled(account, credits_.excess(account))
+    assert [credits_.next_grant(account) for account in accounts] == [2, 0, 0]
     starved.append(credits_.starved)
     assert starved == [False, True, False]
 
 
-def test_what_a_lost_node_sent_is_missing_for_all_the_others_alike() -> None:
-    """The application holds it for as long as it likes."""
+def test_held_events_of_a_removed_node_reduce_all_shares() -> None:
     credits_ = Credits(4)
     gone, first, second = (credits_.add() for _ in range(3))
     credits_.attach(gone)
@@ -225,25 +227,24 @@ def test_what_a_lost_node_sent_is_missing_for_all_the_others_alike() -> None:
     assert (credits_.held, shares) == (1, [1, 2])
 
 
-def test_the_credits_that_are_left_are_handed_round() -> None:
-    """There were enough, until the application kept some."""
+def test_credits_rotate_once_held_events_make_them_scarce() -> None:
     credits_ = Credits(3)
-    lines = [credits_.add() for _ in range(3)]
-    for line in lines:
-        credits_.attach(line)
+    accounts = [credits_.add() for _ in range(3)]
+    for account in accounts:
+        credits_.attach(account)
     scarce = [credits_.scarce]
-    for line in lines[:2]:
-        credits_.receive(line, 1)
-        credits_.hand_out(line, 1)
+    for account in accounts[:2]:
+        credits_.receive(account, 1)
+        credits_.hand_out(account, 1)
     scarce.append(credits_.scarce)
     assert scarce == [False, True]
     seen = set[int]()
     for _ in range(3):
-        for line in lines:
-            credits_.recalled(line, credits_.excess(line))
-        for line in lines:
-            credits_.give_back(line)
+        for account in accounts:
+            credits_.recalled(account, credits_.excess(account))
+        for account in accounts:
+            credits_.next_grant(account)
         assert (credits_.granted, credits_.starved) == (1, True)
-        seen |= {place for place, line in enumerate(lines) if line.granted}
-        credits_.turn()
+        seen |= {place for place, account in enumerate(accounts) if account.granted}
+        credits_.rotate()
     assert seen == {0, 1, 2}

@@ -20,7 +20,7 @@ def maker(clock_ms: Iterator[int], fill: bytes = b"\x00") -> IdGenerator:
 def test_ids_strictly_increase_whatever_the_clock_does(
     draws: list[tuple[int, int]], fill: bytes
 ) -> None:
-    """As text too, over repeated randomness, clock steps back, and an overflow of the random part."""
+    """Covers repeated random values, backward clock steps and overflow of the random part."""
     ids = maker(iter([now_ms for now_ms, _ in draws]), fill)
     made = [name for _, count in draws for name in ids.take(count)]
     assert made == sorted(set(made))
@@ -32,6 +32,6 @@ def test_an_id_begins_with_the_time() -> None:
     assert name == f"{1_700_000_000_000:012x}" + "ab" * 10
 
 
-def test_two_clients_of_one_moment_differ() -> None:
+def test_clients_generate_different_ids_in_the_same_millisecond() -> None:
     ids = {IdGenerator(Seams(now_ms=lambda: 5)).take(1)[0] for _ in range(100)}
     assert len(ids) == 100

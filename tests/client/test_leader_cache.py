@@ -1,4 +1,4 @@
-"""What is known of leaders, and whom to call."""
+"""The leader cache and the list of known addresses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def described(leaders: Sequence[str], version: int = 0, topic: str = "t") -> m.T
     return m.TopicReply(1, info, version=version)
 
 
-def test_what_was_not_described_is_led_by_any_node() -> None:
+def test_unknown_partition_routes_to_any_node() -> None:
     known = LeaderCache()
     assert known.of(Partition("t", 0)) == ""
     known.learn(described(["a", "b"]))
@@ -28,17 +28,17 @@ def test_what_was_not_described_is_led_by_any_node() -> None:
     assert known.all("t") == ()
 
 
-def test_an_answer_from_an_older_view_changes_nothing() -> None:
-    """One from the same view does: a node may not count them."""
+def test_older_metadata_version_is_ignored() -> None:
+    """An equal version is accepted, because a node may not report versions."""
     known = LeaderCache()
     assert known.learn(described(["a"], version=5))
     assert not known.learn(described(["b"], version=4))
     assert known.of(Partition("t", 0)) == "a"
     assert known.learn(described(["c"], version=5))
-    assert not known.learn(described(["c"], version=6)), "no news"
+    assert not known.learn(described(["c"], version=6)), "the leaders did not change"
 
 
-def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leaders_module, "MAX_KNOWN", 2)
     known = LeaderCache()
     for topic in ("t", "u", "v"):
@@ -50,22 +50,22 @@ def names(known_addresses: KnownAddresses) -> list[str]:
     return [address.host for address in known_addresses.in_order()]
 
 
-def test_nodes_that_were_heard_of_are_tried_after_those_given() -> None:
+def test_discovered_addresses_follow_configured_ones() -> None:
     known_addresses = KnownAddresses(parse_addresses("a,b"))
     known_addresses.learn(["b:9000", "c:9000", "no address"])
     assert names(known_addresses) == ["a", "b", "c"]
 
 
-def test_nodes_that_left_are_forgotten_but_not_those_given() -> None:
+def test_only_discovered_addresses_are_dropped() -> None:
     known_addresses = KnownAddresses(parse_addresses("a,b"))
     known_addresses.learn(["c:9000", "d:9000"])
     known_addresses.learn(["d:9000"])
     assert names(known_addresses) == ["a", "b", "d"]
     known_addresses.learn([])
-    assert names(known_addresses) == ["a", "b", "d"], "a node that names none says nothing"
+    assert names(known_addresses) == ["a", "b", "d"], "an empty list must be ignored"
 
 
-def test_whoever_failed_is_tried_last() -> None:
+def test_failed_address_is_tried_last() -> None:
     known_addresses = KnownAddresses(parse_addresses("a,b,c"))
     known_addresses.failed(Address("a", 9000))
     known_addresses.failed(Address("x", 9000))
@@ -74,16 +74,16 @@ def test_whoever_failed_is_tried_last() -> None:
     assert names(known_addresses) == ["b", "c", "a", "d"]
 
 
-def test_there_are_never_too_many_contacts() -> None:
+def test_known_addresses_are_bounded() -> None:
     known_addresses = KnownAddresses(parse_addresses("a"))
     known_addresses.learn([f"n{i}:9000" for i in range(1000)])
     assert len(names(known_addresses)) == 1 + MAX_ADDRESSES
 
 
 @pytest.mark.parametrize("text", ["", "a:b", "a,b", "a:0", "[::1", "x" * 300])
-def test_what_is_no_address_is_none(text: str) -> None:
+def test_invalid_advertised_address_is_none(text: str) -> None:
     assert address_of(text) is None
 
 
-def test_an_address_is_one() -> None:
+def test_valid_advertised_address_is_parsed() -> None:
     assert address_of("[::1]:9001") == Address("::1", 9001)

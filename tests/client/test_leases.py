@@ -1,4 +1,4 @@
-"""How a client looks after the leases of what it was sent. One lasts 30 s here."""
+"""Renewal and expiry of delivery leases, which last 30 s in these tests."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.client.virtual_time import block, both_backends
 
 
 def renewed(node: FakeNode) -> list[tuple[int, int]]:
-    """The runs that the node was asked to extend, in order."""
+    """Return the position ranges of all Extend requests, in order."""
     return [run for extend in node.got(m.Extend) for run in pairs(extend.runs)]
 
 
 @both_backends
-async def test_what_waits_in_the_buffer_is_renewed_in_time() -> None:
-    """What is handed out begins anew once; then it is up to the application."""
+async def test_buffered_events_are_renewed() -> None:
+    """An event that was handed out is renewed exactly once more."""
     async with consuming(9) as (node, _, events):
         await anyio.sleep(14)
         assert renewed(node) == [(0, 9)] * 2
@@ -31,7 +31,7 @@ async def test_what_waits_in_the_buffer_is_renewed_in_time() -> None:
 
 @both_backends
 async def test_a_program_that_blocks_the_event_loop_renews_between_its_events() -> None:
-    """Almost a whole ack timeout for each of them, and none is lost."""
+    """Each event blocks the loop for almost a whole ack timeout."""
     async with consuming(5) as (node, _, events):
         for position in range(4):
             event = await anext(events)
@@ -43,7 +43,6 @@ async def test_a_program_that_blocks_the_event_loop_renews_between_its_events() 
 
 @both_backends
 async def test_frames_are_renewed_together() -> None:
-    """One message per partition, however the events came."""
     async with node_and_client() as (node, db), db.consume("orders", group="g"):
         for _ in range(20):
             await db.publish("orders", b"")
@@ -52,7 +51,7 @@ async def test_frames_are_renewed_together() -> None:
 
 
 @both_backends
-async def test_each_leader_renews_its_own() -> None:
+async def test_renewals_go_to_each_leader() -> None:
     async with cluster_and_client() as (cluster, db), db.consume("orders", group="g"):
         await db.publish_many("orders", [Event(payload=b"") for _ in range(30)])
         await anyio.sleep(6)
@@ -71,8 +70,7 @@ async def test_a_quick_consumer_renews_nothing() -> None:
 
 
 @both_backends
-async def test_what_cannot_be_renewed_is_not_handed_out_any_more() -> None:
-    """Somebody else has it by then; its credits go back."""
+async def test_event_with_a_lost_lease_is_not_handed_out() -> None:
     async with consuming(9, credits_=9) as (node, _, events):
         node.script(m.Extend, *[fails_with(LeaseLost("moved"))] * 10)
         await (await anext(events)).ack()
@@ -83,7 +81,7 @@ async def test_what_cannot_be_renewed_is_not_handed_out_any_more() -> None:
 
 
 @both_backends
-async def test_a_delivery_that_was_forgotten_gives_its_credit_back_with_its_lease() -> None:
+async def test_abandoned_delivery_frees_its_credit_when_the_lease_expires() -> None:
     async with consuming(4, credits_=2) as (_, _, events):
         began_s = anyio.current_time()
         for position in range(4):
@@ -101,7 +99,7 @@ async def test_an_extended_delivery_keeps_its_credit() -> None:
 
 
 @both_backends
-async def test_an_application_that_hangs_is_sent_nothing_for_the_credit_it_holds() -> None:
+async def test_hung_application_gets_no_more_events() -> None:
     async with consuming(2, credits_=1) as (node, _, events):
         await anext(events)
         await anyio.sleep(1000)
@@ -109,8 +107,7 @@ async def test_an_application_that_hangs_is_sent_nothing_for_the_credit_it_holds
 
 
 @both_backends
-async def test_an_application_that_is_away_gives_its_buffer_to_others() -> None:
-    """Leaving is no failure of those events. When the application is back, so is the member."""
+async def test_stalled_application_leaves_the_group_and_rejoins() -> None:
     async with consuming(9) as (node, _, events):
         event = await anext(events)
         await anyio.sleep(290)

@@ -23,7 +23,7 @@ VALUES = (
 
 
 @given(st.dictionaries(st.text(max_size=20), VALUES, max_size=8))
-def test_headers_come_back_as_they_were(meta: dict[str, MetaValue]) -> None:
+def test_headers_round_trip(meta: dict[str, MetaValue]) -> None:
     assert decode_meta(encode_meta(meta)) == meta
 
 
@@ -34,13 +34,12 @@ def test_headers_come_back_as_they_were(meta: dict[str, MetaValue]) -> None:
         *({"a": 2**64}, {"a": "\ud800"}, {"a": b"x" * MAX_META_BYTES}),
     ],
 )
-def test_headers_that_cannot_travel_are_refused(meta: Any) -> None:
+def test_invalid_headers_are_rejected(meta: Any) -> None:
     with pytest.raises(InvalidArgument, match="meta"):
         encode_meta(meta)
 
 
-def test_values_of_subclasses_travel_as_what_they_are() -> None:
-    """Such as the strings that a template engine marks as safe, and members of enums."""
+def test_subclass_values_are_encoded_as_their_base_type() -> None:
 
     class Safe(str):
         __slots__ = ()
@@ -52,7 +51,7 @@ def test_values_of_subclasses_travel_as_what_they_are() -> None:
 
 
 @given(st.binary(min_size=1, max_size=60))
-def test_hostile_headers_give_a_map_of_names(raw: bytes) -> None:
+def test_any_bytes_decode_to_a_map_with_string_keys(raw: bytes) -> None:
     assert all(isinstance(name, str) for name in decode_meta(raw))
 
 
@@ -61,5 +60,5 @@ def test_hostile_headers_give_a_map_of_names(raw: bytes) -> None:
     [b"\x01", b"\x81\x01\x01", b"\x81\xa1a" + b"\x91" * 60_000],
     ids=["no map", "a number as a name", "a nesting bomb"],
 )
-def test_headers_of_another_kind_are_given_as_they_are(raw: bytes) -> None:
+def test_malformed_headers_are_returned_as_raw_bytes(raw: bytes) -> None:
     assert decode_meta(raw) == {"undecodable": raw}

@@ -8,7 +8,7 @@ from tests.client.virtual_time import both_backends
 
 
 @both_backends
-async def test_what_has_gathered_leaves_in_one_piece_and_in_order() -> None:
+async def test_queued_frames_are_joined_in_order() -> None:
     outbox = Outbox()
     for data in (b"a", b"b", b"c"):
         outbox.push(data)
@@ -17,7 +17,7 @@ async def test_what_has_gathered_leaves_in_one_piece_and_in_order() -> None:
 
 @pytest.mark.parametrize(("limit", "first"), [(1, b"aa"), (2, b"aa"), (3, b"aabb")])
 @both_backends
-async def test_a_piece_ends_when_it_is_large_enough(limit: int, first: bytes) -> None:
+async def test_take_stops_at_the_limit(limit: int, first: bytes) -> None:
     outbox = Outbox()
     for data in (b"aa", b"bb", b"cc"):
         outbox.push(data)
@@ -26,7 +26,7 @@ async def test_a_piece_ends_when_it_is_large_enough(limit: int, first: bytes) ->
 
 
 @both_backends
-async def test_a_promised_frame_is_made_only_when_it_leaves() -> None:
+async def test_deferred_frame_is_built_when_taken() -> None:
     outbox = Outbox()
     words = [b"early"]
     outbox.push(lambda: b" ".join(words))
@@ -51,7 +51,7 @@ async def test_the_writer_waits_for_the_next_frame() -> None:
 
 
 @both_backends
-async def test_idle_means_that_the_writer_has_come_back_for_more() -> None:
+async def test_idle_waits_until_the_writer_asks_for_more() -> None:
     outbox = Outbox()
     outbox.push(b"a")
     assert outbox.take_nowait() == b"a"
@@ -64,7 +64,7 @@ async def test_idle_means_that_the_writer_has_come_back_for_more() -> None:
         outbox.push(b"b")
 
 
-def test_nothing_waits_in_a_new_outbox() -> None:
+def test_new_outbox_is_empty() -> None:
     async def check() -> None:
         assert Outbox().take_nowait() == b""
 

@@ -40,12 +40,12 @@ from tests.client.virtual_time import both_backends
 
 
 def sent(node: FakeNode, i: int = -1) -> EventBatch:
-    """The batch of one of the publishes that arrived."""
+    """Return the batch of the `i`th received Publish."""
     return EventBatch(node.got(m.Publish)[i].batch)
 
 
 @both_backends
-async def test_publish_says_where_the_event_is_and_whether_it_was_there() -> None:
+async def test_publish_returns_the_offset_and_duplicate_flag() -> None:
     async with node_and_client() as (_, db):
         first = await db.publish("orders", b"hi", message_id="a", at=WALL_MS)
         again = await db.publish("orders", b"hi", message_id="a", at=WALL_MS)
@@ -72,8 +72,8 @@ async def test_every_field_of_a_publish_arrives() -> None:
 
 
 @both_backends
-async def test_a_due_time_from_the_moment_of_the_call_is_marked_as_such() -> None:
-    """So that a repeat at another moment is the same event and no conflict."""
+async def test_relative_due_time_is_flagged() -> None:
+    """The flag makes a later retry a duplicate instead of a conflict."""
     async with node_and_client() as (node, db):
         await db.publish("orders", b"", message_id="a", after=1.5)
         assert (sent(node).due[0], sent(node).flags[0]) == (WALL_MS + 1500, RELATIVE)
@@ -140,9 +140,7 @@ async def test_bad_arguments_are_refused_before_anything_is_sent(
     ("acks", "number"), [(None, None), ("leader", 0), ("quorum", 1), ("all", 2)]
 )
 @both_backends
-async def test_a_publish_says_whose_disks_its_events_are_to_be_on(
-    acks: str | None, number: int | None
-) -> None:
+async def test_acks_level_reaches_the_node(acks: str | None, number: int | None) -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"", acks=acks)
         await db.publish_many("orders", [Event(payload=b"")], acks=acks)
@@ -152,8 +150,7 @@ async def test_a_publish_says_whose_disks_its_events_are_to_be_on(
 
 
 @both_backends
-async def test_many_events_get_their_results_in_their_order() -> None:
-    """Over several partitions, with and without keys, ids and duplicates."""
+async def test_publish_many_returns_results_in_order() -> None:
     async with node_and_client(partitions=3) as (_, db):
         events = [Event(payload=b"x", message_id=f"id-{i % 40}") for i in range(50)]
         results = await db.publish_many("orders", events)
@@ -166,15 +163,14 @@ async def test_many_events_get_their_results_in_their_order() -> None:
 
 
 @both_backends
-async def test_publishing_nothing_asks_nothing() -> None:
+async def test_empty_publish_sends_no_request() -> None:
     async with node_and_client() as (node, db):
         assert await db.publish_many("orders", iter(())) == []
         assert not node.got(m.Publish)
 
 
 @both_backends
-async def test_what_is_no_event_is_refused_and_nothing_is_sent() -> None:
-    """Such as payloads alone, or an event that was read from somewhere."""
+async def test_non_event_items_are_rejected_before_sending() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"", message_id="a")
         stored = StoredEvent(
@@ -191,13 +187,13 @@ async def test_what_is_no_event_is_refused_and_nothing_is_sent() -> None:
         )
         for wrong in (b"payload", {"payload": b""}, stored):
             events: list[Any] = [Event(payload=b""), wrong]
-            with pytest.raises(TypeError, match=rf"must be Events.*{type(wrong).__name__}"):
+            with pytest.raises(TypeError, match=f"must be Event objects.*{type(wrong).__name__}"):
                 await db.publish_many("orders", events)
         assert len(node.got(m.Publish)) == 1
 
 
 @both_backends
-async def test_large_lots_travel_in_bounded_frames_that_do_not_wait_for_each_other() -> None:
+async def test_large_publish_is_pipelined_in_bounded_frames() -> None:
     async with node_and_client() as (node, db):
         first: list[m.Message] = []
 
@@ -207,7 +203,7 @@ async def test_large_lots_travel_in_bounded_frames_that_do_not_wait_for_each_oth
         def release(peer: Peer, message: m.Message) -> None:
             for offset, request in enumerate([*first, message]):
                 assert isinstance(request, m.Publish)
-                peer.say(m.Published(request.request, offset * FRAME_EVENTS))
+                peer.send(m.Published(request.request, offset * FRAME_EVENTS))
 
         node.script(m.Publish, hold, release)
         count = FRAME_EVENTS + 1
@@ -216,8 +212,8 @@ async def test_large_lots_travel_in_bounded_frames_that_do_not_wait_for_each_oth
 
 
 @both_backends
-async def test_what_is_in_flight_is_bounded() -> None:
-    """Ten frames of 1 MiB: the ninth waits until the first is answered."""
+async def test_bytes_in_flight_are_bounded() -> None:
+    """Only seven frames of slightly over 1 MiB fit in the 8 MiB limit."""
     async with node_and_client() as (node, db):
         waiting: list[m.Publish] = []
         most = 0
@@ -228,10 +224,10 @@ async def test_what_is_in_flight_is_bounded() -> None:
             waiting.append(message)
             most = max(most, len(waiting))
             if len(waiting) == 7 or len(node.got(m.Publish)) > 7:
-                peer.say(m.Published(waiting.pop(0).request, 0))
+                peer.send(m.Published(waiting.pop(0).request, 0))
             if len(node.got(m.Publish)) == 12:
                 for left in waiting:
-                    peer.say(m.Published(left.request, 0))
+                    peer.send(m.Published(left.request, 0))
 
         node.script(m.Publish, *[answer_the_oldest] * 12)
         await db.publish_many("orders", [Event(payload=bytes(FRAME_BYTES))] * 12)
@@ -239,8 +235,8 @@ async def test_what_is_in_flight_is_bounded() -> None:
 
 
 @both_backends
-async def test_what_nobody_waits_for_any_more_is_not_sent() -> None:
-    """Over a slow line it would pile up, and whoever comes later would wait for all of it."""
+async def test_cancelled_batches_are_not_sent() -> None:
+    """On a slow connection they would pile up and delay later requests."""
     async with (
         running_node() as node,
         connect("node", stream_factory=slow_line(node.dial, FRAME_BYTES)) as db,
@@ -254,7 +250,7 @@ async def test_what_nobody_waits_for_any_more_is_not_sent() -> None:
 
 
 @both_backends
-async def test_overload_is_waited_out() -> None:
+async def test_overloaded_is_retried() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Publish, *[fails_with(Overloaded("full"))] * 5)
         result = await db.publish("orders", b"")
@@ -270,25 +266,23 @@ async def test_overload_beyond_the_deadline_is_raised() -> None:
 
 
 def stores_and_cuts(peer: Peer, message: m.Message) -> None:
-    """The connection is lost in the moment of the answer."""
+    """Store the batch, then drop the connection before responding."""
     assert isinstance(message, m.Publish)
     peer.node._publish(message)
     peer.cut()
 
 
-def is_late(peer: Peer, message: m.Message) -> None:
-    """It has not heard of the topic yet."""
+def lags(peer: Peer, message: m.Message) -> None:
+    """Respond like a node that does not know the topic yet."""
     assert isinstance(message, m.Publish)
-    peer.say(m.Failed(message.request, NotFound.code, "no topic orders", True, {}))
+    peer.send(m.Failed(message.request, NotFound.code, "no topic orders", True, {}))
 
 
-@pytest.mark.parametrize("refuses", [fails_with(Overloaded("full")), is_late])
+@pytest.mark.parametrize("refuses", [fails_with(Overloaded("full")), lags])
 @pytest.mark.parametrize("first", [True, False])
 @both_backends
-async def test_nothing_was_stored_is_not_said_of_what_may_be(
-    refuses: Script, *, first: bool
-) -> None:
-    """One attempt may have succeeded, and others were refused: published anew it would be there twice."""
+async def test_rejection_does_not_mask_an_unknown_outcome(refuses: Script, *, first: bool) -> None:
+    """A caller told that nothing was stored might publish the event again with a new id."""
     async with node_and_client() as (node, db):
         node.script(
             m.Publish, *([refuses, stays_silent] if first else [stores_and_cuts, *[refuses] * 100])
@@ -298,7 +292,7 @@ async def test_nothing_was_stored_is_not_said_of_what_may_be(
 
 
 @both_backends
-async def test_nor_of_a_batch_when_only_one_of_its_frames_was_refused() -> None:
+async def test_partly_overloaded_publish_reports_an_unknown_outcome() -> None:
     async with node_and_client() as (node, db):
         node.script(
             m.Publish,
@@ -310,7 +304,7 @@ async def test_nor_of_a_batch_when_only_one_of_its_frames_was_refused() -> None:
 
 
 @both_backends
-async def test_an_error_that_will_not_go_away_is_raised_at_once() -> None:
+async def test_permanent_error_is_not_retried() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Publish, fails_with(InvalidArgument("no")))
         with pytest.raises(InvalidArgument, match="no"):
@@ -319,8 +313,7 @@ async def test_an_error_that_will_not_go_away_is_raised_at_once() -> None:
 
 
 @both_backends
-async def test_a_publish_that_was_cut_off_is_repeated_with_the_same_id() -> None:
-    """Also when the node had stored it: the answer is then a duplicate."""
+async def test_interrupted_publish_is_retried_with_the_same_id() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Publish, stores_and_cuts)
         result = await db.publish("orders", b"x")
@@ -329,7 +322,7 @@ async def test_a_publish_that_was_cut_off_is_repeated_with_the_same_id() -> None
 
 
 @both_backends
-async def test_without_an_answer_the_deadline_ends_a_publish() -> None:
+async def test_unanswered_publish_times_out() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Publish, stays_silent)
         with pytest.raises(Timeout, match="no answer within 10 s"):
@@ -337,11 +330,11 @@ async def test_without_an_answer_the_deadline_ends_a_publish() -> None:
 
 
 @both_backends
-async def test_when_the_node_stays_away_the_deadline_says_so() -> None:
+async def test_unreachable_node_is_reported_at_the_deadline() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Publish, cuts)
         node.down = True
-        with pytest.raises(ConnectionLost, match="nobody listens at node:9000"):
+        with pytest.raises(ConnectionLost, match="connection refused by node:9000"):
             await db.publish("orders", b"")
 
 
@@ -354,7 +347,7 @@ async def test_one_failed_frame_fails_the_call_with_its_error() -> None:
 
 
 @both_backends
-async def test_the_partitions_of_a_topic_are_asked_once_and_again_when_it_is_gone() -> None:
+async def test_partition_count_is_cached_until_the_topic_is_deleted() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"")
         assert not node.got(m.DescribeTopic)  # known from create_topic
@@ -366,23 +359,23 @@ async def test_the_partitions_of_a_topic_are_asked_once_and_again_when_it_is_gon
 
 
 @both_backends
-async def test_a_publish_in_doubt_is_stored_once_in_a_topic_made_anew_meanwhile() -> None:
-    """The repetition still says by how many partitions it was routed, and so is refused and routed anew."""
+async def test_retry_is_rerouted_when_the_topic_was_recreated() -> None:
+    """The retry carries the old partition count, so the node rejects it."""
     async with node_and_client(partitions=2) as (node, db):
 
-        def make_anew_and_cut(peer: Peer, _message: m.Message) -> None:
+        def recreate_and_cut(peer: Peer, _message: m.Message) -> None:
             node.topics["orders"] = m.TopicInfo("orders", 5, {}, [""] * 5, 0)
             peer.cut()
 
-        node.script(m.Publish, make_anew_and_cut)
+        node.script(m.Publish, recreate_and_cut)
         result = await db.publish("orders", b"x", message_id="pay-42")
         assert (result.partition, result.duplicate) == (partition_for(None, b"pay-42", 5), False)
         assert [each.partitions for each in node.got(m.Publish)] == [2, 2, 5]
 
 
 @both_backends
-async def test_a_node_that_is_behind_is_waited_for_and_ids_are_kept() -> None:
-    """It refuses what is routed well: one frame of the call is stored before, and is a duplicate then."""
+async def test_publish_to_a_lagging_node_is_retried_with_the_same_ids() -> None:
+    """The first frame is stored before the rejection, so its retry reports duplicates."""
     async with node_and_client() as (node, db):
         behind = fails_with(NotFound("2 partitions", details={"partitions": 2}))
         node.script(m.Publish, node._answer, behind)
@@ -392,7 +385,7 @@ async def test_a_node_that_is_behind_is_waited_for_and_ids_are_kept() -> None:
 
 
 @both_backends
-async def test_a_node_that_stays_behind_is_given_up() -> None:
+async def test_node_that_keeps_lagging_fails_the_publish() -> None:
     async with node_and_client() as (node, db):
         behind = fails_with(NotFound("2 partitions", details={"partitions": 2}))
         node.script(m.Publish, *[behind] * 1000)
@@ -401,8 +394,7 @@ async def test_a_node_that_stays_behind_is_given_up() -> None:
 
 
 @both_backends
-async def test_many_publishes_to_a_topic_that_is_gone_are_told_so_by_one_answer() -> None:
-    """It is not the fault of one event: none is looked for by halves."""
+async def test_missing_topic_fails_a_batch_without_bisection() -> None:
     async with node_and_client() as (node, db):
         node.topics.clear()
         async with db.publisher("orders") as publisher:
@@ -426,13 +418,13 @@ async def test_many_publishes_to_a_topic_that_is_gone_are_told_so_by_one_answer(
 async def test_an_answer_with_columns_of_the_wrong_length_is_refused(answer: m.Published) -> None:
     async with node_and_client() as (node, db):
 
-        def say(peer: Peer, message: m.Message) -> None:
+        def send(peer: Peer, message: m.Message) -> None:
             assert isinstance(message, m.Publish)
             wrong = m.Published(
                 message.request, 0, offsets=answer.offsets, duplicates=answer.duplicates
             )
-            peer.say(wrong)
+            peer.send(wrong)
 
-        node.script(m.Publish, say)
+        node.script(m.Publish, send)
         with pytest.raises(ProtocolError, match="1 events does not have 1 entries"):
             await db.publish("orders", b"")

@@ -9,7 +9,7 @@ from tests.wire.strategies import ROW_LISTS
 
 
 @given(ROW_LISTS)
-def test_whole_columns_hold_what_each_event_does(events: list[Row]) -> None:
+def test_decoded_columns_match_the_events(events: list[Row]) -> None:
     batch = ReadBatch(encode_batch(events))
     assert batch.message_ids == [text_id(event.message_id) for event in events]
     assert batch.payloads == [event.payload for event in events]

@@ -1,4 +1,4 @@
-"""The client library against three real nodes, one of which loses its power."""
+"""The client against three real nodes, with crashes and network partitions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def events(count: int) -> list[Event]:
 
 @asynccontextmanager
 async def nodes_and_client(clock: MockClock) -> AsyncIterator[tuple[Cluster, Client]]:
-    """Three nodes with the topic "t", three copies of each partition; and a client."""
+    """Yield three nodes with the fully replicated topic "t", and a client."""
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", PARTITIONS, replication=3, min_insync=2, acks="quorum")
         await nodes.wait_for_leaders("t")
@@ -33,7 +33,7 @@ async def nodes_and_client(clock: MockClock) -> AsyncIterator[tuple[Cluster, Cli
 
 
 async def lose_a_leader(nodes: Cluster) -> str:
-    """The power of a node that leads something goes, soon."""
+    """Kill the leader of partition 0 after a short delay."""
     await trio.sleep(0.05)
     info = await nodes.wait_for_leaders("t")
     await nodes[info.leaders[0]].kill()
@@ -41,8 +41,7 @@ async def lose_a_leader(nodes: Cluster) -> str:
 
 
 @pytest.mark.slow
-async def test_a_large_publish_outlives_a_leader(clock: MockClock) -> None:
-    """Every event is stored, once, and has its place; the next publish takes a moment."""
+async def test_large_publish_survives_a_leader_crash(clock: MockClock) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(columns, "FRAME_EVENTS", 20)
         patch.setattr(publishing, "IN_FLIGHT_BYTES", 10_000)
@@ -59,8 +58,7 @@ async def test_a_large_publish_outlives_a_leader(clock: MockClock) -> None:
 
 
 @pytest.mark.slow
-async def test_a_consumer_outlives_a_leader(clock: MockClock) -> None:
-    """It gets every event, and an ack of before the loss counts."""
+async def test_consumer_survives_a_leader_crash(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db):
         await db.publish_many("t", events(100))
         async with db.consume("t", group="g", credits=30) as deliveries:
@@ -81,8 +79,7 @@ async def test_a_consumer_outlives_a_leader(clock: MockClock) -> None:
 
 
 @pytest.mark.slow
-async def test_a_consumer_does_not_notice_that_leaders_move(clock: MockClock) -> None:
-    """Nothing is delivered again but what it had in hand or in its buffer."""
+async def test_leadership_transfer_causes_no_redelivery(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         for round_ in range(2):
             info = await nodes.wait_for_leaders("t")
@@ -98,8 +95,7 @@ async def test_a_consumer_does_not_notice_that_leaders_move(clock: MockClock) ->
                 await event.ack()
 
 
-async def test_a_replay_outlives_a_leader(clock: MockClock) -> None:
-    """In order, nothing missing, nothing twice."""
+async def test_replay_survives_a_leader_crash(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db):
         await db.publish_many("t", events(400))
         replay = db.replay("t", by="published")
@@ -111,14 +107,14 @@ async def test_a_replay_outlives_a_leader(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("acks", ["leader", "quorum", "all"])
-async def test_a_publish_waits_for_the_disks_that_it_names(clock: MockClock, acks: str) -> None:
+async def test_publish_succeeds_at_each_acks_level(clock: MockClock, acks: str) -> None:
     async with nodes_and_client(clock) as (_, db):
         assert not (await db.publish("t", b"", acks=acks)).duplicate
 
 
 @pytest.mark.parametrize("anew", [False, True])
-async def test_a_consumer_outlives_its_topic(clock: MockClock, *, anew: bool) -> None:
-    """One that was overlooked when it was deleted is told, or is sent what a new one of its name has."""
+async def test_consumer_handles_the_deletion_of_its_topic(clock: MockClock, *, anew: bool) -> None:
+    """The consumer gets NotFound, or events from a recreated topic with the same name."""
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         raft_leader = await nodes.raft_leader()
         await raft_leader.mode.metadata.change(DeleteTopic("t", raft_leader.view.topics["t"].id))
@@ -130,8 +126,7 @@ async def test_a_consumer_outlives_its_topic(clock: MockClock, *, anew: bool) ->
             assert (await anext(deliveries)).message_id == "e"
 
 
-async def test_an_ack_is_of_the_topic_that_its_event_was_in(clock: MockClock) -> None:
-    """And not of the next one of that name, whose event has the same position."""
+async def test_ack_does_not_apply_to_a_recreated_topic(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         await db.publish("t", b"old", message_id="e")
         old = await anext(deliveries)
@@ -150,7 +145,7 @@ async def test_an_ack_is_of_the_topic_that_its_event_was_in(clock: MockClock) ->
 
 
 async def _led_by_n1(nodes: Cluster, operator: Client) -> None:
-    """The topic "t" with one partition."""
+    """Create the topic "t" with one partition, led by n1."""
     await operator.create_topic("t", 1, replication=3)
     await _led_by(nodes, operator, "n1")
 
@@ -163,8 +158,8 @@ async def _led_by(nodes: Cluster, operator: Client, name: str) -> None:
             await trio.sleep(1)
 
 
-async def test_a_client_leaves_a_leader_that_the_others_have_cut_off(clock: MockClock) -> None:
-    """Though it has a connection to no other node, and that one answers as ever."""
+async def test_client_leaves_a_partitioned_leader(clock: MockClock) -> None:
+    """The client is connected only to the old leader, which keeps responding."""
     async with cluster(clock) as nodes, nodes.library("operator") as operator:
         await _led_by_n1(nodes, operator)
         async with (
@@ -182,8 +177,8 @@ async def test_a_client_leaves_a_leader_that_the_others_have_cut_off(clock: Mock
             nodes.hosts.heal()
 
 
-async def test_so_does_one_with_two_connections_to_it(clock: MockClock) -> None:
-    """The other nodes were restarted meanwhile, one after the other."""
+async def test_client_with_two_connections_leaves_a_partitioned_leader(clock: MockClock) -> None:
+    """Restarting the other nodes moves the default connection to that leader."""
     async with cluster(clock) as nodes, nodes.library() as db:
         await nodes.topic(partitions=3)
         async with trio.open_nursery() as nursery:
@@ -210,8 +205,7 @@ async def test_so_does_one_with_two_connections_to_it(clock: MockClock) -> None:
         nodes.hosts.heal()
 
 
-async def test_so_does_a_replay_that_follows(clock: MockClock) -> None:
-    """It had all that there was, and waits for more."""
+async def test_following_replay_leaves_a_partitioned_leader(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library("operator") as operator:
         await _led_by_n1(nodes, operator)
         async with nodes.library("publisher") as publisher, nodes.library("reader") as reader:
@@ -230,7 +224,7 @@ async def test_so_does_a_replay_that_follows(clock: MockClock) -> None:
 async def test_an_ack_from_before_a_reset_does_not_count_at_the_next_leader(
     clock: MockClock,
 ) -> None:
-    """The group is to have all events again, also those that somebody still worked on."""
+    """A reset must also redeliver events that were being processed."""
     async with cluster(clock) as nodes, nodes.library("operator") as operator:
         await _led_by_n1(nodes, operator)
         await operator.publish("t", b"", message_id="e")
@@ -248,11 +242,10 @@ async def test_an_ack_from_before_a_reset_does_not_count_at_the_next_leader(
             await again.ack()
             with trio.move_on_after(60):
                 await anext(deliveries)
-                pytest.fail("it was acked")
+                pytest.fail("an acked event was redelivered")
 
 
-async def test_what_any_node_can_do_another_does_the_next_time(clock: MockClock) -> None:
-    """Where the first is cut off from the others, and cannot."""
+async def test_admin_request_avoids_a_partitioned_node_after_a_failure(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 1)
         nodes.hosts.isolate("n1", ["n2", "n3"])

@@ -16,13 +16,10 @@ from tests.client.fake_node import (
     node_and_client,
     one_delivery,
     running_node,
+    settled,
     stays_silent,
 )
 from tests.client.virtual_time import block, both_backends
-
-
-def settled(node: FakeNode) -> set[int]:
-    return node.cursor("orders", 0, "g").settled
 
 
 @both_backends
@@ -40,7 +37,7 @@ async def test_requests_survive_a_lost_connection() -> None:
 
 
 @both_backends
-async def test_a_node_that_is_away_for_a_while_is_waited_for() -> None:
+async def test_request_waits_out_a_short_outage() -> None:
     async with node_and_client() as (node, db), anyio.create_task_group() as tasks:
         node.down = True
         node.cut_all()
@@ -91,7 +88,7 @@ async def test_another_node_takes_over_when_the_first_is_gone() -> None:
 
 
 @both_backends
-async def test_a_node_that_refuses_for_good_ends_the_client() -> None:
+async def test_permanent_rejection_stops_reconnecting() -> None:
     async with node_and_client() as (node, db):
         async with db.consume("orders", group="g") as events:
             node.script(m.Hello, *[fails_with(AuthError("token revoked"))] * 9)
@@ -103,7 +100,7 @@ async def test_a_node_that_refuses_for_good_ends_the_client() -> None:
 
 
 @both_backends
-async def test_a_subscription_goes_on_after_a_cut() -> None:
+async def test_subscription_resumes_after_a_reconnect() -> None:
     async with node_and_client() as (node, db):
         await db.publish_many("orders", [Event(payload=b"")] * 4)
         async with db.consume("orders", group="g") as events:
@@ -117,8 +114,7 @@ async def test_a_subscription_goes_on_after_a_cut() -> None:
 
 
 @both_backends
-async def test_what_was_buffered_before_a_cut_comes_once() -> None:
-    """The node delivers it again, so the first copy is dropped."""
+async def test_buffered_events_are_not_duplicated_by_a_reconnect() -> None:
     async with node_and_client() as (node, db):
         await db.publish_many("orders", [Event(payload=b"")] * 4)
         async with db.consume("orders", group="g") as events:
@@ -130,7 +126,7 @@ async def test_what_was_buffered_before_a_cut_comes_once() -> None:
 
 
 @both_backends
-async def test_an_ack_of_before_the_cut_counts() -> None:
+async def test_ack_works_after_a_reconnect() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"")
         async with db.consume("orders", group="g") as events:
@@ -141,7 +137,7 @@ async def test_an_ack_of_before_the_cut_counts() -> None:
 
 
 @both_backends
-async def test_an_ack_that_is_cut_off_is_repeated() -> None:
+async def test_interrupted_ack_is_retried() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"")
         async with db.consume("orders", group="g") as events:
@@ -152,7 +148,7 @@ async def test_an_ack_that_is_cut_off_is_repeated() -> None:
 
 
 @both_backends
-async def test_a_lease_of_before_the_cut_is_lost() -> None:
+async def test_reconnect_loses_the_lease() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"")
         async with db.consume("orders", group="g") as events:
@@ -166,7 +162,7 @@ async def test_a_lease_of_before_the_cut_is_lost() -> None:
 
 
 @both_backends
-async def test_a_nack_that_is_cut_off_is_a_lost_lease() -> None:
+async def test_interrupted_nack_raises_lease_lost() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"")
         async with db.consume("orders", group="g") as events:
@@ -177,7 +173,7 @@ async def test_a_nack_that_is_cut_off_is_a_lost_lease() -> None:
 
 
 @both_backends
-async def test_events_in_hand_count_against_the_credits_after_a_cut() -> None:
+async def test_held_events_use_credits_after_a_reconnect() -> None:
     async with node_and_client() as (node, db):
         await db.publish_many("orders", [Event(payload=b"")] * 9)
         async with db.consume("orders", group="g", credits=5) as events:
@@ -193,7 +189,7 @@ async def test_events_in_hand_count_against_the_credits_after_a_cut() -> None:
 
 
 @both_backends
-async def test_a_topic_that_is_gone_after_a_cut_ends_the_iteration() -> None:
+async def test_topic_deleted_during_a_reconnect_ends_iteration() -> None:
     async with node_and_client() as (node, db), db.consume("orders", group="g") as events:
         node.topics.clear()
         node.cut_all()
@@ -205,7 +201,7 @@ async def test_a_topic_that_is_gone_after_a_cut_ends_the_iteration() -> None:
 @both_backends
 async def test_closing_by_the_node_leads_to_a_new_connection() -> None:
     async with node_and_client() as (node, db):
-        node.script(m.Ping, lambda peer, _: peer.say(m.Closing("restart")))
+        node.script(m.Ping, lambda peer, _: peer.send(m.Closing("restart")))
         await db.ping()
         assert len(node.got(m.Hello)) == 2
 
@@ -213,17 +209,16 @@ async def test_closing_by_the_node_leads_to_a_new_connection() -> None:
 @both_backends
 async def test_garbage_ends_the_connection_and_not_the_client() -> None:
     async with node_and_client() as (node, db):
-        node.peers[0].say_bytes(b"\xff" * 100)
+        node.peers[0].send_bytes(b"\xff" * 100)
         await anyio.wait_all_tasks_blocked()
         await db.ping()
         assert len(node.got(m.Hello)) == 2
 
 
 @both_backends
-async def test_whoever_answers_in_the_place_of_a_node_does_not_end_the_client() -> None:
-    """A proxy, say, while the node behind it starts."""
+async def test_proxy_error_page_does_not_stop_reconnecting() -> None:
     async with node_and_client() as (node, db):
-        node.script(m.Hello, *[lambda peer, _: peer.say_bytes(b"HTTP/1.1 502 Bad Gateway")] * 3)
+        node.script(m.Hello, *[lambda peer, _: peer.send_bytes(b"HTTP/1.1 502 Bad Gateway")] * 3)
         node.cut_all()
         assert await db.ping() >= 0
 
@@ -246,18 +241,18 @@ async def test_a_busy_connection_is_not_pinged() -> None:
 
 
 @both_backends
-async def test_a_client_that_only_listens_still_shows_that_it_lives() -> None:
-    """A node that hears nothing would take it for dead."""
+async def test_receive_only_client_sends_pings() -> None:
+    """Otherwise the node would time the client out."""
     async with node_and_client() as (node, _):
         heard = len(node.received)
         for _ in range(25):
             await anyio.sleep(1)
-            node.peers[0].say(one_delivery())
+            node.peers[0].send(one_delivery())
         assert [type(message) for message in node.received[heard:]] == [m.Ping, m.Ping]
 
 
 @both_backends
-async def test_a_silent_node_is_given_up_and_replaced() -> None:
+async def test_unresponsive_connection_is_replaced() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Ping, stays_silent)
         await anyio.sleep(DEAD_S + 1)
@@ -267,7 +262,6 @@ async def test_a_silent_node_is_given_up_and_replaced() -> None:
 
 @both_backends
 async def test_a_program_that_blocks_the_event_loop_keeps_its_connection() -> None:
-    """However long: the node was not asked meanwhile, or its answer not heard."""
     async with node_and_client() as (node, db):
         for _ in range(10):
             block(2 * DEAD_S)
@@ -279,7 +273,7 @@ async def test_a_program_that_blocks_the_event_loop_keeps_its_connection() -> No
 @both_backends
 async def test_a_ping_of_the_node_is_answered() -> None:
     async with node_and_client() as (node, _):
-        node.peers[0].say(m.Ping(9))
+        node.peers[0].send(m.Ping(9))
         await anyio.wait_all_tasks_blocked()
         assert node.got(m.Pong) == [m.Pong(9, node.now_ms)]
 
@@ -292,7 +286,7 @@ async def test_a_cancelled_request_leaves_the_connection_usable() -> None:
         with anyio.move_on_after(1):
             await db.ping()
         [(peer, ping)] = held
-        node.handle(peer, ping)  # the answer that nobody waits for any more
+        node.handle(peer, ping)  # A late response to the cancelled request.
         await db.ping()
         assert len(node.got(m.Hello)) == 1
 
@@ -321,20 +315,20 @@ async def test_a_cancelled_client_closes_its_connection() -> None:
 @both_backends
 async def test_a_cancelled_publish_may_be_repeated_by_its_id() -> None:
     async with node_and_client() as (node, db):
-        node.script(m.Publish, lambda _, message: void(node, message))
+        node.script(m.Publish, lambda _, message: store_only(node, message))
         with anyio.move_on_after(1):
             await db.publish("orders", b"x", message_id="a")
         assert (await db.publish("orders", b"x", message_id="a")).duplicate
 
 
-def void(node: FakeNode, message: m.Message) -> None:
-    """Store, and let the answer be lost."""
+def store_only(node: FakeNode, message: m.Message) -> None:
+    """Store the batch without responding."""
     assert isinstance(message, m.Publish)
     node._publish(message)
 
 
 @both_backends
-async def test_leaving_while_the_node_is_away_does_not_hang() -> None:
+async def test_leaving_during_an_outage_does_not_hang() -> None:
     async with node_and_client() as (node, db):
         async with db.consume("orders", group="g"):
             node.down = True
@@ -345,10 +339,10 @@ async def test_leaving_while_the_node_is_away_does_not_hang() -> None:
 
 
 @both_backends
-async def test_the_reason_of_a_loss_is_told() -> None:
+async def test_connection_error_states_its_cause() -> None:
     async with node_and_client() as (node, db):
         node.down = True
-        node.peers[0].say(m.Closing("maintenance"))
+        node.peers[0].send(m.Closing("maintenance"))
         await anyio.wait_all_tasks_blocked()
-        with pytest.raises(ConnectionLost, match="nobody listens"):
+        with pytest.raises(ConnectionLost, match="connection refused"):
             await db.ping()

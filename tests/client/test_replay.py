@@ -1,4 +1,4 @@
-"""The client's side of a replay: places, credit, and a node that does not keep the rules."""
+"""Client-side replay: resuming, flow control and protocol violations."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded, ProtocolError
 from chronosdb.wire.messages.replay import NO_CUT
-from tests.client.fake_node import FakeNode, Peer, Script, node_and_client
+from tests.client.fake_node import FakeNode, Peer, Script, cuts, fails_with, node_and_client
 from tests.client.virtual_time import both_backends
 
 CUT = 100
 
 
 def opens(*messages: Callable[[int], m.Message], until: int = CUT) -> Script:
-    """A script: open the stream, and send these messages, made for its number."""
+    """Return a script that opens the stream and sends `messages`, built with its stream id."""
 
     def answer(peer: Peer, message: m.Message) -> None:
         assert isinstance(message, m.Replay)
         at = message.place.at if message.place else 0
-        peer.say(m.ReplayOpened(message.request, m.ReplayPlace(until, at, 0)))
-        peer.say(*(make(message.stream) for make in messages))
+        peer.send(m.ReplayOpened(message.request, m.ReplayPlace(until, at, 0)))
+        peer.send(*(make(message.stream) for make in messages))
 
     return answer
 
 
 def frame(offsets: Sequence[int], /, **columns: bytes) -> Callable[[int], m.Replayed]:
-    """Events "e<offset>", published at their offset, with some columns replaced."""
+    """Build a frame of events "e<offset>" whose publish times equal their offsets."""
     batch = encode_batch([Row(b"e%d" % n, 7, b"", b"", b"") for n in offsets])
     numbers = array("q", offsets).tobytes()
     usual = {"offsets": numbers, "published": numbers, "positions": b"", "fired": b""}
@@ -50,21 +50,16 @@ def ends(error: ChronosError | None = None) -> Callable[[int], m.ReplayEnd]:
     return lambda stream: m.ReplayEnd(stream, error.code, error.message, error.retryable)
 
 
-def cut(peer: Peer, _message: m.Message) -> None:
-    """A script: break the connection."""
-    peer.cut()
-
-
 async def asked(node: FakeNode, kind: type[m.Message], count: int) -> list[m.Message]:
-    """Waits until the node has got so many messages of a kind."""
+    """Wait until the node has received `count` messages of `kind`."""
     while len(found := node.got(kind)) < count:
         await anyio.lowlevel.checkpoint()
     return list(found)
 
 
 @both_backends
-async def test_a_stream_that_ends_retryably_goes_on_behind_the_last_event() -> None:
-    """Without a new connection, and up to the cut that it had first."""
+async def test_stream_resumes_after_a_retryable_error() -> None:
+    """The resumed stream keeps its original end point."""
     async with node_and_client() as (node, db):
         node.script(
             m.Replay,
@@ -80,7 +75,7 @@ async def test_a_stream_that_ends_retryably_goes_on_behind_the_last_event() -> N
 
 @both_backends
 async def test_a_lost_connection_is_noticed_when_the_buffer_is_empty() -> None:
-    """What had arrived is handed out; then the rest is asked for on a new connection."""
+    """Buffered events are returned first, then the rest is requested on a new connection."""
     async with node_and_client() as (node, db):
         node.script(m.Replay, opens(frame([0, 1])), opens(frame([2]), ends()))
         replay = db.replay("orders")
@@ -92,26 +87,20 @@ async def test_a_lost_connection_is_noticed_when_the_buffer_is_empty() -> None:
 
 
 @both_backends
-async def test_a_stream_that_cannot_be_opened_now_is_tried_again() -> None:
-    """A connection that breaks instead of an answer is no different."""
+async def test_failed_open_is_retried() -> None:
     async with node_and_client() as (node, db):
-
-        def refuses(peer: Peer, message: m.Message) -> None:
-            assert isinstance(message, m.Replay)
-            peer.say(m.Failed(message.request, "overloaded", "later", True, {}))
-
-        node.script(m.Replay, refuses, cut, opens(frame([0]), ends()))
+        refuses = fails_with(Overloaded("later"))
+        node.script(m.Replay, refuses, cuts, opens(frame([0]), ends()))
         assert [e.offset async for e in db.replay("orders")] == [0]
 
 
 @both_backends
-async def test_streams_that_break_while_others_open_give_each_event_once() -> None:
-    """What the first partition had sent already is not asked for again."""
+async def test_disconnect_while_opening_causes_no_duplicates() -> None:
     async with node_and_client(partitions=2) as (node, db):
         node.script(
             m.Replay,
             opens(frame([0, 2])),
-            cut,
+            cuts,
             opens(frame([1]), ends()),
             opens(frame([3]), ends()),
         )
@@ -120,8 +109,7 @@ async def test_streams_that_break_while_others_open_give_each_event_once() -> No
 
 
 @both_backends
-async def test_an_end_with_an_error_comes_after_the_events_before_it() -> None:
-    """And it ends the iteration for good."""
+async def test_stream_error_is_raised_after_buffered_events() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Replay, opens(frame([0, 1]), ends(NotFound("deleted"))))
         replay = db.replay("orders")
@@ -133,8 +121,7 @@ async def test_an_end_with_an_error_comes_after_the_events_before_it() -> None:
 
 
 @both_backends
-async def test_credit_goes_back_by_halves_and_when_the_buffer_is_empty() -> None:
-    """All that was spent comes back, so the stream never runs dry."""
+async def test_consumed_credit_is_returned_in_batches() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(source, "_AHEAD_BYTES", 1)
         patch.setattr(source, "_AHEAD_BYTES_MIN", 1000)
@@ -155,8 +142,7 @@ async def test_credit_goes_back_by_halves_and_when_the_buffer_is_empty() -> None
 
 
 @both_backends
-async def test_what_is_left_is_ended_at_the_node() -> None:
-    """By forgetting the iterator, or by closing it."""
+async def test_abandoned_or_closed_replay_ends_its_stream() -> None:
     async with node_and_client() as (node, db):
         node.script(m.Replay, *[opens(frame([0, 1]))] * 3)
         async for _ in db.replay("orders"):
@@ -169,8 +155,7 @@ async def test_what_is_left_is_ended_at_the_node() -> None:
 
 
 @both_backends
-async def test_following_begins_where_the_past_ends_and_has_no_cut() -> None:
-    """One stream for what was committed, another for what comes."""
+async def test_follow_continues_from_the_initial_end_point() -> None:
     async with node_and_client() as (node, db):
         node.script(
             m.Replay, opens(frame([0]), ends()), opens(frame([1]), frame([2]), until=NO_CUT)
@@ -192,10 +177,9 @@ async def test_following_begins_where_the_past_ends_and_has_no_cut() -> None:
     ],
 )
 @both_backends
-async def test_frames_that_break_the_rules_end_the_connection(
+async def test_invalid_frames_close_the_connection(
     wrong: Callable[[int], m.Replayed], why: str
 ) -> None:
-    """Columns that do not agree, or more than the credit: an error, not wrong events."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(source, "_AHEAD_BYTES", 100_000)
         async with node_and_client() as (node, db):
@@ -206,8 +190,7 @@ async def test_frames_that_break_the_rules_end_the_connection(
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_a_replay_may_be_forgotten_in_any_thread(backend: str) -> None:
-    """The collector of cycles runs in whichever asks for memory. The connection goes on, and the stream ends."""
+def test_replay_may_be_garbage_collected_on_any_thread(backend: str) -> None:
 
     async def check() -> None:
         async with node_and_client() as (node, db):

@@ -59,8 +59,8 @@ async def test_an_unknown_topic_is_not_found() -> None:
 
 
 @both_backends
-async def test_what_was_deleted_by_an_attempt_without_an_answer_is_deleted() -> None:
-    """The next attempt does not find it any more; whoever asks for it later is told so."""
+async def test_retried_delete_succeeds_if_the_first_response_was_lost() -> None:
+    """The retry gets NotFound, which is suppressed. A separate call raises it."""
     async with node_and_client() as (node, db):
         for kind, delete in (
             (m.DeleteTopic, partial(db.delete_topic, "orders")),
@@ -74,8 +74,8 @@ async def test_what_was_deleted_by_an_attempt_without_an_answer_is_deleted() -> 
 
 
 @both_backends
-async def test_what_never_was_is_not_deleted_by_a_node_that_was_busy_at_first() -> None:
-    """A slip in the name is told: an attempt that was refused has deleted nothing."""
+async def test_delete_raises_not_found_after_an_overloaded_attempt() -> None:
+    """A rejected attempt deleted nothing, so a mistyped name must be reported."""
     async with node_and_client() as (node, db):
         busy, none = fails_with(Overloaded("busy")), fails_with(NotFound("there is none"))
         node.script(m.DeleteTopic, busy, none)
@@ -101,13 +101,13 @@ async def test_bad_topic_arguments_are_refused_before_anything_is_sent() -> None
 
 
 @both_backends
-async def test_ping_measures_the_way_to_the_node_and_back() -> None:
+async def test_ping_returns_the_round_trip_time() -> None:
     async with node_and_client() as (_, db):
         assert await db.ping() == pytest.approx(0, abs=1)
 
 
 @both_backends
-async def test_get_shows_an_event_and_where_it_stands() -> None:
+async def test_get_returns_the_event_and_its_state() -> None:
     async with node_and_client() as (node, db):
         await db.publish("orders", b"p", message_id="a", meta={"k": "v"}, at=WALL_MS + 5)
         pending = await db.get("orders", "a")
@@ -136,8 +136,7 @@ async def test_get_of_an_unknown_id_is_none() -> None:
 
 
 @both_backends
-async def test_get_asks_one_partition_where_that_is_enough() -> None:
-    """The id's own for an event without a key, the key's when it is given."""
+async def test_get_queries_one_partition_when_possible() -> None:
     async with node_and_client(partitions=8) as (node, db):
         await db.publish("orders", b"", message_id="plain")
         await db.publish("orders", b"", message_id="keyed", key=b"k")
@@ -173,7 +172,7 @@ async def test_many_requests_are_in_flight_at_once_and_answered_in_any_order() -
                 for ask in reversed(asked):
                     assert isinstance(ask, m.DescribeTopic)
                     info = m.TopicInfo(ask.name, 1, {}, [""], 0)
-                    peer.say(m.TopicReply(ask.request, info))
+                    peer.send(m.TopicReply(ask.request, info))
 
         node.script(m.DescribeTopic, *[answer_backwards] * 3)
         names: list[str] = []
@@ -194,17 +193,17 @@ async def test_an_answer_of_the_wrong_type_is_a_protocol_error() -> None:
 
         def confuse(peer: Peer, message: m.Message) -> None:
             assert isinstance(message, m.Ping)
-            peer.say(m.Done(message.request))
+            peer.send(m.Done(message.request))
 
         node.script(m.Ping, confuse)
-        with pytest.raises(ProtocolError, match="answered Done where Pong belongs"):
+        with pytest.raises(ProtocolError, match="Done instead of Pong"):
             await db.ping()
 
 
 @both_backends
-async def test_an_answer_nobody_waits_for_ends_the_connection() -> None:
+async def test_unsolicited_response_closes_the_connection() -> None:
     async with node_and_client() as (node, db):
-        node.script(m.Ping, lambda peer, _: peer.say(m.Done(77)))
+        node.script(m.Ping, lambda peer, _: peer.send(m.Done(77)))
         with pytest.raises(ProtocolError, match="request 77"):
             await db.ping()
         await db.ping()
@@ -212,13 +211,13 @@ async def test_an_answer_nobody_waits_for_ends_the_connection() -> None:
 
 
 @both_backends
-async def test_an_error_code_of_a_later_release_is_still_an_error() -> None:
+async def test_unknown_error_code_is_raised_with_its_details() -> None:
     async with node_and_client() as (node, db):
 
         def refuse(peer: Peer, message: m.Message) -> None:
             assert isinstance(message, m.Ping)
             details = {"since": 2031}
-            peer.say(m.Failed(message.request, "brand_new", "never seen", False, details))
+            peer.send(m.Failed(message.request, "brand_new", "never seen", False, details))
 
         node.script(m.Ping, refuse)
         with pytest.raises(ChronosError, match="never seen") as caught:
@@ -227,10 +226,10 @@ async def test_an_error_code_of_a_later_release_is_still_an_error() -> None:
 
 
 @both_backends
-async def test_a_request_larger_than_the_node_takes_is_refused_here() -> None:
+async def test_oversized_request_is_rejected_by_the_client() -> None:
     async with running_node() as node:
         welcome = m.Welcome(PROTOCOL_VERSION, "cluster", "node", 0, 128 * 1024)
-        node.script(m.Hello, lambda peer, _: peer.say(welcome))
+        node.script(m.Hello, lambda peer, _: peer.send(welcome))
         async with client_of(node) as db:
             await db.create_topic("orders")
             with pytest.raises(InvalidArgument, match="takes at most 131072"):
@@ -240,13 +239,12 @@ async def test_a_request_larger_than_the_node_takes_is_refused_here() -> None:
 
 @both_backends
 async def test_requests_in_flight_are_bounded() -> None:
-    """One too many is overload: it waits its turn, and a node that hangs gets no more."""
     async with node_and_client() as (node, db):
         node.script(m.Ping, *[stays_silent] * 20)
         with patch("chronosdb.client.network.connection.MAX_IN_FLIGHT", 20):
             connection = await db._cluster.node("")
             for _ in range(20):
                 connection.ask(m.Ping)
-            with pytest.raises(Overloaded, match="20 requests wait for an answer"):
+            with pytest.raises(Overloaded, match=r"in flight \(limit 20\)"):
                 await db.ping()
         assert len(node.got(m.Ping)) == 20

@@ -17,7 +17,6 @@ def covered(runs: list[Run]) -> set[int]:
 
 @given(POSITIONS)
 def test_runs_cover_exactly_the_positions(positions: list[int]) -> None:
-    """In any order and with repeats."""
     assert covered(runs_of(positions)) == set(positions)
 
 
@@ -34,5 +33,5 @@ def test_merging_keeps_the_set_and_leaves_gaps_between_runs(spans: list[tuple[in
     assert all(left[1] < right[0] for left, right in pairwise(joined))
 
 
-def test_runs_travel_as_pairs_of_i64() -> None:
+def test_runs_are_encoded_as_i64_pairs() -> None:
     assert array("q", encode_runs([(1, 3), (7, 8)]).tobytes()).tolist() == [1, 3, 7, 8]

@@ -1,4 +1,4 @@
-"""`db.schedules` against a real node: what is put is what comes back, and what fires."""
+"""`Client.schedules` against a real node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ MINUTE_MS = 60_000
 
 
 async def test_a_schedule_fires_with_its_payload_key_and_headers(clock: MockClock) -> None:
-    """As events like any other."""
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders", partitions=2)
         schedule = await db.schedules.put(
@@ -31,8 +30,7 @@ async def test_a_schedule_fires_with_its_payload_key_and_headers(clock: MockCloc
                 await event.ack()
 
 
-async def test_what_is_put_comes_back(clock: MockClock) -> None:
-    """All that was stated, and what the node knows of it."""
+async def test_schedule_fields_round_trip(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders")
         put = await db.schedules.put(
@@ -81,8 +79,7 @@ async def test_what_is_put_comes_back(clock: MockClock) -> None:
         assert [one async for one in db.schedules.list()] == []
 
 
-async def test_many_are_listed_over_pages(clock: MockClock) -> None:
-    """Each once, by name."""
+async def test_listing_spans_pages(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders")
         names = [f"s{n:03}" for n in range(205)]
@@ -122,21 +119,20 @@ async def test_a_preview_of_a_rule_needs_no_schedule(clock: MockClock) -> None:
     ],
 )
 async def test_a_bad_argument_is_refused_before_it_is_sent(
-    clock: MockClock, facts: dict[str, Any]
+    clock: MockClock, overrides: dict[str, Any]
 ) -> None:
-    """An error of this call only: the connection is as good as before."""
+    """The connection stays usable."""
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders")
         good: dict[str, Any] = {"name": "s", "topic": "orders", "payload": b"", "every": 60}
         with pytest.raises(InvalidArgument):
-            await db.schedules.put(**good | facts)
+            await db.schedules.put(**good | overrides)
         await db.schedules.put(**good)
 
 
 async def test_wrong_calls_are_type_errors(clock: MockClock) -> None:
-    """A naive time, a name with a rule, and neither."""
     async with broker(clock) as node, node.library(timeout_s=60) as db:
-        naive = dt.datetime(2030, 1, 1)  # noqa: DTZ001 - the point
+        naive = dt.datetime(2030, 1, 1)  # noqa: DTZ001 - the mistake under test
         with pytest.raises(TypeError, match="naive"):
             await db.schedules.put("s", "orders", b"", every=60, start=naive)
         with pytest.raises(TypeError, match="not both"):
@@ -145,8 +141,7 @@ async def test_wrong_calls_are_type_errors(clock: MockClock) -> None:
             await db.schedules.preview("s", every=60)
 
 
-async def test_what_is_not_there_is_not_found(clock: MockClock) -> None:
-    """Whatever is asked of it."""
+async def test_unknown_schedule_is_not_found(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         schedules = db.schedules
         for ask in (schedules.get, schedules.pause, schedules.resume, schedules.delete):

@@ -28,6 +28,7 @@ from tests.client.fake_node import (
     fails_with,
     node_and_client,
     pairs,
+    settled,
     stays_silent,
 )
 from tests.client.virtual_time import both_backends
@@ -37,16 +38,12 @@ from tests.client.virtual_time import both_backends
 async def consuming(
     count: int, *, credits_: int = 256, partitions: int = 1
 ) -> AsyncIterator[tuple[FakeNode, Client, Subscription]]:
-    """A subscription with `count` events waiting in it."""
+    """Yield a subscription to a topic with `count` due events."""
     async with node_and_client(partitions=partitions) as (node, db):
         await db.publish_many("orders", [Event(payload=b"%d" % i) for i in range(count)])
         async with db.consume("orders", group="g", credits=credits_) as events:
             await anyio.wait_all_tasks_blocked()
             yield node, db, events
-
-
-def settled(node: FakeNode) -> set[int]:
-    return node.cursor("orders", 0, "g").settled
 
 
 @both_backends
@@ -65,7 +62,7 @@ async def test_an_ack_returns_when_the_node_has_confirmed_it() -> None:
 
 
 @both_backends
-async def test_an_event_left_unsettled_holds_back_no_credit_but_its_own() -> None:
+async def test_unsettled_event_holds_only_its_own_credit() -> None:
     """The first is acked while others wait in the buffer, the rest is taken and never settled."""
     async with consuming(8, credits_=4) as (node, _, events):
         await (await anext(events)).ack()
@@ -76,8 +73,7 @@ async def test_an_event_left_unsettled_holds_back_no_credit_but_its_own() -> Non
 
 
 @both_backends
-async def test_acks_of_many_tasks_leave_in_one_frame() -> None:
-    """Each task still waits for its own answer."""
+async def test_concurrent_acks_share_a_frame() -> None:
     async with consuming(100) as (node, _, events):
         batch = await anext(events.batches())
         async with anyio.create_task_group() as tasks:
@@ -97,7 +93,7 @@ async def test_a_batch_is_acked_with_one_request_per_partition() -> None:
 
 
 @both_backends
-async def test_a_slice_of_a_batch_settles_what_is_in_it() -> None:
+async def test_batch_slice_acks_only_its_events() -> None:
     async with consuming(60, partitions=3) as (node, _, events):
         batch = await anext(events.batches())
         await batch[60:].ack()
@@ -134,7 +130,7 @@ async def test_acking_twice_is_harmless_and_returns_one_credit() -> None:
 
 
 @both_backends
-async def test_an_ack_that_meets_an_overloaded_node_is_repeated() -> None:
+async def test_overloaded_ack_is_retried() -> None:
     async with consuming(1) as (node, _, events):
         node.script(m.Ack, fails_with(Overloaded("later")), fails_with(Overloaded("later")))
         await (await anext(events)).ack()
@@ -153,7 +149,7 @@ async def test_an_ack_without_an_answer_times_out_and_may_be_repeated() -> None:
 
 
 @both_backends
-async def test_a_nack_brings_the_event_again_with_the_next_attempt() -> None:
+async def test_nack_redelivers_with_the_next_attempt_number() -> None:
     async with consuming(1) as (node, _, events):
         ev = await anext(events)
         await ev.nack()
@@ -182,7 +178,7 @@ async def test_a_late_ack_counts_after_a_nack_and_its_credit_returns_once() -> N
 
 
 @both_backends
-async def test_what_is_no_longer_ours_cannot_be_given_back_or_extended() -> None:
+async def test_nack_and_extend_fail_after_a_lost_lease() -> None:
     async with consuming(1) as (node, _, events):
         ev = await anext(events)
         node.cursor("orders", 0, "g").leases.clear()
@@ -203,7 +199,7 @@ async def test_extend_asks_for_more_time() -> None:
 
 @pytest.mark.parametrize("seconds", [-1, float("nan"), 1e9])
 @both_backends
-async def test_spans_of_time_have_limits(seconds: float) -> None:
+async def test_invalid_durations_are_rejected(seconds: float) -> None:
     async with consuming(1) as (node, _, events):
         ev = await anext(events)
         for attempt in (ev.extend(seconds), ev.nack(delay=seconds)):
@@ -223,7 +219,7 @@ async def test_arguments_of_other_types_are_refused(arguments: dict[str, Any]) -
 
 
 @both_backends
-async def test_a_batch_goes_back_but_for_what_is_lost() -> None:
+async def test_batch_nack_ignores_lost_leases() -> None:
     async with consuming(5) as (node, _, events):
         batch = await anext(events.batches())
         node.cursor("orders", 0, "g").leases.pop(2)
@@ -241,7 +237,7 @@ async def test_a_block_that_succeeds_acks() -> None:
 
 
 @both_backends
-async def test_a_block_that_fails_nacks_with_the_error_and_lets_it_pass() -> None:
+async def test_failing_block_nacks_and_propagates_the_error() -> None:
     async with consuming(1) as (node, _, events):
         with pytest.raises(ValueError, match="bad input"):
             async with await anext(events):
@@ -260,7 +256,7 @@ async def test_a_block_that_fails_shows_its_error_even_if_the_lease_is_lost() ->
 
 
 @both_backends
-async def test_a_block_that_is_cancelled_gives_the_event_back_without_waiting() -> None:
+async def test_cancelled_block_nacks_without_waiting() -> None:
     async with consuming(1) as (node, _, events):
         node.script(m.Nack, stays_silent)
         with anyio.move_on_after(1):
@@ -271,7 +267,7 @@ async def test_a_block_that_is_cancelled_gives_the_event_back_without_waiting() 
 
 
 @both_backends
-async def test_a_block_that_has_decided_for_itself_is_left_alone() -> None:
+async def test_block_that_settles_explicitly_is_not_settled_again() -> None:
     async with consuming(2) as (node, _, events):
         async with await anext(events) as ev:
             await ev.nack(delay=60)
@@ -283,13 +279,13 @@ async def test_a_block_that_has_decided_for_itself_is_left_alone() -> None:
 
 
 @both_backends
-async def test_after_leaving_acks_say_that_the_event_comes_again() -> None:
+async def test_settling_after_leaving_raises_lease_lost() -> None:
     async with node_and_client() as (_, db):
         await db.publish("orders", b"")
         async with db.consume("orders", group="g") as events:
             ev = await anext(events)
         for attempt in (ev.ack(), ev.nack(), ev.extend(1)):
-            with pytest.raises(LeaseLost, match="delivered again"):
+            with pytest.raises(LeaseLost, match="will be redelivered"):
                 await attempt
 
 
@@ -305,8 +301,8 @@ async def test_acks_in_any_order_become_few_runs() -> None:
 
 
 @both_backends
-async def test_more_events_than_a_connection_has_requests_are_given_back() -> None:
-    """Each is a request of its own; both limits are smaller here than they are, to save time."""
+async def test_batch_nack_may_exceed_the_in_flight_limit() -> None:
+    """Each nack is one request. Both limits are lowered to keep the test fast."""
     with (
         patch.object(connection, "MAX_IN_FLIGHT", 100),
         patch.object(subscription, "_NACKS_IN_FLIGHT", 50, create=True),

@@ -1,4 +1,4 @@
-"""The same client over real sockets: everything else is tested without."""
+"""The client over real TCP sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 
 
 async def serve(stream: SocketStream) -> None:
-    """A node that knows only Hello and Ping."""
+    """Serve Hello and Ping only."""
     session = Session(Role.SERVER)
     async with stream:
         async for data in stream:
@@ -43,7 +43,7 @@ def test_a_client_reaches_a_node_over_tcp(backend: str) -> None:
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_a_port_where_nobody_listens_is_a_lost_connection(backend: str) -> None:
+def test_closed_port_raises_connection_lost(backend: str) -> None:
     async def check() -> None:
         listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
         port = listener.extra(SocketAttribute.local_port)
@@ -57,7 +57,7 @@ def test_a_port_where_nobody_listens_is_a_lost_connection(backend: str) -> None:
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_every_address_of_a_name_is_tried(backend, monkeypatch):
-    """The first accepts and stays silent, the second refuses, the third serves."""
+    """The first address accepts but never responds, the second refuses, and the third works."""
 
     async def resolve(*_, **__):
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (f"127.0.0.{n}", 0)) for n in (3, 2, 1)]
@@ -79,17 +79,16 @@ def test_every_address_of_a_name_is_tried(backend, monkeypatch):
 
 
 async def read_to_the_end(stream: SocketStream) -> None:
-    """Raises what ends it."""
     while True:
         await stream.receive()
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 @pytest.mark.parametrize("dead_s", [0.1, 60])
-def test_what_a_silent_node_was_sent_does_not_reach_it_later(
+def test_abandoned_connection_discards_unsent_data(
     backend: str, dead_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The system would go on sending it for minutes: to a node that was only cut off, and has done it since."""
+    """Otherwise the kernel could deliver a stale request after a network partition heals."""
     monkeypatch.setattr(connection, "QUIET_S", 0.05)
     monkeypatch.setattr(connection, "DEAD_S", dead_s)
 
@@ -101,14 +100,14 @@ def test_what_a_silent_node_was_sent_does_not_reach_it_later(
         async def fall_silent() -> None:
             [first] = listener.listeners
             assert isinstance(first, SocketListener)
-            stream = await first.accept()  # No other: the client comes back.
+            stream = await first.accept()  # Ignore the client's reconnects.
             session = Session(Role.SERVER)
             session.receive_data(await stream.receive())
             assert isinstance(session.next_message(), m.Hello)
             await stream.send(session.send(m.Welcome(PROTOCOL_VERSION, "c", "n", 0, 2**24)))
             await given_up.wait()
             async with stream:
-                # Not the end of a stream that was closed when all of it had come.
+                # Expect a reset rather than a clean EOF.
                 with pytest.raises(anyio.BrokenResourceError):
                     await read_to_the_end(stream)
             taken_back.set()

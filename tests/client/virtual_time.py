@@ -19,7 +19,7 @@ Test = Callable[..., Awaitable[None]]
 
 
 def both_backends(test: Test) -> Callable[..., None]:
-    """A synchronous test that runs `test` once per backend; a minute of waiting takes no time."""
+    """Run an async test once per backend, in virtual time."""
 
     def run(backend: str, **arguments: object) -> None:
         call = partial(test, **arguments)
@@ -28,13 +28,13 @@ def both_backends(test: Test) -> Callable[..., None]:
     run.__name__, run.__doc__, run.__module__ = test.__name__, test.__doc__, test.__module__
     backend = Parameter("backend", Parameter.KEYWORD_ONLY)
     parameters = [*signature(test).parameters.values(), backend]
-    # What pytest reads to know the test's parameters.
+    # pytest reads the test's parameters from the signature.
     run.__signature__ = Signature(parameters)  # type: ignore[attr-defined]
     return cast("Callable[..., None]", pytest.mark.parametrize("backend", list(_OPTIONS))(run))
 
 
 def block(seconds: float) -> None:
-    """Let time pass as a program does that keeps the event loop from running."""
+    """Advance the clock as if the application had blocked the event loop."""
     if sniffio.current_async_library() == "trio":
         cast("MockClock", trio.lowlevel.current_clock()).jump(seconds)
     else:
@@ -42,7 +42,7 @@ def block(seconds: float) -> None:
 
 
 class _JumpingSelector(selectors.DefaultSelector):
-    """Instead of waiting for a timer it moves the clock there. Nothing here ever waits for a socket."""
+    """A selector that advances the clock to the next timer instead of blocking."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Writes the messages as rows of the table in docs/protocol.md."""
+"""Renders message types as the table rows of docs/protocol.md."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _RANGES = {
 
 
 def row_of(kind: type[msgspec.Struct]) -> str:
-    """How a row of the table begins: tag, name, fields with their types in order."""
+    """Render a message's tag, name and typed fields."""
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, i.StructType)
     return f"| {info.tag} | `{kind.__name__}` | {_fields(info)} |"
 
 
 def struct_of(kind: type[msgspec.Struct]) -> str:
-    """The same for a structure inside messages, which has no tag."""
+    """Render the name and typed fields of an untagged, nested struct."""
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, i.StructType)
     return f"| `{kind.__name__}` | {_fields(info)} |"
@@ -82,7 +82,7 @@ _WORDS: dict[type, Callable[[Any], str]] = {
 
 
 def structs_in(kinds: set[Any]) -> set[type[msgspec.Struct]]:
-    """The structures that fields of `kinds` are made of."""
+    """Return the structs nested in the fields of `kinds`."""
     found: set[type[msgspec.Struct]] = set()
 
     def look(kind: i.Type) -> None:

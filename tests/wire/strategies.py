@@ -1,4 +1,4 @@
-"""Generated rows, batches and messages."""
+"""Hypothesis strategies for rows, batches and messages."""
 
 from __future__ import annotations
 
@@ -8,17 +8,12 @@ from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 
-
-def _column(raw: bytes) -> memoryview:
-    return memoryview(raw)
-
-
 NAMES = st.from_regex(r"\A[A-Za-z0-9_-]{1,12}\Z")
 NUMBERS = st.integers(0, 2**32 - 1)
 COUNTS = st.integers(0, 2**63 - 1)
 TIMES = st.integers(-(2**63), 2**63 - 1)
 PARTITIONS = st.integers(0, 1023)
-COLUMNS = st.binary(max_size=40).map(_column)
+COLUMNS = st.binary(max_size=40).map(memoryview)
 TEXTS = st.text(max_size=20)
 
 ROWS = st.builds(

@@ -21,7 +21,6 @@ from tests.wire.strategies import BATCHES, ROW_LISTS
 
 
 def rows_of(batch: EventBatch) -> list[Row]:
-    """Every field of every event, read back one by one."""
     return [
         Row(
             batch.message_id(i),
@@ -37,12 +36,11 @@ def rows_of(batch: EventBatch) -> list[Row]:
 
 
 def expiry_of(row: Row) -> bytes:
-    """The first bytes of the body of an event that expires."""
     return b"" if row.expires_ms is None else row.expires_ms.to_bytes(8, "little", signed=True)
 
 
 @given(ROW_LISTS)
-def test_every_field_comes_back(rows: list[Row]) -> None:
+def test_all_fields_round_trip(rows: list[Row]) -> None:
     batch = EventBatch(encode_batch(rows))
     assert rows_of(batch) == rows
     assert batch.ids() == [row.message_id for row in rows]
@@ -107,7 +105,7 @@ def test_hostile_bytes_are_refused_or_fully_readable(raw: bytes) -> None:
 
 
 @given(BATCHES, st.data())
-def test_a_damaged_batch_is_refused_or_fully_readable(
+def test_corrupt_batch_is_rejected_or_fully_readable(
     batch: EventBatch, data: st.DataObject
 ) -> None:
     """No accessor runs past the end, whichever bytes are changed, cut or added."""
@@ -123,19 +121,18 @@ def test_a_damaged_batch_is_refused_or_fully_readable(
     test_hostile_bytes_are_refused_or_fully_readable.hypothesis.inner_test(bytes(raw))  # type: ignore[attr-defined]
 
 
-def test_a_claim_of_many_events_costs_no_memory() -> None:
-    """The count is checked against the bytes that are there before anything is built from it."""
+def test_false_event_count_allocates_no_memory() -> None:
     raw = (MAX_BATCH_EVENTS).to_bytes(4, "little") + bytes(1000)
     tracemalloc.start()
     for claim in (raw, b"\xff" * 1000):
-        with pytest.raises(ProtocolError, match="a batch claims"):
+        with pytest.raises(ProtocolError, match="it claims"):
             EventBatch(claim)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 100_000
 
 
-def test_lengths_that_overflow_do_not_fit() -> None:
+def test_overflowing_lengths_are_rejected() -> None:
     """Lengths are summed in integers without a limit, so they cannot wrap around to a match."""
     columns = bytearray(encode_batch([Row(b"a", 0, b"", b"", b"")] * 2))
     columns[4 + 16 : 4 + 24] = b"\xff" * 8
@@ -158,19 +155,19 @@ def test_lengths_that_overflow_do_not_fit() -> None:
         (Row(b"x", 0, b"", b"", b"", 4), "flags 0x4"),
     ],
 )
-def test_a_leader_refuses_what_is_beyond_a_limit(row: Row, what: str) -> None:
+def test_values_over_a_limit_are_rejected(row: Row, what: str) -> None:
     with pytest.raises(InvalidArgument, match=what):
         EventBatch(encode_batch([Row(b"ok", 0, b"", b"", b""), row])).check_limits()
 
 
-def test_a_leader_accepts_what_is_at_a_limit() -> None:
+def test_values_at_a_limit_are_accepted() -> None:
     widest = Row(b"x" * 128, MAX_TIME_MS, b"k" * MAX_KEY_BYTES, bytes(MAX_META_BYTES), b"")
     largest = Row(b"x", NOW, b"", b"", bytes(MAX_PAYLOAD_BYTES))
     latest = Row(b"x", MAX_TIME_MS - 1, b"", b"", b"", RELATIVE, MAX_TIME_MS)
     EventBatch(encode_batch([widest, largest, latest])).check_limits()
 
 
-def test_only_a_single_payload_can_be_too_large_not_all_of_them_together() -> None:
+def test_payload_limit_applies_per_event() -> None:
     row = Row(b"x", 0, b"", b"", bytes(MAX_PAYLOAD_BYTES // 2 + 1))
     EventBatch(encode_batch([row, row])).check_limits()
 
@@ -192,8 +189,7 @@ BASE = Row(b"id", 5, b"k", b"m", b"p")
         (BASE._replace(expires_ms=9, flags=RELATIVE), False),
     ],
 )
-def test_two_events_are_one_if_bytes_and_explicit_times_agree(other: Row, *, same: bool) -> None:
-    """Also when the bytes only shift between key, headers and payload."""
+def test_duplicates_have_equal_bytes_and_absolute_times(other: Row, *, same: bool) -> None:
     left, right = EventBatch(encode_batch([BASE])), EventBatch(encode_batch([other]))
     assert left.same_content(0, right, 0) is same
     assert right.same_content(0, left, 0) is same
@@ -210,8 +206,7 @@ def test_two_events_are_one_if_bytes_and_explicit_times_agree(other: Row, *, sam
         (BASE._replace(expires_ms=9, key=b"km", meta=b""), False),
     ],
 )
-def test_an_explicit_expiry_is_part_of_what_an_event_is(other: Row, *, same: bool) -> None:
-    """Like the due time: one that counts from the moment of the call is not."""
+def test_only_an_absolute_expiry_affects_deduplication(other: Row, *, same: bool) -> None:
     left = EventBatch(encode_batch([BASE._replace(expires_ms=9)]))
     right = EventBatch(encode_batch([other]))
     assert left.same_content(0, right, 0) is same

@@ -11,7 +11,7 @@ KINDS = e.ChronosError.__subclasses__()
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("retryable", [True, False])
-def test_an_error_comes_back_as_what_it_was(kind: type[e.ChronosError], *, retryable: bool) -> None:
+def test_errors_round_trip(kind: type[e.ChronosError], *, retryable: bool) -> None:
     error = e.error_from_wire(kind.code, "why", retryable=retryable, details={"a": 1})
     assert type(error) is kind
     assert (str(error), error.retryable, error.details) == ("why", retryable, {"a": 1})
@@ -21,7 +21,7 @@ def test_codes_are_unique() -> None:
     assert len({kind.code for kind in KINDS}) == len(KINDS)
 
 
-def test_a_code_of_a_later_release_is_a_plain_error() -> None:
+def test_unknown_code_becomes_the_base_error() -> None:
     error = e.error_from_wire("new", "why", retryable=True, details={})
     assert type(error) is e.ChronosError
     assert error.retryable

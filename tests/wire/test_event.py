@@ -31,12 +31,12 @@ from chronosdb.wire.limits import MAX_PAYLOAD_BYTES, MAX_TIME_MS, MIN_TIME_MS
         {"key": "k"},
     ],
 )
-def test_an_event_beyond_a_limit_cannot_be_made(fields: dict[str, Any]) -> None:
+def test_invalid_event_is_rejected(fields: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgument):
         Event(**{"payload": b"", **fields})
 
 
-def test_an_event_at_the_limits_can() -> None:
+def test_event_at_the_limits_is_accepted() -> None:
     Event(
         payload=bytes(MAX_PAYLOAD_BYTES),
         schedule_ts=MAX_TIME_MS,
@@ -48,18 +48,17 @@ def test_an_event_at_the_limits_can() -> None:
 
 @given(st.datetimes(timezones=st.timezones()))
 def test_a_datetime_rounds_up_to_the_millisecond(at: dt.datetime) -> None:
-    """So that the event is never early."""
     exact_us = (at - dt.datetime(1970, 1, 1, tzinfo=dt.UTC)) // dt.timedelta(microseconds=1)
     assert 0 <= epoch_ms(at) * 1000 - exact_us < 1000
 
 
 @pytest.mark.parametrize("at", ["2030-01-01", 1.5, True, None, dt.date(2030, 1, 1)])
 def test_a_time_of_another_type_is_a_type_error(at: Any) -> None:
-    with pytest.raises(TypeError, match="at="):
+    with pytest.raises(TypeError, match="aware datetime or epoch ms"):
         epoch_ms(at)
 
 
-def test_a_naive_datetime_is_a_type_error_that_says_what_to_do() -> None:
+def test_naive_datetime_error_states_the_remedy() -> None:
     with pytest.raises(TypeError, match="give it a time zone"):
         epoch_ms(dt.datetime(2030, 1, 1))  # noqa: DTZ001 - the mistake under test
 
@@ -70,8 +69,8 @@ def test_a_time_out_of_range_is_refused() -> None:
 
 
 @pytest.mark.parametrize("seconds", [10**9, 1_900_000_000, 10**10 - 1])
-def test_seconds_are_refused_where_milliseconds_belong(seconds: int) -> None:
-    """Taken for what they say they would be in 1970, and the event fire at once."""
+def test_epoch_seconds_are_rejected(seconds: int) -> None:
+    """Read as milliseconds they would fall in 1970, and the event would fire immediately."""
     with pytest.raises(InvalidArgument, match="looks like seconds"):
         epoch_ms(seconds)
     with pytest.raises(InvalidArgument, match="looks like seconds"):

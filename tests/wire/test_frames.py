@@ -15,7 +15,7 @@ def drain(decoder: FrameDecoder) -> list[bytes]:
 
 
 @given(st.lists(st.binary(min_size=1, max_size=20), max_size=8), st.data())
-def test_frames_come_back_however_the_stream_is_cut(
+def test_frames_round_trip_however_the_stream_is_split(
     bodies: list[bytes], data: st.DataObject
 ) -> None:
     stream = b"".join(map(frame, bodies))
@@ -29,7 +29,7 @@ def test_frames_come_back_however_the_stream_is_cut(
     assert not decoder.partial
 
 
-def test_a_stream_that_ends_inside_a_frame_is_cut() -> None:
+def test_truncated_frame_is_reported_as_partial() -> None:
     decoder = FrameDecoder(limit=20)
     decoder.feed(frame(b"abc")[:-1])
     assert decoder.next_frame() is None
@@ -37,7 +37,7 @@ def test_a_stream_that_ends_inside_a_frame_is_cut() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 21, 2**31, 2**32 - 1])
-def test_a_length_that_is_not_allowed_is_refused_before_the_body_comes(length: int) -> None:
+def test_invalid_length_is_rejected_before_the_body_arrives(length: int) -> None:
     decoder = FrameDecoder(limit=20)
     decoder.feed(length.to_bytes(4, "big"))
     with pytest.raises(ProtocolError, match=f"a frame of {length} bytes"):

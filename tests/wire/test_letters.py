@@ -1,4 +1,4 @@
-"""The facts about a dead letter go into its headers, and come out again without a trace."""
+"""Adding and removing failure details preserves the original headers."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ nested = st.recursive(values, lambda inner: st.lists(inner, max_size=3), max_lea
 
 
 @given(st.dictionaries(names, nested, max_size=8), st.integers(1, 3))
-def test_headers_come_back_as_they_were(headers: dict[str, object], times: int) -> None:
-    """Whatever their names, and however often the event has been a dead letter."""
+def test_headers_round_trip(headers: dict[str, object], times: int) -> None:
+    """Covers colliding names and events that are dead-lettered repeatedly."""
     meta = msgspec.msgpack.encode(headers) if headers else b""
     letter = meta
     for _ in range(times):
@@ -32,15 +32,14 @@ def test_headers_come_back_as_they_were(headers: dict[str, object], times: int) 
 
 
 @given(st.binary(max_size=40))
-def test_bytes_that_are_no_headers_come_back_too(meta: bytes) -> None:
-    """They are carried as they are."""
+def test_malformed_headers_round_trip(meta: bytes) -> None:
     facts, back = without_facts(with_facts(meta, FACTS))
     assert facts == FACTS
     try:
         own = msgspec.msgpack.decode(meta, type=dict[str, object]) if meta else {}
     except (msgspec.MsgspecError, UnicodeDecodeError):
         assert back == meta
-    else:  # equal, if perhaps encoded in another way
+    else:  # The encoding may differ.
         assert (msgspec.msgpack.decode(back) if back else {}) == own
 
 
@@ -54,11 +53,10 @@ def test_bytes_that_are_no_headers_come_back_too(meta: bytes) -> None:
     ],
     ids=["none", "no map", "no facts", "a fact of another type"],
 )
-def test_headers_without_facts_are_left_alone(meta: bytes) -> None:
-    """An event that a user put into a dead-letter topic."""
+def test_headers_without_failure_details_are_unchanged(meta: bytes) -> None:
+    """Users can publish directly to a dead-letter topic."""
     assert without_facts(meta) == (None, meta)
 
 
 def test_the_dead_letter_topic_of_a_dead_letter_topic_is_itself() -> None:
-    """There is no end of suffixes."""
     assert dead_letter_topic("orders") == dead_letter_topic("orders.dlq") == "orders.dlq"

@@ -10,7 +10,7 @@ from chronosdb.wire import messages as m
 KINDS = {*get_args(m.ClientMessage), *get_args(m.ServerMessage)}
 
 
-def test_every_message_has_a_tag_of_its_own_in_one_byte() -> None:
+def test_tags_are_unique_and_fit_in_one_byte() -> None:
     """A tag up to 127 is one byte, which is where the size check looks for it."""
     tags = [kind.__struct_config__.tag for kind in KINDS]
     assert len(set(tags)) == len(tags)
@@ -25,7 +25,7 @@ def test_a_message_is_an_array_that_begins_with_its_tag() -> None:
     assert m.encode(m.Ping(7)) == bytes([0x92, 3, 7])
 
 
-def test_fields_of_later_releases_at_the_end_are_skipped() -> None:
+def test_unknown_trailing_fields_are_ignored() -> None:
     assert m.decode_from_client(msgspec.msgpack.encode([3, 7, "new", {"a": [1]}])) == m.Ping(7)
 
 
@@ -42,14 +42,14 @@ def decodes(*fields: object) -> bool:
 
 
 @pytest.mark.parametrize("name", ["a", "A.b_c-9", "..a", "x" * 249])
-def test_names_that_are_allowed(name: str) -> None:
+def test_valid_names_decode(name: str) -> None:
     assert decodes(11, 1, name)
 
 
 @pytest.mark.parametrize(
     "name", ["", ".", "..", "a b", "a/b", "é", "x" * 250, "a\n", "..\n", b"a", 1]
 )
-def test_names_that_are_not(name: object) -> None:
+def test_invalid_names_are_rejected(name: object) -> None:
     assert not decodes(11, 1, name)
 
 

@@ -1,4 +1,4 @@
-"""docs/protocol.md says what the code does."""
+"""Checks docs/protocol.md against the code."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ KINDS = sorted(BY_CLIENT | BY_NODE, key=lambda kind: kind.__struct_config__.tag)
 
 
 def hex_blocks() -> list[bytes]:
-    """The bytes of the worked example, without the words beside them."""
+    """Return the bytes of the worked examples, without their annotations."""
     blocks = re.findall(r"```hex\n(.*?)```", TEXT, re.DOTALL)
     pairs = re.compile(r"^(?:[0-9a-f]{2}(?: {1,2}|$))+", re.MULTILINE)
     return [bytes.fromhex("".join(pairs.findall(block))) for block in blocks]
 
 
 def table_under(heading: str) -> list[list[str]]:
-    """The rows of the first table after a heading, as cells."""
+    """Return the cells of the first table after `heading`."""
     _, _, rest = TEXT.partition(f"\n## {heading}\n")
     rows = re.search(r"(?:^\|.*\n)+", rest, re.MULTILINE)
     assert rows is not None
@@ -37,7 +37,7 @@ def table_under(heading: str) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_message_is_described_with_its_tag_its_fields_and_who_sends_it(
+def test_every_message_is_documented(
     kind: type[m.Message],
 ) -> None:
     sender = {(True, False): "C", (False, True): "N", (True, True): "both"}
@@ -63,24 +63,24 @@ EXAMPLE = encode_batch(
 EXPIRING = encode_batch([Row(b"b", NOW, b"", b"", b"now", RELATIVE, 1_700_000_060_000)])
 
 
-def test_the_worked_example_is_what_the_code_makes() -> None:
+def test_worked_example_matches_the_encoder() -> None:
     publish = m.encode(m.Publish(7, "orders", 0, memoryview(EXAMPLE), partitions=1))
     published = m.encode(m.Published(7, 40))
     assert hex_blocks() == [EXAMPLE, EXPIRING, frame(publish), frame(published)]
 
 
-def test_the_limits_are_those_of_the_code() -> None:
+def test_documented_limits_match_the_code() -> None:
     expected = {
         name: str(value) for name, value in vars(limits).items() if name[:4] in {"MAX_", "MIN_"}
     }
     assert {name: value for name, value, _ in table_under("Limits")} == expected
 
 
-def test_the_messages_that_may_be_large_are_named() -> None:
+def test_large_tags_are_documented() -> None:
     assert f"(all but tags {', '.join(map(str, sorted(m.LARGE_TAGS)))})" in TEXT
 
 
-def test_the_error_codes_are_those_of_the_code() -> None:
+def test_documented_error_codes_match_the_code() -> None:
     expected = {
         kind.code: "yes" if kind.retryable else "no" for kind in ChronosError.__subclasses__()
     }
@@ -93,8 +93,7 @@ def test_the_golden_vectors_of_routing_hold() -> None:
         assert found == int(expected)
 
 
-def test_a_client_written_from_the_page_is_understood() -> None:
-    """Hello and the worked example as plain bytes: a node reads them."""
+def test_node_decodes_the_documented_bytes() -> None:
     node = Session(Role.SERVER)
     node.receive_data(bytes.fromhex("00000006 93 01 02 a2 6d65"))
     assert node.next_message() == m.Hello(limits.PROTOCOL_VERSION, "me")

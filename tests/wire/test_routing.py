@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from chronosdb.wire import partition_for
 
 
-#: Also in docs/protocol.md. They never change: an event must be found where it was put.
+#: Also in docs/protocol.md. Changing these would make stored events unfindable.
 @pytest.mark.parametrize(
     ("key", "message_id", "partitions", "expected"),
     [
@@ -25,7 +25,7 @@ def test_golden_vectors(
 
 
 @given(st.none() | st.binary(min_size=1), st.binary(min_size=1), st.integers(1, 1024))
-def test_every_event_has_one_partition_and_the_key_alone_decides_where_there_is_one(
+def test_key_determines_the_partition(
     key: bytes | None, message_id: bytes, partitions: int
 ) -> None:
     found = partition_for(key, message_id, partitions)

@@ -19,7 +19,7 @@ WELCOME = m.Welcome(PROTOCOL_VERSION, "cluster", "node", 0, MAX_FRAME_BYTES)
 
 
 def pair() -> tuple[Session, Session]:
-    """A client and a server whose handshake is done."""
+    """Return a client and a server session that have completed the handshake."""
     client, server = Session(Role.CLIENT), Session(Role.SERVER)
     assert carry(client, server, HELLO) == HELLO
     assert carry(server, client, WELCOME) == WELCOME
@@ -32,13 +32,13 @@ def carry(sender: Session, receiver: Session, message: m.Message) -> m.Message |
 
 
 @given(FROM_CLIENT)
-def test_every_message_of_a_client_arrives(message: m.Message) -> None:
+def test_client_messages_round_trip(message: m.Message) -> None:
     client, server = pair()
     assert carry(client, server, message) == message
 
 
 @given(FROM_SERVER)
-def test_every_message_of_a_node_arrives(message: m.Message) -> None:
+def test_node_messages_round_trip(message: m.Message) -> None:
     client, server = pair()
     assert carry(server, client, message) == message
 
@@ -54,12 +54,12 @@ def test_a_handshake_opens_both_sides() -> None:
     assert states == [(opening, opening), (opening, opening), (open_, open_)]
 
 
-#: What a side may send: (who, in which state) → kinds of message. Everything else is a violation.
+#: The messages allowed for each (sender, stage).
 MAY_SEND = {
     (Role.CLIENT, "new"): {"Hello", "Closing", "Failed"},
     (Role.CLIENT, "greeted"): {"Closing", "Failed"},
     (Role.CLIENT, "open"): {"Ping", "Closing", "Failed"},
-    (Role.CLIENT, "closed"): {"Closing"},  # saying why, after a violation
+    (Role.CLIENT, "closed"): {"Closing"},  # To report a protocol violation.
     (Role.SERVER, "new"): {"Closing", "Failed"},
     (Role.SERVER, "greeted"): {"Welcome", "Closing", "Failed"},
     (Role.SERVER, "open"): {"Ping", "Closing", "Failed"},
@@ -80,7 +80,7 @@ def session_at(role: Role, stage: str) -> Session:
 
 
 @pytest.mark.parametrize(("role", "stage"), list(MAY_SEND))
-def test_each_side_may_send_what_the_table_says(role: Role, stage: str) -> None:
+def test_only_allowed_messages_can_be_sent(role: Role, stage: str) -> None:
     allowed = set()
     for message in SAMPLES:
         session = session_at(role, stage)
@@ -131,14 +131,14 @@ def test_before_the_handshake_frames_are_small() -> None:
         server.next_message()
 
 
-def test_messages_may_follow_the_greeting_in_one_read() -> None:
+def test_messages_may_follow_welcome_in_one_read() -> None:
     client, server = Session(Role.CLIENT), Session(Role.SERVER)
     carry(client, server, HELLO)
     client.receive_data(server.send(WELCOME) + server.send(m.Ping(1)) + server.send(m.Ping(2)))
     assert list(iter(client.next_message, None)) == [WELCOME, m.Ping(1), m.Ping(2)]
 
 
-def test_a_stream_cut_inside_a_frame_is_noticed() -> None:
+def test_truncated_frame_is_detected() -> None:
     client, server = pair()
     data = client.send(m.Ping(1))
     server.receive_data(data[:-1])
@@ -149,7 +149,7 @@ def test_a_stream_cut_inside_a_frame_is_noticed() -> None:
 
 def test_a_message_larger_than_a_frame_cannot_be_sent() -> None:
     client, _ = pair()
-    with pytest.raises(ProtocolError, match="at most 16777216 fit"):
+    with pytest.raises(ProtocolError, match="the limit is 16777216"):
         client.send(m.Publish(1, "t", 0, memoryview(bytes(MAX_FRAME_BYTES))))
 
 
@@ -159,24 +159,15 @@ NEARLY = st.tuples(FROM_CLIENT.map(m.encode), st.integers(0, 60), st.integers(0,
 )
 
 
+@pytest.mark.parametrize("role", Role)
 @given(HOSTILE | NEARLY)
-def test_hostile_frames_give_a_message_or_a_protocol_error(body: bytes) -> None:
-    _, server = pair()
-    server.receive_data(frame(body))
+def test_hostile_frames_give_a_message_or_a_protocol_error(role: Role, body: bytes) -> None:
+    session = session_at(role, "open")
+    session.receive_data(frame(body))
     try:
-        assert isinstance(server.next_message(), m.Message)
+        assert isinstance(session.next_message(), m.Message)
     except ProtocolError:
-        assert server.state is State.CLOSED
-
-
-@given(HOSTILE)
-def test_a_client_too_survives_hostile_frames(body: bytes) -> None:
-    client, _ = pair()
-    client.receive_data(frame(body))
-    try:
-        assert isinstance(client.next_message(), m.Message)
-    except ProtocolError:
-        assert client.state is State.CLOSED
+        assert session.state is State.CLOSED
 
 
 #: A map and an array that claim 2^32-1 entries, and strings that claim 2^32-1 bytes.
@@ -199,7 +190,7 @@ NESTED = (b"\x91" * 60_000, b"\x81\xa1a" * 20_000, b"\x96\x0a\x01\xa1t\x01\x80" 
     ],
     ids=lambda body: f"{body[:9].hex()}-{len(body)}",
 )
-def test_bombs_of_length_and_of_nesting_cost_nothing(body: bytes) -> None:
+def test_length_and_nesting_bombs_use_little_memory(body: bytes) -> None:
     _, server = pair()
     server.receive_data(frame(body))
     tracemalloc.start()
@@ -211,7 +202,7 @@ def test_bombs_of_length_and_of_nesting_cost_nothing(body: bytes) -> None:
 
 
 def peak_of(body: bytes) -> int:
-    """The memory it takes to refuse or decode a frame, in bytes."""
+    """Return the peak bytes allocated while decoding or rejecting a frame."""
     _, server = pair()
     server.receive_data(frame(body))
     tracemalloc.start()
@@ -223,7 +214,7 @@ def peak_of(body: bytes) -> int:
 
 
 def settings_of(count: int) -> bytes:
-    """A map of `count` short names."""
+    """Encode a msgpack map with `count` short keys."""
     entries = b"".join(b"\xa4%04x\x01" % i for i in range(count))
     return b"\xde" + count.to_bytes(2, "big") + entries
 
@@ -238,8 +229,8 @@ def test_a_message_without_columns_may_not_be_large() -> None:
     assert peak_of(body) < 2 * len(body)
 
 
-def test_a_long_array_header_does_not_smuggle_a_large_message_past_that() -> None:
-    """Its second byte is a count, which may look like the tag of a message with columns."""
+def test_long_array_header_cannot_bypass_the_size_limit() -> None:
+    """The header's second byte is a count that can look like the tag of a large message."""
     _, server = pair()
     padding = b"\xc0" * (0x1405 - 5)
     server.receive_data(
@@ -250,7 +241,6 @@ def test_a_long_array_header_does_not_smuggle_a_large_message_past_that() -> Non
 
 
 def test_decoding_the_worst_small_message_costs_a_bounded_amount() -> None:
-    """64 KiB of two-byte entries: under 8 MiB, however it is packed."""
     count = (MAX_CONTROL_FRAME_BYTES - 20) // 6
     assert peak_of(b"\x95\x0a\x01\xa1t\x01" + settings_of(count)) < 8 * 2**20
 

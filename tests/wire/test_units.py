@@ -1,4 +1,4 @@
-"""Durations and sizes: exact, and never without a unit."""
+"""Parsing and formatting of durations and sizes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ from chronosdb.wire.units import (
     ],
 )
 def test_durations(text: str, ms: int) -> None:
-    """Each unit is its number of milliseconds, fractions included."""
     assert parse_duration_ms(text) == ms
 
 
@@ -38,7 +37,6 @@ def test_durations(text: str, ms: int) -> None:
     [("512MB", 512_000_000), ("64KiB", 65_536), ("1.5GiB", 1_610_612_736), ("7B", 7), ("0", 0)],
 )
 def test_sizes(text: str, nbytes: int) -> None:
-    """KB, MB, GB are thousands; KiB, MiB, GiB are 1024."""
     assert parse_size_bytes(text) == nbytes
 
 
@@ -46,15 +44,13 @@ def test_sizes(text: str, nbytes: int) -> None:
     "text",
     ["", "s", "30", "30x", "30S", "-1s", "1e3s", "1_0s", "٣s", "1s2", "0.1ms", "9" * 20 + "s"],
 )
-def test_what_is_not_a_duration_is_refused(text: str) -> None:
-    """A number without a unit, a wrong unit, a sign or a fraction of a millisecond is an error."""
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"duration|whole number"):
         parse_duration_ms(text)
 
 
 @given(st.integers(0, 2**62))
-def test_what_is_written_reads_back(value: int) -> None:
-    """Formatting is exact: reading gives the same number."""
+def test_formatted_values_round_trip(value: int) -> None:
     assert parse_duration_ms(format_duration(value)) == value
     assert parse_size_bytes(format_size(value)) == value
 
@@ -64,12 +60,10 @@ def test_what_is_written_reads_back(value: int) -> None:
     [(0, "0s"), (999, "999ms"), (90_000, "90s"), (3_600_000, "1h"), (86_400_000, "1d")],
 )
 def test_the_largest_exact_unit_is_written(ms: int, text: str) -> None:
-    """90 s is not 1.5m, and an hour is not 3600 s."""
     assert format_duration(ms) == text
 
 
 @pytest.mark.parametrize("text", ["3099999999999999999.9999s", "9" * 19 + "d"])
-def test_more_than_is_kept_anywhere_is_refused(text: str) -> None:
-    """Else it could be written, and not be read back."""
-    with pytest.raises(ValueError, match="too much"):
+def test_duration_beyond_i64_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="too large"):
         parse_duration_ms(text)

@@ -1,6 +1,6 @@
-"""The ChronosDB client: publish events with the time at which they are due, consume them when they are.
+"""The ChronosDB client: publish events with a due time and consume them when they are due.
 
-Works on trio and on asyncio. Start at `connect`.
+It runs on trio and asyncio; start with `connect`. The blocking API is `chronosdb.client.sync`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Checks of what callers pass, before anything is sent: a bad argument is an error of this call only."""
+"""Client-side validation, so that a bad argument fails one call and not the connection.
+
+Each check returns the validated value or raises InvalidArgument. `what` names the argument in the
+error message.
+"""
 
 from __future__ import annotations
 
@@ -21,52 +25,43 @@ from chronosdb.wire.limits import (
 
 MODES: Final = ("ordered", "shared")
 STARTS: Final = ("earliest", "latest")
-#: Whose disks an event is to be on before its publish returns, in the order of their numbers.
+#: Acknowledgement levels, indexed by their wire value.
 ACKS: Final = ("leader", "quorum", "all")
 _NAME: Final = re.compile(NAME_PATTERN)
 
 
 def check_name(what: str, name: object) -> str:
-    """`name` as the name of a topic or group.
-
-    Raises:
-        InvalidArgument: not such a name.
-    """
+    """Validate the name of a topic, group, schedule or node."""
     if not isinstance(name, str) or not _NAME.match(name):
         raise InvalidArgument(
-            f"{what} {_shown(name)} is not a name: 1 to {MAX_NAME_CHARS} letters, digits, '.', '_'"
-            " or '-', and not '.' or '..'"
+            f"{what} {_shown(name)} is not a valid name: use 1 to {MAX_NAME_CHARS} letters, digits,"
+            " '.', '_' or '-' ('.' and '..' are reserved)"
         )
     return name
 
 
 def check_count(what: str, value: object, low: int, high: int) -> int:
-    """`value` as a whole number in low … high.
-
-    Raises:
-        InvalidArgument: another type or out of range.
-    """
+    """Validate an int between `low` and `high`, inclusive."""
     if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
         raise InvalidArgument(f"{what} must be an int in {low} … {high}, not {_shown(value)}")
     return value
 
 
 def check_partitions(value: object) -> int:
-    """`value` as a number of partitions; raises InvalidArgument."""
+    """Validate a partition count."""
     return check_count("partitions", value, 1, MAX_PARTITIONS_PER_TOPIC)
 
 
 def check_credits(value: object) -> int:
-    """`value` as a member's credits; raises InvalidArgument."""
+    """Validate a consumer's credit limit."""
     return check_count("credits", value, 1, MAX_CREDITS)
 
 
 def check_settings(settings: Mapping[str, object], retention: object = None) -> dict[str, int]:
-    """Topic settings: every value is an integer; `retention` is in seconds, None to leave it out.
+    """Validate integer topic settings, adding `retention` (seconds) as `retention_ms`.
 
     Raises:
-        InvalidArgument: a value is not what it should be.
-        TypeError: retention is given twice.
+        TypeError: both `retention` and `retention_ms` are given.
     """
     if retention is not None:
         if "retention_ms" in settings:
@@ -76,21 +71,13 @@ def check_settings(settings: Mapping[str, object], retention: object = None) -> 
 
 
 def check_reset(names: Iterable[str]) -> list[str]:
-    """Return the stored names of the topic settings to reset. A string is one name.
-
-    Raises:
-        InvalidArgument: one of them is not a name.
-    """
+    """Return the stored names of the topic settings to reset. A string is one name."""
     checked = [check_name("setting", n) for n in ([names] if isinstance(names, str) else names)]
     return ["retention_ms" if name == "retention" else name for name in checked]
 
 
 def check_acks(acks: object) -> int | None:
-    """Whose disks an event is to be on, as the protocol says it; None: as the topic says.
-
-    Raises:
-        InvalidArgument: no such word.
-    """
+    """Convert an acknowledgement level to its wire value. None means the topic's default."""
     if acks is None:
         return None
     if acks not in ACKS:
@@ -99,11 +86,7 @@ def check_acks(acks: object) -> int | None:
 
 
 def check_safety(replication: object, min_insync: object, acks: object) -> dict[str, int]:
-    """The settings that say how safe a topic's events are; those that are None are left out.
-
-    Raises:
-        InvalidArgument: a value that is not allowed.
-    """
+    """Validate a topic's durability settings, omitting those that are None."""
     counts = {"replication": replication, "min_insync": min_insync}
     settings = {
         name: check_count(name, value, 1, MAX_REPLICATION)
@@ -115,22 +98,17 @@ def check_safety(replication: object, min_insync: object, acks: object) -> dict[
 
 
 def check_mode(mode: object) -> str:
-    """How a group shares its deliveries.
-
-    Raises:
-        InvalidArgument: neither "ordered" nor "shared".
-    """
+    """Validate a group's delivery mode: "ordered" or "shared"."""
     if mode not in MODES:
         raise InvalidArgument(f"mode must be 'ordered' or 'shared', not {_shown(mode)}")
     return str(mode)
 
 
 def check_start(start: object) -> str | int:
-    """Where a new group starts, as the protocol says it.
+    """Convert a group's start position to "earliest", "latest" or epoch ms.
 
     Raises:
-        InvalidArgument: neither a word, nor an aware datetime, nor epoch ms.
-        TypeError: a naive datetime.
+        TypeError: `start` is a naive datetime.
     """
     if start in STARTS:
         return str(start)
@@ -141,14 +119,10 @@ def check_start(start: object) -> str | int:
     )
 
 
-def check_text(what: str, value: object, most_chars: int) -> str:
-    """`value` as a str of valid Unicode.
-
-    Raises:
-        InvalidArgument: it is not, or it is too long.
-    """
-    if not isinstance(value, str) or len(value) > most_chars:
-        raise InvalidArgument(f"{what} must be a str of at most {most_chars} characters")
+def check_text(what: str, value: object, max_chars: int) -> str:
+    """Validate a Unicode string of at most `max_chars` characters."""
+    if not isinstance(value, str) or len(value) > max_chars:
+        raise InvalidArgument(f"{what} must be a str of at most {max_chars} characters")
     try:
         value.encode()
     except UnicodeEncodeError as error:
@@ -157,50 +131,42 @@ def check_text(what: str, value: object, most_chars: int) -> str:
 
 
 def check_timeout(timeout: object) -> float:
-    """A deadline in seconds.
-
-    Raises:
-        InvalidArgument: not a positive, finite number.
-    """
+    """Validate a positive, finite timeout in seconds."""
     if not _is_number(timeout) or not (0 < timeout < math.inf):
-        raise InvalidArgument(f"timeout must be seconds above 0, not {_shown(timeout)}")
+        raise InvalidArgument(
+            f"timeout must be a positive number of seconds, not {_shown(timeout)}"
+        )
     return float(timeout)
 
 
 def check_rate(rate: object) -> float:
-    """A number of events a second.
-
-    Raises:
-        InvalidArgument: not a positive, finite number.
-    """
+    """Validate a positive, finite rate in events per second."""
     if not _is_number(rate) or not (0 < rate < math.inf):
-        raise InvalidArgument(f"rate must be events a second above 0, not {_shown(rate)}")
+        raise InvalidArgument(f"rate must be above 0 events per second, not {_shown(rate)}")
     return float(rate)
 
 
 def span_ms(what: str, seconds: object, limit_ms: int) -> int:
-    """`seconds` as whole milliseconds, rounded up.
+    """Convert `seconds` to milliseconds between 0 and `limit_ms`, rounding up.
 
     Raises:
-        TypeError: not a number.
-        InvalidArgument: negative, not finite, or more than `limit_ms`.
+        TypeError: `seconds` is not a number.
     """
     if not _is_number(seconds):
         raise TypeError(f"{what} must be seconds (int or float), not {type(seconds).__name__}")
     if not 0 <= seconds <= limit_ms / 1000:  # also refuses NaN
         raise InvalidArgument(f"{what} must be 0 to {limit_ms // 1000} seconds, not {seconds}")
-    # To the microsecond first: 2.007 * 1000 is a little more than 2007.
+    # Round to microseconds first, because 2.007 * 1000 is slightly above 2007.
     return math.ceil(round(seconds * 1000, 3))
 
 
 def due_time(
     at: dt.datetime | int | None, after: float | None, now_ms: Callable[[], int]
 ) -> tuple[int | None, bool]:
-    """When an event is due, and whether that depends on the moment of the call.
+    """Return the due time in epoch ms (None for now), and whether it is relative.
 
     Raises:
-        TypeError: both are given, a naive datetime, or another type.
-        InvalidArgument: out of range.
+        TypeError: both `at` and `after` are given, or one is naive or has the wrong type.
     """
     if at is not None and after is not None:
         raise TypeError("give at= or after=, not both")
@@ -217,11 +183,10 @@ def expiry_time(
     due_ms: int | None,
     now_ms: Callable[[], int],
 ) -> int | None:
-    """When an event that is due at `due_ms` (None: now) expires; None: never.
+    """Return the expiry in epoch ms, if any, of an event due at `due_ms` (None for now).
 
     Raises:
-        TypeError: both are given, a naive datetime, or another type.
-        InvalidArgument: out of range.
+        TypeError: both expiry arguments are given, or one is naive or has the wrong type.
     """
     if expires_at is not None and expires_after is not None:
         raise TypeError("give expires_at= or expires_after=, not both")

@@ -1,4 +1,4 @@
-"""One column of an answer, whose length must be what the others say."""
+"""Length validation for the integer columns of a response."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ _ITEM_BYTES: Final = {"q": 8, "H": 2}
 def checked_column(
     name: str, raw: memoryview, count: int, kind: Literal["q", "H"] = "q"
 ) -> memoryview[int]:
-    """`raw` as `count` integers, 64 bits with a sign ("q") or 16 without ("H").
+    """View `raw` as `count` integers of type i64 ("q") or u16 ("H").
 
     Raises:
-        ProtocolError: it holds another number of them.
+        ProtocolError: the column has the wrong length.
     """
     expected = _ITEM_BYTES[kind] * count
     if len(raw) != expected:
-        raise ProtocolError(f"column {name} has {len(raw)} bytes, not {expected}")
+        raise ProtocolError(
+            f"malformed response: column {name} has {len(raw)} bytes, not {expected}"
+        )
     return raw.cast("B").cast(kind)

@@ -1,4 +1,4 @@
-"""The public client: what an application may ask of ChronosDB, with every argument checked first."""
+"""The public async client API."""
 
 from __future__ import annotations
 
@@ -62,10 +62,10 @@ from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary, NodeStat
 
 
 class Client:
-    """A connected client; made by `connect`. Any number of tasks may use it at once.
+    """A client of a node or cluster, created by `connect`. Tasks may share it.
 
-    Every method raises a `ChronosError`: after the deadline `Timeout` or `ConnectionLost`, and what
-    its own docstring says.
+    Requests are retried until the `timeout` given to `connect`. Besides its documented errors, any
+    method may then raise a retryable `ChronosError` such as `Timeout` or `ConnectionLost`.
     """
 
     def __init__(self, cluster: Cluster, tasks: TaskGroup, seams: Seams) -> None:
@@ -79,7 +79,7 @@ class Client:
         self._streams = count(1)
 
     async def ping(self) -> float:
-        """The time a request takes to the node and back, in milliseconds."""
+        """Return the round-trip time to a node in milliseconds."""
         started_s = anyio.current_time()
         await self._cluster.call(m.Ping, m.Pong)
         return (anyio.current_time() - started_s) * 1000
@@ -97,15 +97,21 @@ class Client:
         retention: float | None = None,
         **settings: int,
     ) -> TopicInfo:
-        """Create a topic; fine if it exists with these partitions and settings.
+        """Create a topic, or return it if it exists with the same partitions and settings.
 
-        Each partition has `replication` copies, and an event is stored when it is on the disks that
-        `acks` names; see `publish`. The copies in sync never become fewer than `min_insync`. What is
-        older than `retention` seconds, and done with, is deleted; the other settings: docs/clients.md.
+        Args:
+            name: The topic name: letters, digits, ".", "_" and "-".
+            partitions: The number of partitions.
+            replication: The number of replicas per partition.
+            min_insync: The minimum number of in-sync replicas.
+            acks: The default acknowledgement level; see `publish`.
+            retention: The age in seconds after which settled events may be deleted.
+            **settings: Further settings such as `max_attempts`; see docs/clients.md.
 
         Raises:
-            Conflict: it exists with others. Values that it had before `update_topic` are accepted.
-            InvalidArgument: a name or value that is not allowed.
+            Conflict: the topic exists with different partitions or settings. Values that it had
+                before an `update_topic` are accepted.
+            InvalidArgument: the name or a setting is invalid.
         """
         check_name("topic", name)
         check_partitions(partitions)
@@ -128,7 +134,8 @@ class Client:
     ) -> TopicInfo:
         """Change settings of a live topic, keeping its events, its groups and its other settings.
 
-        The settings are those of `create_topic`. Those named in `reset` return to the node's default.
+        The settings are those of `create_topic`. Those named in `reset` return to the node's
+        default.
 
         Raises:
             NotFound: no such topic.
@@ -145,11 +152,11 @@ class Client:
         return reply.topic
 
     async def topics(self) -> list[TopicInfo]:
-        """All topics, by name."""
+        """Return all topics, sorted by name."""
         return (await self._cluster.call(m.ListTopics, m.TopicsReply)).topics
 
     async def topic(self, name: str) -> TopicInfo:
-        """One topic.
+        """Return a topic's partition count, settings and leaders.
 
         Raises:
             NotFound: no such topic.
@@ -172,22 +179,34 @@ class Client:
         expires_after: float | None = None,
         acks: str | None = None,
     ) -> PublishResult:
-        """Store one event, due `at` a time (aware datetime or epoch ms), `after` so many seconds, or now.
+        """Publish one event, and return once it is on disk.
 
-        When this returns the event is on disk: the leader's (`acks` "leader"), those of a "quorum" of
-        the copies in sync, or of "all" of them; without the word, as the topic says. An event with a `message_id` that the topic already
-        has is not stored again. From `expires_at` on, or `expires_after` so many seconds from when it
-        is due, it is not delivered any more: no first attempt is made, and no further one.
+        The event is due immediately unless `at` or `after` is given.
+
+        Args:
+            topic: The topic to publish to.
+            payload: The event's body, at most 4 MiB.
+            message_id: The id used for deduplication: republishing an event with the same id does
+                not store it again. Generated if omitted.
+            key: The routing key. Events with the same key go to the same partition.
+            meta: Headers delivered with the event.
+            at: The due time, as an aware datetime or epoch ms.
+            after: The due time, in seconds from now.
+            expires_at: The time from which the event is no longer delivered or retried.
+            expires_after: The expiry, in seconds after the due time.
+            acks: The replicas that must store the event: the "leader", a "quorum" of the in-sync
+                replicas, or "all" of them. Defaults to the topic's setting.
 
         Raises:
-            TypeError: both `at` and `after`, both words for the expiry, or a naive datetime.
-            InvalidArgument: a value beyond its limit, or it expires before it is due.
+            TypeError: both `at` and `after` or both expiry arguments are given, or a datetime is
+                naive.
+            InvalidArgument: a value exceeds its limit, or the event expires before it is due.
             NotFound: no such topic.
-            Conflict: `message_id` is taken by an event with other content.
+            Conflict: `message_id` was already published with different content.
         """
         event = new_event(
             payload,
-            # Fixed here: it decides about the partition, and lasts over every attempt.
+            # Assign the id now: it selects the partition and must be the same on every retry.
             message_id=self._ids.take(1)[0] if message_id is None else message_id,
             key=key,
             meta=meta,
@@ -198,31 +217,32 @@ class Client:
             now_ms=self._seams.now_ms,
         )
         check_name("topic", topic)
-        disks = check_acks(acks)
+        acks_level = check_acks(acks)
         partitions = await self._topics.partitions(topic)
-        to = Destination(Partition(topic, partition_of(event, partitions)), partitions, disks)
+        to = Destination(Partition(topic, partition_of(event, partitions)), partitions, acks_level)
         try:
             return await self._batcher.publish(to, event)
         except NotFound as error:
             await self._topics.renew(topic, error)
-        # Its partition was chosen of another number: once more, under the same id.
+        # The partition count changed. Route the event again with the same id.
         return (await self.publish_many(topic, [event], acks=acks))[0]
 
     async def publish_many(
         self, topic: str, events: Iterable[Event], *, acks: str | None = None
     ) -> list[PublishResult]:
-        """Store many events; one result each, in order.
+        """Publish several events, and return one result per event, in order.
 
-        They travel in frames of up to 1 MiB per partition. A frame is stored whole or not at all;
-        if one fails, others may be stored: publish again with the same message ids.
+        The call is not atomic. Events are sent in per-partition batches of up to 1 MiB, and each
+        batch is stored atomically. After an error, retry with the same message ids.
 
         Raises:
-            as `publish`; TypeError: one of them is no `Event`.
+            TypeError: an item is not an `Event`.
+            ChronosError: see `publish`.
         """
         check_name("topic", topic)
-        disks = check_acks(acks)
+        acks_level = check_acks(acks)
         return await publish_events(
-            self._cluster, self._topics, topic, list(events), self._ids, acks=disks
+            self._cluster, self._topics, topic, list(events), self._ids, acks=acks_level
         )
 
     @asynccontextmanager
@@ -235,15 +255,20 @@ class Client:
         max_buffered: int = 10_000,
         acks: str | None = None,
     ) -> AsyncIterator[BufferedPublisher]:
-        """A publisher for single events that makes batches of them.
+        """Open a `BufferedPublisher`, which batches events that are sent one at a time.
 
-        An event waits up to `linger` seconds for company, up to `max_batch` events travel together,
-        and `send` waits while `max_buffered` have no result yet. An event that is refused (Conflict)
-        spoils none of the others. Leaving the block waits for all results; an error that nobody
-        awaited is only in its handle.
+        Leaving the `async with` block waits for all results. A rejected event does not affect the
+        others, and its error is raised only when you await its `Sent` handle.
+
+        Args:
+            topic: The topic to publish to.
+            linger: Seconds to wait for more events before sending a batch.
+            max_batch: The maximum number of events per batch.
+            max_buffered: The number of unconfirmed events at which `send` waits.
+            acks: The acknowledgement level; see `publish`.
 
         Raises:
-            InvalidArgument: a value that is not allowed.
+            InvalidArgument: an argument is invalid.
         """
         check_name("topic", topic)
         check_acks(acks)
@@ -265,14 +290,13 @@ class Client:
     async def get(
         self, topic: str, message_id: str, *, key: bytes | None = None
     ) -> StoredEvent | None:
-        """The event published under `message_id`, None if there is none (or no longer).
+        """Return the event with `message_id`, or None if it is not stored.
 
-        With the `key` it was published with, if any, one partition is asked; without, the one that
-        events without a key go to, and then the others.
+        Pass the `key` it was published with, if any, to avoid searching every partition.
 
         Raises:
             NotFound: no such topic.
-            InvalidArgument: not an id or key.
+            InvalidArgument: the id or key is invalid.
         """
         check_name("topic", topic)
         raw_id = check_message_id(message_id)
@@ -290,18 +314,19 @@ class Client:
         end: dt.datetime | int | None = None,
         key: bytes | None = None,
     ) -> AsyncIterator[StoredEvent]:
-        """The events that are stored and have not fired, due in [start, end), ordered by due time.
+        """Iterate over the unfired events due in [start, end), in order of due time.
 
-        Read in pages while others go on: what is rescheduled meanwhile may be given twice or not at all,
-        all else that stays pending once. With `key`, every candidate's is compared: no index helps.
+        The listing is not a snapshot. An event rescheduled during iteration may appear twice or not
+        at all; any other event that stays pending appears once. Filtering by `key` scans the time
+        range, because keys are not indexed.
 
         Raises:
-            TypeError: a naive datetime.
+            TypeError: a datetime is naive.
             NotFound: no such topic.
         """
-        wanted = self._wanted(topic, start, end, key)
+        selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
-        async for event in list_pending(self._cluster, wanted, partitions):
+        async for event in list_pending(self._cluster, selection, partitions):
             yield event
 
     async def count_pending(
@@ -312,22 +337,21 @@ class Client:
         end: dt.datetime | int | None = None,
         key: bytes | None = None,
     ) -> int:
-        """How many events `pending` would give.
+        """Count the unfired events due in [start, end).
 
-        Raises:
-            as `pending`.
+        Arguments and errors are as for `pending`.
         """
-        wanted = self._wanted(topic, start, end, key)
+        selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
-        return await count_pending(self._cluster, wanted, partitions)
+        return await count_pending(self._cluster, selection, partitions)
 
     async def cancel(
         self, topic: str, message_id: str, *, key: bytes | None = None
     ) -> ChangeResult:
-        """Cancel an event, so that it never fires; `.outcome` says whether that came in time.
+        """Cancel a pending event so that it never fires.
 
-        "cancelled" (also when it was before), "already_fired" or "not_found". When this returns, the
-        answer holds for ever. Give the `key` that the event was published with, if any.
+        The result's `outcome` is final: "cancelled" (also if it was cancelled earlier),
+        "already_fired" or "not_found". Pass the `key` the event was published with, if any.
 
         Raises:
             NotFound: no such topic.
@@ -343,13 +367,14 @@ class Client:
         after: float | None = None,
         key: bytes | None = None,
     ) -> ChangeResult:
-        """Let a pending event be due at another time; with neither `at` nor `after`: now.
+        """Change a pending event's due time. Without `at` or `after`, it becomes due now.
 
-        `.outcome` is "rescheduled", "already_fired", "cancelled" or "not_found". Its expiry stays.
+        The result's `outcome` is "rescheduled", "already_fired", "cancelled" or "not_found". The
+        event's expiry does not change.
 
         Raises:
-            TypeError: both `at` and `after`, or a naive datetime.
-            InvalidArgument: the event will have expired by then, or the topic's `max_delay_ms`.
+            TypeError: both `at` and `after` are given, or `at` is a naive datetime.
+            InvalidArgument: the new time is past the event's expiry or the topic's `max_delay_ms`.
             NotFound: no such topic.
         """
         due_ms, _ = due_time(at, after, self._seams.now_ms)
@@ -364,18 +389,16 @@ class Client:
         key: bytes | None = None,
         dry_run: bool = False,
     ) -> int:
-        """Cancel every event that `pending` would give; how many. `dry_run`: only count them.
+        """Cancel all pending events due in [start, end), and return their number.
 
-        If a connection is lost on the way, what was cancelled just before may be missing in the number.
-
-        Raises:
-            as `pending`.
+        With `dry_run`, only count them. The count may be too low if a connection is lost during the
+        call. Other arguments and errors are as for `pending`.
         """
-        wanted = self._wanted(topic, start, end, key)
+        selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
-        return await cancel_where(self._cluster, wanted, partitions, dry_run=bool(dry_run))
+        return await cancel_where(self._cluster, selection, partitions, dry_run=bool(dry_run))
 
-    def _wanted(
+    def _pending_filter(
         self,
         topic: str,
         start: dt.datetime | int | None,
@@ -413,31 +436,39 @@ class Client:
         speed: float | None = None,
         token: bytes | None = None,
     ) -> Replay:
-        """Stored events again, in order, each once; no group learns of it. Iterate with `async for`.
+        """Iterate over stored events, each once, without affecting any consumer group.
 
-        `by` is the order, and what `start` and `end` (half-open; None: no bound) are about: "offset",
-        partition after partition as published; "published", "fired" and "scheduled", over all
-        partitions in the order of that time. By "offset" and "published" cancelled events are among
-        them; by "scheduled" they are not, and rescheduled ones are where they are due now.
+        The replay covers the events committed when it starts, and resumes automatically after a
+        lost connection.
 
-        What is committed when the replay begins is its end, unless it is to `follow`: then it goes on
-        with what comes, as it comes. `speed` hands events out at their original distances, so many
-        times faster. Each event has a `token`: with it and the same arguments a later call goes on
-        behind that event. Lost connections are renewed in the same way, unnoticed.
+        Args:
+            topic: The topic to read.
+            by: The order. "offset" reads one partition after another in publish order. "published",
+                "fired" and "scheduled" merge all partitions by that time. "offset" and "published"
+                include cancelled events; "scheduled" omits them and uses the current due time of
+                rescheduled events.
+            start: The inclusive lower bound: an offset or a time, according to `by`.
+            end: The exclusive upper bound.
+            partition: Read only this partition.
+            key: Read only events with this key.
+            follow: Keep waiting for new events at the end.
+            speed: Reproduce the original intervals between events, sped up by this factor.
+            token: A `ReplayedEvent.token` to resume after. Pass the same other arguments as in the
+                original call.
 
         Raises:
-            InvalidArgument: a value that is not allowed; by="scheduled" cannot follow.
-            TypeError: a naive datetime; a datetime by "offset".
+            InvalidArgument: an argument is invalid, or `follow` is used with by="scheduled".
+            TypeError: a datetime is naive, or is used with by="offset".
         """
-        terms = replay_options(topic, by=by, start=start, end=end, key=key, partition=partition)
+        options = replay_options(topic, by=by, start=start, end=end, key=key, partition=partition)
         return Replay(
             self._cluster,
             self._topics,
             lambda: next(self._streams),
-            terms,
-            follow=check_follow(terms.by, follow=follow),
+            options,
+            follow=check_follow(options.by, follow=follow),
             speed=check_speed(speed),
-            places=terms.places(token),
+            places=options.places(token),
         )
 
     # ---- consuming ---------------------------------------------------------------------------
@@ -448,22 +479,27 @@ class Client:
         topic: str,
         *,
         group: str,
-        credits: int = 256,  # noqa: A002 - the contract's name
+        credits: int = 256,  # noqa: A002 - public API name
         mode: str = "ordered",
         start: str | int | dt.datetime = "earliest",
     ) -> AsyncIterator[Subscription]:
-        """Join `group` as a member; the block gets an async iterator of deliveries.
+        """Join a consumer group, and yield a `Subscription` that iterates over deliveries.
 
-        At most `credits` events are on their way, buffered, or in the application's hands. `mode`
-        "ordered": a partition has one member at a time; "shared": any member gets the next event.
-        `start` places a group that is new: "earliest", "latest", or a time. Leaving the block gives
-        back at once what was not handed out.
+        Leaving the `async with` block releases buffered events for immediate redelivery.
+
+        Args:
+            topic: The topic to consume.
+            group: The group to join. It is created if it does not exist.
+            credits: The maximum number of events in flight, buffered or being processed.
+            mode: "ordered" assigns each partition to one member at a time; "shared" delivers each
+                event to any member.
+            start: Where a new group starts: "earliest", "latest", an aware datetime or epoch ms.
 
         Raises:
-            InvalidArgument: a value that is not allowed.
+            InvalidArgument: an argument is invalid.
             NotFound: no such topic.
         """
-        terms = SubscriptionOptions(
+        options = SubscriptionOptions(
             check_name("topic", topic),
             check_name("group", group),
             check_mode(mode),
@@ -471,7 +507,7 @@ class Client:
             self._seams.random_bytes(16).hex(),
         )
         inbox = Inbox(check_credits(credits))
-        membership = Membership(self._cluster, lambda: next(self._subscriptions), terms, inbox)
+        membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
         try:
             await membership.joined()
@@ -483,38 +519,38 @@ class Client:
 
     @property
     def dlq(self) -> DeadLetters:
-        """The dead letters of this node's topics."""
+        """The API for listing, redriving and purging dead letters."""
         return DeadLetters(self._cluster, self._topics)
 
     @property
     def schedules(self) -> Schedules:
-        """The recurring schedules of this node."""
+        """The API for managing recurring schedules."""
         return Schedules(self._cluster)
 
     @property
     def cluster(self) -> ClusterAdmin:
-        """The nodes, and where copies of partitions are."""
+        """The API for managing nodes, replicas and upgrades."""
         return ClusterAdmin(self._cluster)
 
     async def stats(self) -> NodeStats:
-        """How the node and each of its topics do: the numbers behind `chronos top`."""
+        """Return the statistics of one node and its topics, as shown by `chronos top`."""
         return (await self._cluster.call(m.Stats, m.StatsReply)).node
 
     async def delete_topic(self, name: str) -> None:
-        """Delete a topic with its groups, schedules and events, pending ones included, for good.
+        """Permanently delete a topic with its groups, schedules and events, even pending ones.
 
-        Its dead-letter topic is a topic of its own, and stays.
+        Its dead-letter topic is kept.
 
         Raises:
             NotFound: no such topic.
-            Conflict: it is being consumed.
+            Conflict: the topic has connected consumers.
         """
         check_name("topic", name)
         await self._cluster.delete(lambda request: m.DeleteTopic(request, name))
         self._topics.forget(name)
 
     async def groups(self, topic: str) -> list[GroupSummary]:
-        """The groups of a topic, by name.
+        """Return the consumer groups of a topic, sorted by name.
 
         Raises:
             NotFound: no such topic.
@@ -526,7 +562,7 @@ class Client:
         return reply.groups
 
     async def group(self, topic: str, name: str) -> GroupInfo:
-        """One group: its progress in each partition, its members, and how far it is behind.
+        """Return a consumer group's members, lag and progress in each partition.
 
         Raises:
             NotFound: no such topic or group.
@@ -547,16 +583,16 @@ class Client:
         dry_run: bool = False,
         force: bool = False,
     ) -> list[GroupMove]:
-        """Let a group begin again: at "earliest", "latest", or with what fired at a time or later.
+        """Move a group to "earliest", "latest", or the first event fired at or after a time.
 
-        Its leases, retries and attempts are forgotten. `dry_run` only says what would be. With
-        `force` it is done although members are connected: they go on from there, and an ack of
-        something they were sent before does not count.
+        The group's leases, retries and attempt counts are discarded. `dry_run` only reports the
+        effect. `force` resets a group with connected members: they continue from the new position,
+        and their acks of earlier deliveries are ignored.
 
         Raises:
             NotFound: no such topic or group.
-            Conflict: it has members.
-            TypeError: a naive datetime.
+            Conflict: the group has members and `force` is not set.
+            TypeError: `to` is a naive datetime.
         """
         check_name("topic", topic)
         check_name("group", name)
@@ -567,11 +603,11 @@ class Client:
         return reply.moves
 
     async def delete_group(self, topic: str, name: str) -> None:
-        """Forget a group; one of that name that comes later begins anew.
+        """Delete a consumer group and its progress.
 
         Raises:
             NotFound: no such topic or group.
-            Conflict: it has members.
+            Conflict: the group has members.
         """
         check_name("topic", topic)
         check_name("group", name)

@@ -1,4 +1,4 @@
-"""From addresses to a client."""
+"""The `connect` entry point."""
 
 from __future__ import annotations
 
@@ -32,25 +32,31 @@ async def connect(
     addresses: str,
     *,
     token: str | None = None,
-    timeout: float = 10.0,  # noqa: ASYNC109 - not of this call: of each request of the client
+    timeout: float = 10.0,  # noqa: ASYNC109 - applies to each later request
     client_name: str | None = None,
     stream_factory: StreamFactory = open_tcp,
     seams: Seams | None = None,
 ) -> AsyncIterator[Client]:
-    """A client of the node or cluster at `addresses`: "host:9000", or several with commas.
+    """Connect to a node or cluster, and yield a `Client`. Use with `async with`.
 
-    The first that answers is used; of a cluster the client learns the other nodes from it, so any of
-    them will do. The first connection is tried once, so that a wrong address fails at once; what is
-    lost later is renewed for as long as the client is open. `timeout` is the deadline of each
-    request in seconds, over all its attempts. `client_name` shows in the node's log.
-    `stream_factory` and `seams` replace network, clock and randomness, in tests.
+    The first connection is not retried, so a wrong address fails fast. After that, the client
+    reconnects automatically until it is closed.
+
+    Args:
+        addresses: One or more comma-separated addresses such as "host:9000". The client uses the
+            first that responds and discovers the other nodes from it.
+        token: The credential, if the node requires one.
+        timeout: The deadline of each request in seconds, including retries.
+        client_name: A name that identifies this client in the node's log.
+        stream_factory: A replacement for the TCP transport, for tests.
+        seams: A replacement for the clock and random source, for tests.
 
     Raises:
-        InvalidArgument: an argument is not what it should be.
+        InvalidArgument: an argument is invalid.
         ConnectionLost: no node could be reached.
-        AuthError: the node does not accept the token.
-        ProtocolError: what answers is not a node that speaks this version.
-        Timeout: no connection within the deadline.
+        AuthError: the node rejected the token.
+        ProtocolError: the server is not a compatible ChronosDB node.
+        Timeout: no connection was established within `timeout`.
     """
     seams = seams or Seams()
     retry = Retry(check_timeout(timeout), Backoff(), seams.unit)
@@ -76,4 +82,4 @@ async def connect(
 async def _first_connection(dialer: Dialer, retry: Retry) -> Connection:
     with anyio.move_on_after(retry.timeout_s):
         return await dialer.dial(retry.timeout_s)
-    raise Timeout(f"no connection within {retry.timeout_s:g} s")
+    raise Timeout(f"no connection within {retry.timeout_s:g} s; check that the node is reachable")

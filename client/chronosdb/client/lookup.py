@@ -1,4 +1,4 @@
-"""Finding one event by its id."""
+"""Event lookup by message id."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 
-#: Partitions asked at once.
+#: Partitions queried concurrently.
 IN_FLIGHT: Final = 64
 
 
 async def find_event(
     cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
 ) -> StoredEvent | None:
-    """The event with this id: in its key's partition, or without `key` in its own and then in any."""
+    """Find an event in its key's partition or, without `key`, in any partition."""
     home = partition_for(key, message_id, partitions)
     found = await _find_in(cluster, topic, partitions, message_id, (home,))
     if found is not None or key is not None:

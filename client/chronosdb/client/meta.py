@@ -1,4 +1,4 @@
-"""Event headers ↔ the msgpack map that an event carries. The only user of msgspec in the client."""
+"""Encoding and decoding of event headers as a msgpack map."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _VALUES: Final = (str, bytes, int, float, bool, type(None))
 
 
 def _plain(value: object) -> str | bytes | int | float:
-    """The plain value in one of a subclass: of a string that is marked as safe, of a member of an enum."""
+    """Convert an instance of a subclass, such as an enum member, to its built-in type."""
     match value:
         case str():
             return str.__str__(value)
@@ -34,11 +34,10 @@ _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
 
 
 def encode_meta(meta: Meta) -> bytes:
-    """The headers' bytes; empty for no headers.
+    """Encode headers. An empty mapping becomes empty bytes.
 
     Raises:
-        InvalidArgument: no mapping, a key is not a str, a value is of another type, or together they are
-            too big.
+        InvalidArgument: `meta` is not a mapping from str to supported values, or is too large.
     """
     if not meta:
         return b""
@@ -60,7 +59,7 @@ def encode_meta(meta: Meta) -> bytes:
 
 
 def decode_meta(raw: bytes) -> dict[str, MetaValue]:
-    """The headers of an event. What another client sent instead is under "undecodable", and spoils nothing else."""
+    """Decode headers. Malformed input is returned as raw bytes under "undecodable"."""
     if not raw:
         return {}
     try:

@@ -1,4 +1,4 @@
-"""Pending events over all partitions of a topic: merged in time order, counted, changed."""
+"""Listing, counting, cancelling and rescheduling of pending events across partitions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from chronosdb.wire.messages.pending import Place
 
 Outcome = Literal["cancelled", "rescheduled", "already_fired", "not_found"]
 _OUTCOMES: Final = ("cancelled", "rescheduled", "already_fired", "not_found")
-#: In the pages of all partitions together, if there are not very many.
+#: Page sizes are divided among the partitions, down to the per-partition minimums.
 _PAGE_ROWS: Final = 1000
 _PAGE_ROWS_MIN: Final = 16
 _PAGE_BYTES: Final = 16 * 1024 * 1024
@@ -31,7 +31,10 @@ _PAGE_BYTES_MIN: Final = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class ChangeResult:
-    """How cancelling or rescheduling ended; losing the race against firing is no error."""
+    """The result of `Client.cancel` or `Client.reschedule`.
+
+    An event that has already fired is reported in `outcome`, not as an error.
+    """
 
     message_id: str
     outcome: Outcome
@@ -39,7 +42,7 @@ class ChangeResult:
 
 @dataclass(frozen=True, slots=True)
 class PendingFilter:
-    """Which pending events of a topic: due in [start_ms, end_ms), with `key` if one is given."""
+    """A filter for pending events due in [start_ms, end_ms), optionally with one key."""
 
     topic: str
     start_ms: int
@@ -47,19 +50,19 @@ class PendingFilter:
     key: bytes | None
 
     def partitions(self, count: int) -> Sequence[int]:
-        """Where they may be: a key is in one partition only."""
+        """Return the partitions that can hold matching events."""
         return range(count) if self.key is None else [partition_for(self.key, b"", count)]
 
 
 async def list_pending(
-    cluster: Cluster, wanted: PendingFilter, partitions: int
+    cluster: Cluster, selection: PendingFilter, partitions: int
 ) -> AsyncIterator[StoredEvent]:
-    """Every pending event wanted, in (schedule_ts, partition, offset) order.
+    """Yield the matching pending events in (schedule_ts, offset, partition) order.
 
-    Holds one page per partition in memory. Each page is what is true when it is read.
+    One page per partition is held in memory. Each page reflects the time at which it was read.
     """
-    indices = wanted.partitions(partitions)
-    cursors = [_Cursor(cluster, wanted, index, len(indices)) for index in indices]
+    indices = selection.partitions(partitions)
+    cursors = [_Cursor(cluster, selection, index, len(indices)) for index in indices]
     heap: list[tuple[int, int, int, StoredEvent]] = []
     for number, cursor in enumerate(cursors):
         await _push(heap, number, cursor)
@@ -69,27 +72,27 @@ async def list_pending(
         await _push(heap, number, cursors[number])
 
 
-async def count_pending(cluster: Cluster, wanted: PendingFilter, partitions: int) -> int:
-    """How many there are."""
+async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: int) -> int:
+    """Count the matching pending events in all partitions."""
     asks = (
-        (Partition(wanted.topic, index), _count(wanted, index), 1)
-        for index in wanted.partitions(partitions)
+        (Partition(selection.topic, index), _count(selection, index), 1)
+        for index in selection.partitions(partitions)
     )
     return sum(reply.count for reply in await cluster.call_all(asks, m.Counted, IN_FLIGHT))
 
 
 async def cancel_where(
-    cluster: Cluster, wanted: PendingFilter, partitions: int, *, dry_run: bool
+    cluster: Cluster, selection: PendingFilter, partitions: int, *, dry_run: bool
 ) -> int:
-    """Cancel all of them, page by page; how many it were, or would be."""
+    """Cancel the matching events page by page, unless `dry_run`, and return their number."""
     total = 0
-    for index in wanted.partitions(partitions):
+    for index in selection.partitions(partitions):
         after: Place | None = None
         while True:
             reply = await cluster.call(
-                _cancel_where(wanted, index, after, dry_run=dry_run),
+                _cancel_where(selection, index, after, dry_run=dry_run),
                 m.CancelledWhere,
-                Partition(wanted.topic, index),
+                Partition(selection.topic, index),
             )
             total += reply.count
             after = reply.next
@@ -107,7 +110,10 @@ async def change_event(
     *,
     due_ms: int | None,
 ) -> ChangeResult:
-    """Cancel an event (`due_ms` None) or move it: in its key's partition, or wherever it is."""
+    """Reschedule an event, or cancel it if `due_ms` is None.
+
+    Without `key`, all partitions are searched.
+    """
     home = partition_for(key, message_id, partitions)
     others = [] if key is not None else [p for p in range(partitions) if p != home]
     outcome: Outcome = "not_found"
@@ -122,13 +128,13 @@ async def change_event(
 
 
 class _Cursor:
-    """The rows of one of so many partitions, page by page."""
+    """A paging reader of one partition's pending events."""
 
     def __init__(
-        self, cluster: Cluster, wanted: PendingFilter, partition: int, partitions: int
+        self, cluster: Cluster, selection: PendingFilter, partition: int, partitions: int
     ) -> None:
         self._cluster = cluster
-        self._wanted = wanted
+        self._selection = selection
         self._partition = partition
         self._limit = max(_PAGE_ROWS_MIN, _PAGE_ROWS // partitions)
         self._page_bytes = max(_PAGE_BYTES_MIN, _PAGE_BYTES // partitions)
@@ -137,9 +143,9 @@ class _Cursor:
         self._more = True
 
     async def next(self) -> StoredEvent | None:
-        """The next row, None after the last."""
+        """Return the next event, or None at the end."""
         while not self._rows and self._more:
-            partition = Partition(self._wanted.topic, self._partition)
+            partition = Partition(self._selection.topic, self._partition)
             page = await self._cluster.call(self._ask, m.PendingPage, partition)
             self._rows = _events(self._partition, page)[::-1]
             self._after = page.next
@@ -147,7 +153,7 @@ class _Cursor:
         return self._rows.pop() if self._rows else None
 
     def _ask(self, request: int) -> m.ListPending:
-        w = self._wanted
+        w = self._selection
         return m.ListPending(
             request,
             w.topic,
@@ -192,22 +198,22 @@ def _events(partition: int, page: m.PendingPage) -> list[StoredEvent]:
     ]
 
 
-def _count(wanted: PendingFilter, partition: int) -> RequestFactory:
+def _count(selection: PendingFilter, partition: int) -> RequestFactory:
     return lambda request: m.CountPending(
-        request, wanted.topic, partition, wanted.start_ms, wanted.end_ms, wanted.key
+        request, selection.topic, partition, selection.start_ms, selection.end_ms, selection.key
     )
 
 
 def _cancel_where(
-    wanted: PendingFilter, partition: int, after: Place | None, *, dry_run: bool
+    selection: PendingFilter, partition: int, after: Place | None, *, dry_run: bool
 ) -> Callable[[int], m.CancelWhere]:
     return lambda request: m.CancelWhere(
         request,
-        wanted.topic,
+        selection.topic,
         partition,
-        wanted.start_ms,
-        wanted.end_ms,
-        wanted.key,
+        selection.start_ms,
+        selection.end_ms,
+        selection.key,
         after,
         MAX_PAGE_ROWS,
         dry_run,
@@ -225,4 +231,6 @@ def _outcome(reply: m.Changed) -> Outcome:
     for outcome in _OUTCOMES:
         if reply.outcome == outcome:
             return outcome
-    raise ProtocolError(f"a change ended as {reply.outcome!r}, which this client does not know")
+    raise ProtocolError(
+        f"the node reported an unknown cancel or reschedule outcome: {reply.outcome!r}"
+    )

@@ -1,4 +1,4 @@
-"""What the client's requests return."""
+"""Result types of publish and lookup requests."""
 
 from __future__ import annotations
 
@@ -12,9 +12,12 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.event import MetaValue
 
 
-# A msgspec struct, because there is one per event, and which the collector of cycles need not look at.
+# One is created per event, so use a cheap msgspec struct without GC tracking.
 class PublishResult(msgspec.Struct, frozen=True, gc=False):
-    """Where an event is stored. `duplicate`: it was already; the offset is that of the first time."""
+    """The location of a published event.
+
+    If `duplicate` is true, the event was already stored and `offset` is that of the original.
+    """
 
     message_id: str
     partition: int
@@ -24,26 +27,26 @@ class PublishResult(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredEvent:
-    """An event as its partition knows it. `state` is "pending" (not yet due), "fired" or "cancelled"."""
+    """A stored event. `state` is "pending", "fired" or "cancelled"."""
 
     state: str
     message_id: str
     payload: bytes
-    #: Headers that are no map of names are under "undecodable", as the bytes they are.
+    #: Malformed headers appear as raw bytes under "undecodable".
     meta: dict[str, MetaValue]
     key: bytes | None
-    #: Epoch ms at which it is due.
+    #: The due time in epoch ms.
     schedule_ts: int
-    #: Epoch ms from which on it is not delivered any more, None: there is no such time.
+    #: The expiry time in epoch ms, or None if the event never expires.
     expires_ts: int | None = None
-    #: Epoch ms at which the leader stored it.
+    #: The time at which the leader stored the event, in epoch ms.
     published_ts: int
     partition: int
     offset: int
 
 
 def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:
-    """The event in `reply`.
+    """Decode the event in `reply`.
 
     Raises:
         ProtocolError: the reply does not hold one whole event.
@@ -64,5 +67,5 @@ def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:
 
 
 def text_id(message_id: bytes) -> str:
-    """The id as text. Bytes that are not UTF-8, as other clients may send, are escaped."""
+    """Decode a message id, escaping any invalid UTF-8 sent by other clients."""
     return message_id.decode(errors="backslashreplace")

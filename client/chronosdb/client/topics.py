@@ -1,4 +1,4 @@
-"""How many partitions topics have: what is published, or asked for by its id, is routed by that."""
+"""Lookup of partition counts for routing."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ T = TypeVar("T")
 
 
 class Topics:
-    """Topics by name, as the nodes last described them."""
+    """Topic metadata lookups, backed by the leader cache."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     async def partitions(self, name: str) -> int:
-        """How many partitions the topic has; asks a node only the first time, so it may be out of date.
+        """Return a topic's partition count, which is cached and may be stale.
 
         Raises:
             NotFound: no such topic.
@@ -31,7 +31,7 @@ class Topics:
         return len(self._cluster.leaders.all(name)) or (await self.describe(name)).partitions
 
     async def describe(self, name: str) -> m.TopicInfo:
-        """The topic as it is now; raises NotFound."""
+        """Fetch a topic's current description, or raise NotFound."""
 
         def ask(request: int) -> m.Message:
             return m.DescribeTopic(request, name)
@@ -41,21 +41,21 @@ class Topics:
         except NotFound:
             if not self._cluster.clustered:
                 raise
-            # That node may not have heard of it yet. Who leads it has, if there is one.
+            # That node may be lagging. If the topic exists, its leader knows it.
             reply = await self._cluster.call(ask, m.TopicReply, Partition(name, 0))
         self._cluster.learn(reply)
         return reply.topic
 
     async def routed(self, name: str, request: Callable[[int], Awaitable[T]]) -> T:
-        """What `request` returns, given how many partitions the topic has.
+        """Call `request` with the topic's partition count, and return its result.
 
-        A topic may be deleted and made anew with another number of them. What was routed by the old one
-        is refused by the nodes, and `request` is called again: all it may have done is gone with the
-        old topic, or is found by its ids.
+        If the topic was recreated with another count, the nodes reject the request and it is called
+        again. That is safe: its earlier effects were deleted with the old topic, or are
+        deduplicated by id.
 
         Raises:
             NotFound: no such topic.
-            ChronosError: that of `request`.
+            ChronosError: `request` failed.
         """
         delays_s = self._cluster.retry.delays_s()
         until_s = math.inf
@@ -69,14 +69,14 @@ class Topics:
                     raise
                 await self.renew(name, error)
             if await self.partitions(name) == partitions:
-                # One of the nodes has not heard of the new topic yet.
+                # A node does not know the new topic yet.
                 await anyio.sleep(next(delays_s))
 
     async def renew(self, name: str, error: NotFound) -> None:
-        """Ask for a topic again that, says `error`, has another number of partitions.
+        """Refetch a topic after `error` reported a different partition count.
 
         Raises:
-            NotFound: `error`, which says that there is no such topic; or there is none any more.
+            NotFound: the topic does not exist.
         """
         if "partitions" not in error.details:
             self.forget(name)
@@ -84,5 +84,5 @@ class Topics:
         await self.describe(name)
 
     def forget(self, name: str) -> None:
-        """There is no such topic any more."""
+        """Remove a deleted topic from the cache."""
         self._cluster.leaders.forget(name)

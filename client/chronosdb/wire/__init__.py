@@ -1,6 +1,6 @@
-"""The contract that clients and nodes share: events, columns, messages, session state, errors, limits.
+"""The protocol shared by clients and nodes: events, messages, errors and limits.
 
-Nothing here does I/O or knows the time: bytes go in, messages come out.
+This package performs no I/O and reads no clock.
 """
 
 from __future__ import annotations

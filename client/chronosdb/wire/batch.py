@@ -1,17 +1,17 @@
-"""EventBatch: events as columns.
+"""The columnar encoding of a batch of events.
 
-The same bytes are the publish frame's body, the log record's body and the delivery frame's body:
-encoded once by the publisher, sliced by everyone after.
+Publish frames, log records and delivery frames share this encoding, so the publisher encodes a
+batch once and later stages only slice it.
 
 Layout, little-endian, no padding (n = count)::
 
     count u32 | due i64[n] | payload_len u32[n] | meta_len u32[n] | key_len u16[n]
     | id_len u8[n] | flags u8[n] | ids | bodies          body = [expires i64] ‖ key ‖ meta ‖ payload
 
-`due` is epoch ms, or NOW: the leader stamps the time at which it stores the event. An event without
-key or meta has length 0 there. `meta` is a msgpack map. Flag bit 0 (RELATIVE): the times were
-computed from the moment of the call, so they are not part of the event's identity. Flag bit 1
-(EXPIRES): the body begins with the time, epoch ms, from which the event is not delivered any more.
+`due` is epoch ms, or NOW, which the leader replaces with the time of storage. A missing key or meta
+has length 0. `meta` is a msgpack map. Flag bit 0 (RELATIVE) marks times computed from the time of
+the call, which deduplication ignores. Flag bit 1 (EXPIRES) marks a body that starts with the expiry
+time in epoch ms.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from chronosdb.wire.limits import (
 )
 
 if sys.byteorder != "little":  # pragma: no cover
-    raise ImportError("ChronosDB maps its little-endian columns directly: big-endian hosts cannot")
+    raise ImportError("ChronosDB requires a little-endian host")
 
 NOW: Final = -(2**63)
 RELATIVE: Final = 1
@@ -48,30 +48,30 @@ _COUNT_BYTES: Final = 4
 _ROW_BYTES: Final = 20
 _EXPIRY_BYTES: Final = 8
 _ID_LENGTHS: Final = bytes(range(1, MAX_MESSAGE_ID_BYTES + 1))
-#: The highest bytes of times well below MAX_TIME_MS, and not below 0.
+#: Most significant bytes that prove a time to be between 0 and MAX_TIME_MS.
 _USUAL_TIMES: Final = bytes(range(MAX_TIME_MS >> 56))
-#: From an event's flags to the length of its expiry.
+#: Translation table from an event's flags to the length of its expiry field.
 _EXPIRY_LEN: Final = bytes(_EXPIRY_BYTES if flags & EXPIRES else 0 for flags in range(256))
 
 
 class Row(NamedTuple):
-    """One event's raw fields, in the order a batch is built from."""
+    """The raw fields of one event, as input for `encode_batch`."""
 
     message_id: bytes
     due_ms: int
     key: bytes
     meta: bytes
     payload: bytes
-    #: EXPIRES need not be said: it follows from `expires_ms`.
+    #: The EXPIRES bit is derived from `expires_ms`.
     flags: int = 0
     expires_ms: int | None = None
 
 
 def encode_batch(rows: Sequence[Row]) -> bytes:
-    """The batch of `rows`.
+    """Encode rows as a batch.
 
     Raises:
-        InvalidArgument: no rows, or more than a batch may hold.
+        InvalidArgument: there are no rows, or more than MAX_BATCH_EVENTS.
     """
     if not 1 <= len(rows) <= MAX_BATCH_EVENTS:
         raise InvalidArgument(f"a batch holds 1 to {MAX_BATCH_EVENTS} events, not {len(rows)}")
@@ -97,9 +97,9 @@ def encode_columns(
     flags: Sequence[int],
     expires: Sequence[int | None] = (),
 ) -> bytes:
-    """As `encode_batch`, from columns of one length.
+    """Encode columns of equal length as a batch.
 
-    `keys`, `metas`, `flags` and `expires` may be empty: no event has any.
+    `keys`, `metas`, `flags` and `expires` may be empty if no event uses them.
     """
     count = len(ids)
     assert 1 <= count <= MAX_BATCH_EVENTS
@@ -132,17 +132,16 @@ def _expiry(expires_ms: int | None) -> bytes:
 
 
 def _bodies(*columns: Sequence[bytes]) -> Iterable[bytes]:
-    """The columns row by row; the last, most often the only one with bytes in it, as it is."""
+    """Interleave the columns row by row, skipping unused ones. The last holds the payloads."""
     *others, payloads = columns
     filled = [column for column in others if column and any(column)]
     return chain.from_iterable(zip(*filled, payloads, strict=True)) if filled else payloads
 
 
 class EventBatch:
-    """A checked, read-only view of encoded columns. Nothing is copied until a field is asked for.
+    """A validated, read-only view of an encoded batch. Fields are copied only on access.
 
-    Invariant: after construction every length column adds up to exactly the bytes present, so no
-    accessor can run past the end.
+    Invariant: the length columns add up to the size of the blob, so no accessor reads past its end.
     """
 
     __slots__ = (
@@ -165,13 +164,13 @@ class EventBatch:
     )
 
     def __init__(self, blob: bytes | memoryview) -> None:
-        """Raises ProtocolError when the columns and the bytes do not agree."""
+        """Parse `blob`; raise ProtocolError if its length columns do not match its size."""
         view = memoryview(blob)
         self.blob = view
         self.count = n = int.from_bytes(view[:_COUNT_BYTES], "little")
         fixed_end = _COUNT_BYTES + n * _ROW_BYTES
         if not 1 <= n <= MAX_BATCH_EVENTS or fixed_end > len(view):
-            raise ProtocolError(f"a batch claims {n} events in {len(view)} bytes")
+            raise ProtocolError(f"malformed batch: it claims {n} events in {len(view)} bytes")
         at = _COUNT_BYTES
         self.due = view[at : at + 8 * n].cast("q")
         self.payload_len = view[at + 8 * n : at + 12 * n].cast("I")
@@ -180,19 +179,18 @@ class EventBatch:
         self.id_len = view[at + 18 * n : at + 19 * n]
         self.flags = view[at + 19 * n : at + 20 * n]
         lengths = bytes(self.flags).translate(_EXPIRY_LEN)
-        #: One byte per event; empty when none expires, so that whoever has no such events pays nothing.
+        #: One byte per event. Empty if no event expires, which keeps the common case fast.
         self.expiry_len = lengths if _EXPIRY_BYTES in lengths else b""
         self._ids_at = fixed_end
-        #: The one length of all ids, as most publishers make them; 0: they differ.
+        #: The length shared by all ids, or 0 if their lengths differ.
         self._id_size = self.id_len[0] if bytes(self.id_len).count(self.id_len[0]) == n else 0
         self._bodies_at = fixed_end + (self._id_size * n or sum(self.id_len))
-        #: The columns that say how long the bodies are, without those that say nothing.
+        #: The length columns of the bodies. Optional columns are omitted if all zero.
         self._body_columns: list[Iterable[int]] = [self.payload_len]
-        #: Bytes of all payloads together.
         self._payload_bytes = sum(self.payload_len)
         end = self._bodies_at + self._payload_bytes
         for column in (self.key_len, self.meta_len, self.expiry_len):
-            # Counting zeros is a twentieth of adding them up.
+            # Counting zeros is 20 times faster than summing.
             if bytes(column).count(0) != memoryview(column).nbytes:
                 self._body_columns.append(column)
                 end += sum(column)
@@ -202,11 +200,11 @@ class EventBatch:
         self._body_ends: list[int] | None = None
 
     def check_limits(self) -> None:
-        """What a leader accepts from a publisher.
+        """Validate a published batch before the leader accepts it.
 
         Raises:
-            InvalidArgument: an id, key, meta, payload or time is beyond its limit, an event expires
-                before it is due, or a flag is none of this version.
+            InvalidArgument: an id, key, meta, payload or time exceeds its limit, an event expires
+                before it is due, or a flag is unknown.
         """
         if wrong := bytes(self.id_len).translate(None, _ID_LENGTHS):
             raise InvalidArgument(
@@ -217,7 +215,7 @@ class EventBatch:
             _at_most("meta", self.meta_len, MAX_META_BYTES)
         if self._payload_bytes > MAX_PAYLOAD_BYTES:
             _at_most("payload", self.payload_len, MAX_PAYLOAD_BYTES)
-        # Nearly always the highest bytes alone say that every time is inside the range.
+        # Fast path: the most significant bytes usually prove that all times are in range.
         unusual = bytes(self.due)[7::8].translate(None, _USUAL_TIMES)
         if unusual and max(self.due) > MAX_TIME_MS:
             raise InvalidArgument(f"schedule_ts {max(self.due)} is after {MAX_TIME_MS} ms")
@@ -228,10 +226,10 @@ class EventBatch:
         self.check_expiries()
 
     def check_expiries(self) -> None:
-        """That each event can be delivered for a while.
+        """Validate the expiry time of every event.
 
         Raises:
-            InvalidArgument: one expires before it is due, or beyond the range of times.
+            InvalidArgument: an expiry is out of range or not after the due time.
         """
         for i, length in enumerate(self.expiry_len):
             if length:
@@ -239,14 +237,14 @@ class EventBatch:
 
     @property
     def id_ends(self) -> list[int]:
-        """Where each id ends in `blob`; one more entry than events, the first is where they begin."""
+        """Id boundaries in `blob`: id `i` spans `id_ends[i]` to `id_ends[i + 1]`."""
         if self._id_ends is None:
             self._id_ends = list(accumulate(self.id_len, initial=self._ids_at))
         return self._id_ends
 
     @property
     def body_ends(self) -> list[int]:
-        """Where each body ends in `blob`; one more entry than events."""
+        """Body boundaries in `blob`: body `i` spans `body_ends[i]` to `body_ends[i + 1]`."""
         if self._body_ends is None:
             lengths, *others = self._body_columns
             if others:
@@ -255,7 +253,7 @@ class EventBatch:
         return self._body_ends
 
     def ids(self) -> list[bytes]:
-        """Every message id."""
+        """Return all message ids."""
         ids = bytes(self.blob[self._ids_at : self._bodies_at])
         if self._id_size:
             return list(struct.unpack(f"{self._id_size}s" * self.count, ids))
@@ -263,44 +261,44 @@ class EventBatch:
         return [ids[start - base : stop - base] for start, stop in pairwise(self.id_ends)]
 
     def message_id(self, i: int) -> bytes:
-        """The id of event `i`."""
+        """Return the id of event `i`."""
         ends = self._id_ends or self.id_ends
         return bytes(self.blob[ends[i] : ends[i + 1]])
 
     def expires(self, i: int) -> int | None:
-        """From when on event `i` is not delivered any more, epoch ms; None: there is no such time."""
+        """Return the expiry time of event `i` in epoch ms, or None if it never expires."""
         if not self.expiry_len or not self.expiry_len[i]:
             return None
         start = self.body_ends[i]
         return int.from_bytes(self.blob[start : start + _EXPIRY_BYTES], "little", signed=True)
 
     def key(self, i: int) -> bytes | None:
-        """The key of event `i`, None when it has none."""
+        """Return the key of event `i`, or None."""
         stop = self.body_ends[i + 1] - self.payload_len[i] - self.meta_len[i]
         return bytes(self.blob[stop - self.key_len[i] : stop]) or None
 
     def meta(self, i: int) -> bytes:
-        """The encoded headers of event `i`, empty when it has none."""
+        """Return the encoded headers of event `i`; empty if it has none."""
         stop = self.body_ends[i + 1] - self.payload_len[i]
         return bytes(self.blob[stop - self.meta_len[i] : stop])
 
     def payload(self, i: int) -> bytes:
-        """The payload of event `i`."""
+        """Return the payload of event `i`."""
         stop = (self._body_ends or self.body_ends)[i + 1]
         return bytes(self.blob[stop - self.payload_len[i] : stop])
 
     def body(self, i: int) -> memoryview:
-        """Expiry, key, meta and payload of event `i`, as stored."""
+        """Return the encoded expiry, key, meta and payload of event `i`."""
         return self.blob[self.body_ends[i] : self.body_ends[i + 1]]
 
     def with_due(self, due: bytes) -> EventBatch:
-        """This batch with its due column replaced by `due` (i64, little-endian)."""
+        """Return a copy whose due column is `due` (i64, little-endian)."""
         assert len(due) == 8 * self.count
         rest = self.blob[_COUNT_BYTES + len(due) :]
         return EventBatch(b"".join((self.blob[:_COUNT_BYTES], due, rest)))
 
     def select(self, indices: Sequence[int]) -> EventBatch:
-        """A batch of only these events."""
+        """Return a new batch of the events at `indices`."""
         ids, bodies, blob = self.id_ends, self.body_ends, self.blob
         columns = (
             ("q", self.due),
@@ -322,28 +320,35 @@ class EventBatch:
         )
 
     def same_content(self, i: int, other: EventBatch, j: int) -> bool:
-        """Whether two events with one id are one event: equal bytes, and no two explicit times."""
+        """Return whether event `i` duplicates event `j` of `other`.
+
+        Times are compared only if both events have absolute times.
+        """
         if (self.flags[i] ^ other.flags[j]) & EXPIRES:
             return False
         relative = (self.flags[i] | other.flags[j]) & RELATIVE or NOW in {self.due[i], other.due[j]}
         times, theirs = (self.due[i], self.expires(i)), (other.due[j], other.expires(j))
         lengths = (self.key_len[i], self.meta_len[i]) == (other.key_len[j], other.meta_len[j])
-        return (bool(relative) or times == theirs) and lengths and self._said(i) == other._said(j)
+        return (
+            (bool(relative) or times == theirs)
+            and lengths
+            and self._content(i) == other._content(j)
+        )
 
-    def _said(self, i: int) -> memoryview:
-        """Key, meta and payload of event `i`."""
+    def _content(self, i: int) -> memoryview:
+        """Return the body of event `i` without its expiry."""
         start, stop = self.body_ends[i], self.body_ends[i + 1]
         return self.blob[start + (self.expiry_len[i] if self.expiry_len else 0) : stop]
 
 
-#: The fixed columns in their order.
+#: The fixed-width columns, in wire order.
 _COLUMNS: Final = tuple(
     attrgetter(name) for name in ("due", "payload_len", "meta_len", "key_len", "id_len", "flags")
 )
 
 
 class BatchBuilder:
-    """Joins slices of batches into a new batch without looking at single events."""
+    """A builder that concatenates slices of batches without decoding their events."""
 
     def __init__(self) -> None:
         self._slices: list[tuple[EventBatch, int, int]] = []
@@ -364,7 +369,7 @@ class BatchBuilder:
         )
 
     def build(self, due: bytes | None = None) -> bytes:
-        """The new batch's bytes; `due` (i64, little-endian) goes in the place of its due column."""
+        """Encode the batch. `due` (i64, little-endian), if given, replaces the due column."""
         assert due is None or len(due) == 8 * self.count
         pieces: list[bytes | memoryview] = [self.count.to_bytes(_COUNT_BYTES, "little")]
         columns = _COLUMNS

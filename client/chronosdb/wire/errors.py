@@ -1,7 +1,6 @@
-"""The one error tree of ChronosDB. A code travels on the wire; a class is what a program catches.
+"""The ChronosDB exceptions and their wire codes.
 
-`retryable` says whether the same request may succeed later without a change. A publish may always be
-retried with the same message id: the broker stores one event whatever happened to the first attempt.
+A publish can always be retried with the same message id: the event is stored only once.
 """
 
 from __future__ import annotations
@@ -11,7 +10,14 @@ from typing import Any, ClassVar
 
 
 class ChronosError(Exception):
-    """Base of everything ChronosDB raises. `code` is stable; the message is for people."""
+    """Base class of all ChronosDB errors.
+
+    Attributes:
+        code: A stable identifier of the error type.
+        message: A human-readable description, which may change between releases.
+        retryable: Whether the same request may succeed later.
+        details: Machine-readable context, such as the conflicting message ids.
+    """
 
     code: ClassVar[str] = "internal"
     retryable: bool = False
@@ -23,53 +29,56 @@ class ChronosError(Exception):
 
 
 class ConnectionLost(ChronosError):
-    """The connection broke or could not be made; the outcome of requests in flight is unknown."""
+    """The connection failed or could not be opened. Requests in flight may have succeeded."""
 
     code = "connection_lost"
     retryable = True
 
 
 class Timeout(ChronosError):
-    """No answer within the deadline; the outcome is unknown."""
+    """No response arrived before the deadline. The request may have succeeded."""
 
     code = "timeout"
     retryable = True
 
 
 class NotLeader(ChronosError):
-    """This node does not lead the partition; `details["leader"]` names who does, if known."""
+    """The node does not lead the partition. `details["leader"]` names the leader, if known."""
 
     code = "not_leader"
     retryable = True
 
 
 class Overloaded(ChronosError):
-    """A limit of the node is reached (queue, disk space). Nothing was stored: try again later."""
+    """A queue or the disk is full. Nothing was stored; retry later."""
 
     code = "overloaded"
     retryable = True
 
 
 class Conflict(ChronosError):
-    """The name or message id is taken by something different. Nothing was stored."""
+    """The request conflicts with existing state, such as a message id in use.
+
+    Nothing was stored.
+    """
 
     code = "conflict"
 
 
 class NotFound(ChronosError):
-    """No such topic, group or subscription."""
+    """The topic, partition, group, schedule, node or subscription does not exist."""
 
     code = "not_found"
 
 
 class LeaseLost(ChronosError):
-    """The delivery is no longer yours: its ack timeout passed, or another member has it now."""
+    """The delivery lease has ended: the ack timeout passed or the event was reassigned."""
 
     code = "lease_lost"
 
 
 class AuthError(ChronosError):
-    """The node does not accept these credentials."""
+    """The node rejected the credentials."""
 
     code = "auth"
 
@@ -81,7 +90,7 @@ class ProtocolError(ChronosError):
 
 
 class InvalidArgument(ChronosError, ValueError):
-    """A value is outside what the contract allows; the message says what is."""
+    """An argument is invalid. The message states the allowed values."""
 
     code = "invalid_argument"
 
@@ -106,16 +115,16 @@ _BY_CODE: dict[str, type[ChronosError]] = {
 def error_from_wire(
     code: str, message: str, *, retryable: bool, details: dict[str, Any]
 ) -> ChronosError:
-    """The exception for an error frame. A code this client does not know becomes `ChronosError`."""
+    """Build the exception for an error response. Unknown codes become `ChronosError`."""
     error = _BY_CODE.get(code, ChronosError)(message, details=details)
     error.retryable = retryable
     return error
 
 
 def ids_taken(message_ids: Sequence[str]) -> Conflict:
-    """For a batch with these ids, each of which belongs to another content."""
+    """Build the error for message ids that were already published with different content."""
     return Conflict(
-        f"message id {message_ids[0]!r} was published before with other content; nothing of this"
-        " batch was stored. Use a new id, or cancel or reschedule the first",
+        f"message id {message_ids[0]!r} was published before with other content, so the batch was"
+        " not stored. Use a new id, or cancel or reschedule the existing event",
         details={"message_id": message_ids[0], "message_ids": list(message_ids)},
     )

@@ -10,15 +10,15 @@ LENGTH_BYTES: Final = 4
 
 
 def frame(body: bytes) -> bytes:
-    """`body` with its length before it."""
+    """Prefix `body` with its length."""
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 class FrameDecoder:
-    """Cuts a byte stream into frames.
+    """An incremental decoder that splits a byte stream into frames.
 
-    Memory is bounded by the bytes received, never by the length a peer claims: a frame over `limit`
-    is refused when its four length bytes are read.
+    Memory use depends on the bytes received, not on the length a peer announces. A frame over
+    `limit` is rejected as soon as its length is read.
     """
 
     def __init__(self, limit: int) -> None:
@@ -32,7 +32,7 @@ class FrameDecoder:
         self._buffer += data
 
     def next_frame(self) -> bytes | None:
-        """The next whole frame, None when more bytes are needed.
+        """Return the next complete frame, or None if more bytes are needed.
 
         Raises:
             ProtocolError: the peer announced an empty frame or one over the limit.
@@ -52,12 +52,14 @@ class FrameDecoder:
 
     @property
     def partial(self) -> bool:
-        """Whether a frame has begun and not ended: end of stream here means a cut connection."""
+        """Whether an incomplete frame is buffered."""
         return bool(self._buffer)
 
     def _checked(self, length: int) -> int:
         if length == 0:
-            raise ProtocolError("a frame of 0 bytes: every frame holds one message")
+            raise ProtocolError("received a frame of 0 bytes; a frame must hold one message")
         if length > self.limit:
-            raise ProtocolError(f"a frame of {length} bytes; at most {self.limit} are allowed here")
+            raise ProtocolError(
+                f"received a frame of {length} bytes; at most {self.limit} are allowed"
+            )
         return length

@@ -1,7 +1,7 @@
-"""Dead letters: how an event's headers carry the facts about its end, and how they are had back.
+"""Encoding of failure details in the headers of a dead letter.
 
-A header of the event that would be mistaken for a fact is kept as `original.<name>`, and so is one that
-begins with `original.` itself: taking the facts off gives exactly the headers that were there.
+A user header that collides with a failure header, or starts with `original.`, is stored as
+`original.<name>`, so the original headers can always be restored exactly.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from chronosdb.wire.unreadable import UNREADABLE
 #: The dead letters of topic `orders` are in topic `orders.dlq`.
 SUFFIX: Final = ".dlq"
 _ORIGINAL: Final = "original."
-#: Holds headers that are no msgpack map of names, as the bytes they are.
+#: The header that holds the raw original headers if they are not a valid msgpack map.
 _UNDECODABLE: Final = "undecodable"
 
 
 class Facts(msgspec.Struct, frozen=True):
-    """Why an event is a dead letter, and where it was before; each is a header of that name."""
+    """The failure reason and origin of a dead letter. Each field is stored as a header."""
 
     reason: str
     group: str
@@ -32,19 +32,19 @@ class Facts(msgspec.Struct, frozen=True):
     schedule_ts: int
 
 
-_TAKEN: Final = frozenset({*Facts.__struct_fields__, _UNDECODABLE})
+_RESERVED: Final = frozenset({*Facts.__struct_fields__, _UNDECODABLE})
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
 _decode_facts = msgspec.msgpack.Decoder(Facts).decode
 
 
 def dead_letter_topic(topic: str) -> str:
-    """Where a topic's dead letters are; a dead-letter topic's own name will do."""
+    """Return the name of a topic's dead-letter topic. A `.dlq` name is returned unchanged."""
     return topic.removesuffix(SUFFIX) + SUFFIX
 
 
 def with_facts(meta: bytes, facts: Facts) -> bytes:
-    """The headers of a dead letter whose event has the headers `meta`."""
+    """Add the failure details in `facts` to the encoded headers `meta`."""
     try:
         own = {_escaped(name): value for name, value in _headers(meta).items()}
         return _encode(own | msgspec.structs.asdict(facts))
@@ -53,7 +53,7 @@ def with_facts(meta: bytes, facts: Facts) -> bytes:
 
 
 def without_facts(meta: bytes) -> tuple[Facts | None, bytes]:
-    """The inverse of `with_facts`; headers that it did not make are given back as they are."""
+    """Split a dead letter's headers into the failure details, if any, and the originals."""
     try:
         headers = _headers(meta)
         facts = _decode_facts(meta)
@@ -63,7 +63,9 @@ def without_facts(meta: bytes) -> tuple[Facts | None, bytes]:
     if isinstance(raw, bytes):
         return facts, raw
     own = {
-        name.removeprefix(_ORIGINAL): value for name, value in headers.items() if name not in _TAKEN
+        name.removeprefix(_ORIGINAL): value
+        for name, value in headers.items()
+        if name not in _RESERVED
     }
     return facts, _encode(own) if own else b""
 
@@ -73,4 +75,4 @@ def _headers(meta: bytes) -> dict[str, Any]:
 
 
 def _escaped(name: str) -> str:
-    return _ORIGINAL + name if name in _TAKEN or name.startswith(_ORIGINAL) else name
+    return _ORIGINAL + name if name in _RESERVED or name.startswith(_ORIGINAL) else name

@@ -1,4 +1,4 @@
-"""Every bound of the protocol, in one place. Both sides enforce them; `docs/protocol.md` lists them."""
+"""Protocol limits, enforced by both sides and listed in `docs/protocol.md`."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import Final
 
 PROTOCOL_VERSION: Final = 2
 
-#: One frame, without its four length bytes.
+#: Excludes the four-byte length prefix.
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
-#: Until the handshake is done a stranger may make us hold no more than this.
+#: Limits the memory that a peer can use before the handshake completes.
 MAX_HANDSHAKE_FRAME_BYTES: Final = 4 * 1024
 #: Messages that carry no columns. Small, so that decoding a hostile map or list stays cheap.
 MAX_CONTROL_FRAME_BYTES: Final = 64 * 1024
@@ -28,11 +28,11 @@ MAX_CLIENT_NAME_CHARS: Final = 128
 MAX_TOKEN_CHARS: Final = 1024
 MAX_PARTITIONS_PER_TOPIC: Final = 1024
 MAX_CREDITS: Final = 1_000_000
-#: The name under which a member subscribes at several nodes.
+#: Length of the name that identifies a group member across nodes.
 MAX_MEMBER_CHARS: Final = 128
 #: Rows in one page of pending events.
 MAX_PAGE_ROWS: Final = 10_000
-#: Streams of replays open on one connection, and the bytes that one may be sent unasked for more.
+#: Replay streams per connection, and the credit of one stream.
 MAX_REPLAYS: Final = 64
 MAX_REPLAY_BYTES: Final = 16 * 1024 * 1024
 MAX_ACK_RUNS: Final = 16_384
@@ -40,17 +40,16 @@ MAX_REASON_CHARS: Final = 1024
 MAX_EXTEND_MS: Final = 12 * 60 * 60 * 1000
 MAX_DELAY_MS: Final = 366 * 24 * 60 * 60 * 1000
 
-#: An event's id is made of the schedule's name, and must stay within MAX_MESSAGE_ID_BYTES.
+#: Event ids include the schedule name and must fit in MAX_MESSAGE_ID_BYTES.
 MAX_SCHEDULE_NAME_CHARS: Final = 80
 MAX_SCHEDULE_PAYLOAD_BYTES: Final = 16 * 1024
 MAX_SCHEDULE_META_BYTES: Final = 4 * 1024
 MAX_CRON_CHARS: Final = 256
 MAX_PREVIEW: Final = 1000
 
-#: Where a node is, and copies of a partition.
 MAX_ADDRESS_CHARS: Final = 255
 MAX_REPLICATION: Final = 7
 
-#: Times are signed 64-bit milliseconds since the epoch, UTC. The smallest value is the word "now".
+#: Times are signed 64-bit epoch milliseconds. The smallest i64 is reserved for "now".
 MIN_TIME_MS: Final = -(2**63) + 1
 MAX_TIME_MS: Final = 2**62

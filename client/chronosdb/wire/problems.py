@@ -1,6 +1,7 @@
 """The kinds of problem that a cluster reports.
 
-`chronos cluster status`, the metric `chronosdb_problem` and the alert rules all derive from this list.
+`chronos cluster status`, the metric `chronosdb_problem` and the alert rules all derive from this
+list.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The token of a replayed event: what was asked for, and how far each partition has come.
-
-Opaque to applications. Bytes: msgpack of `Token`'s fields, in their order.
-"""
+"""Replay resume tokens: a msgpack-encoded `Token`, opaque to applications."""
 
 from __future__ import annotations
 
@@ -16,12 +13,12 @@ from chronosdb.wire.messages.base import Key, Millis, Name, PartitionId
 from chronosdb.wire.messages.replay import ReplayBy, ReplayPlace
 from chronosdb.wire.unreadable import UNREADABLE
 
-#: Of these bytes; a token of another one is refused.
+#: Tokens of any other version are rejected.
 TOKEN_VERSION: Final = 1
 
 
 class Token(Struct, frozen=True, array_like=True):
-    """A place in a replay of a topic."""
+    """The arguments of a replay and its progress in each partition."""
 
     version: int
     topic: Name
@@ -30,7 +27,7 @@ class Token(Struct, frozen=True, array_like=True):
     end: Millis | None
     key: Key | None
     partition: PartitionId | None
-    #: By partition; one that is missing has not begun.
+    #: Partitions that have not started are omitted.
     places: Annotated[dict[PartitionId, ReplayPlace], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)]
 
 
@@ -39,18 +36,18 @@ _decode = msgspec.msgpack.Decoder(Token).decode
 
 
 def decode_token(raw: bytes) -> Token:
-    """The token in these bytes.
+    """Decode a replay token.
 
     Raises:
-        InvalidArgument: they are not a token that this version made.
+        InvalidArgument: the token is malformed or has another version.
     """
     try:
         token = _decode(raw)
     except (*UNREADABLE, TypeError) as error:
-        raise InvalidArgument(f"this is no token of a replayed event: {error}") from None
+        raise InvalidArgument(f"invalid replay token: {error}") from None
     if token.version != TOKEN_VERSION:
         raise InvalidArgument(
-            f"a token of version {token.version}; this client reads version {TOKEN_VERSION}:"
-            " begin again with start="
+            f"the replay token has version {token.version}, but this client reads version"
+            f" {TOKEN_VERSION}; restart the replay with start="
         )
     return token

@@ -1,8 +1,4 @@
-"""Which partition an event belongs to.
-
-CRC-32 (the one of zip and Ethernet) of its key, or of its message id when it has no key, modulo the
-number of partitions. Golden vectors: docs/protocol.md.
-"""
+"""Routing of events to partitions. docs/protocol.md has test vectors."""
 
 from __future__ import annotations
 
@@ -10,5 +6,5 @@ import zlib
 
 
 def partition_for(key: bytes | None, message_id: bytes, partitions: int) -> int:
-    """The partition of an event in a topic of `partitions` partitions."""
+    """Return the CRC-32 of the key, or of the id if there is no key, modulo `partitions`."""
     return zlib.crc32(key if key is not None else message_id) % partitions

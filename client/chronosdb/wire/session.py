@@ -1,9 +1,8 @@
-"""One connection's protocol state, without I/O: bytes in, messages out, and back.
+"""The I/O-free protocol state machine of a connection, used by clients and nodes.
 
     OPENING --Hello/Welcome--> OPEN --Closing--> CLOSED       any state --violation--> CLOSED
 
-A client sends Hello first and may send requests only after Welcome; the tables below say which
-message is legal for a side in a state. Both sides run this same file.
+A client sends Hello first, and may send requests only after it receives Welcome.
 """
 
 from __future__ import annotations
@@ -24,32 +23,32 @@ from chronosdb.wire.unreadable import UNREADABLE
 
 
 class Role(Enum):
-    """Which side of the connection this is."""
+    """A side of a connection."""
 
     CLIENT = "client"
     SERVER = "server"
 
 
 class State(Enum):
-    """How far the connection has come."""
+    """The lifecycle state of a connection."""
 
     OPENING = "opening"
     OPEN = "open"
     CLOSED = "closed"
 
 
-#: The one message each side may send while OPENING (either may also say Closing or Failed).
+#: The handshake message of each side. Closing and Failed are also allowed while OPENING.
 _GREETING: Final[dict[Role, type[m.Message]]] = {Role.CLIENT: m.Hello, Role.SERVER: m.Welcome}
 _PEER: Final = {Role.CLIENT: Role.SERVER, Role.SERVER: Role.CLIENT}
 _ALWAYS: Final = (m.Closing, m.Failed)
-#: The messages that change a session which is open, or break its protocol; all others only pass.
+#: The only messages that need a state check in an OPEN session.
 _STEPS: Final = frozenset({m.Hello, m.Welcome, m.Closing})
 
 
 class Session:
     """Protocol state of one side of one connection.
 
-    Invariant: `state` is OPEN exactly when both greetings have passed; only `_step` changes it.
+    Invariant: `state` becomes OPEN only in `_step`, after both Hello and Welcome.
     """
 
     def __init__(self, role: Role) -> None:
@@ -62,15 +61,17 @@ class Session:
         )
 
     def send(self, message: m.Message) -> bytes:
-        """The bytes that carry `message`.
+        """Encode `message` as a frame.
 
         Raises:
-            ProtocolError: this side may not send it now, or it is too large for a frame.
+            ProtocolError: the message is too large or not allowed in the current state.
         """
         self._step(self.role, message)
         body = m.encode(message)
         if len(body) > MAX_FRAME_BYTES:
-            raise ProtocolError(f"a message of {len(body)} bytes; at most {MAX_FRAME_BYTES} fit")
+            raise ProtocolError(
+                f"cannot send a message of {len(body)} bytes; the limit is {MAX_FRAME_BYTES}"
+            )
         return frame(body)
 
     def receive_data(self, data: bytes | bytearray | memoryview) -> None:
@@ -78,7 +79,7 @@ class Session:
         self._frames.feed(data)
 
     def next_message(self) -> m.ClientMessage | m.ServerMessage | None:
-        """The peer's next message, None when more bytes are needed.
+        """Return the peer's next message, or None if more bytes are needed.
 
         Raises:
             ProtocolError: the peer broke the protocol; the session is CLOSED.
@@ -98,14 +99,14 @@ class Session:
 
     @property
     def cut(self) -> bool:
-        """Whether the stream ended inside a frame, if it ended now."""
+        """Whether an incomplete frame is buffered, so that EOF would truncate a message."""
         return self._frames.partial
 
     def _decode_checked(self, body: bytes) -> m.ClientMessage | m.ServerMessage:
         if len(body) > MAX_CONTROL_FRAME_BYTES and not _may_be_large(body):
             raise ProtocolError(
-                f"a message of {len(body)} bytes;"
-                f" only messages with columns may exceed {MAX_CONTROL_FRAME_BYTES}"
+                f"received a message of {len(body)} bytes; only messages with columns may exceed"
+                f" {MAX_CONTROL_FRAME_BYTES}"
             )
         try:
             return self._decode(body)
@@ -113,16 +114,18 @@ class Session:
             raise ProtocolError(f"not a message of this protocol: {error}") from None
 
     def _step(self, sender: Role, message: m.Message) -> None:
-        """The only place where `state` moves forward."""
+        """Check that `message` is allowed now, and advance the state."""
         if self.state is State.OPEN and type(message) not in _STEPS:
             return
         if self.state is State.CLOSED:
             if sender is self.role and isinstance(message, m.Closing):
-                return  # saying why, after a violation
+                return  # Closing may still report a protocol violation.
             raise ProtocolError("the connection is closed")
         greeting = isinstance(message, (m.Hello, m.Welcome))
         if self.state is State.OPENING and not greeting and not isinstance(message, _ALWAYS):
-            raise ProtocolError(f"{type(message).__name__} before the handshake is done")
+            raise ProtocolError(
+                f"{type(message).__name__} is not allowed before the handshake is done"
+            )
         if greeting:
             self._greet(sender, message)
         elif isinstance(message, m.Closing):
@@ -130,9 +133,9 @@ class Session:
 
     def _greet(self, sender: Role, message: m.Message) -> None:
         if self.state is not State.OPENING or sender in self._greeted:
-            raise ProtocolError(f"a second {type(message).__name__}")
+            raise ProtocolError(f"invalid handshake: a second {type(message).__name__}")
         if sender is Role.SERVER and Role.CLIENT not in self._greeted:
-            raise ProtocolError("Welcome before Hello")
+            raise ProtocolError("invalid handshake: Welcome before Hello")
         if not isinstance(message, _GREETING[sender]):
             raise ProtocolError(f"a {sender.value} may not send {type(message).__name__}")
         self._greeted.add(sender)
@@ -142,6 +145,6 @@ class Session:
 
 
 def _may_be_large(body: bytes) -> bool:
-    # The tag is the second byte only of an array with a one-byte header (up to 15 elements), as every
-    # message has. The longer headers would let a small message's tag hide behind a large one's.
+    # The second byte is the tag only after a one-byte array header, which all messages use. With a
+    # longer header, a small message could pose as a large one.
     return body[0] & 0xF0 == 0x90 and body[1] in m.LARGE_TAGS

@@ -1,4 +1,4 @@
-"""Durations and sizes as people write them: `30s`, `7d`, `512MB`, `64KiB`. A unit is never guessed."""
+"""Parsing and formatting of durations and sizes such as `30s`, `7d` and `64KiB`."""
 
 from __future__ import annotations
 
@@ -28,37 +28,37 @@ SIZE_UNITS: Final[Mapping[str, int]] = {
     "TiB": 2**40,
 }
 
-#: More is kept nowhere, and could be written in digits that are not read back.
-_MOST: Final = 2**63 - 1
+#: Values are stored as i64, and larger ones might not survive formatting and parsing.
+_MAX_VALUE: Final = 2**63 - 1
 #: Digits are bounded so that a hostile number cannot make the arithmetic slow.
 _QUANTITY: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,9})?)\s*([A-Za-z]*)", re.ASCII)
 
 
 def parse_duration_ms(text: str) -> int:
-    """Milliseconds of `text`, such as "250ms", "1.5h" or "7d"; "0" needs no unit.
+    """Parse a duration such as "250ms", "1.5h" or "7d" into ms. Only "0" needs no unit.
 
     Raises:
-        ValueError: no number, no unit or an unknown one, a fraction of a millisecond, or 2^63 of them.
+        ValueError: the text is malformed, or not a whole number of ms below 2^63.
     """
     return _parse(text, DURATION_UNITS, "duration", "30s")
 
 
 def parse_size_bytes(text: str) -> int:
-    """Bytes of `text`, such as "512MB" (10^6) or "64KiB" (2^10); "0" needs no unit.
+    """Parse a size such as "512MB" (10^6) or "64KiB" (2^10) into bytes. Only "0" needs no unit.
 
     Raises:
-        ValueError: no number, no unit or an unknown one, a fraction of a byte, or 2^63 of them.
+        ValueError: the text is malformed, or not a whole number of bytes below 2^63.
     """
     return _parse(text, SIZE_UNITS, "size", "64MiB")
 
 
 def format_duration(ms: int) -> str:
-    """The shortest exact way to write `ms`; `parse_duration_ms` reads it back."""
+    """Format `ms` in the shortest exact form that `parse_duration_ms` accepts."""
     return _format(ms, DURATION_UNITS, "s")
 
 
 def format_size(nbytes: int) -> str:
-    """The shortest exact way to write `nbytes`; `parse_size_bytes` reads it back."""
+    """Format `nbytes` in the shortest exact form that `parse_size_bytes` accepts."""
     return _format(nbytes, SIZE_UNITS, "B")
 
 
@@ -82,8 +82,8 @@ def _parse(text: str, units: Mapping[str, int], noun: str, example: str) -> int:
         lacking = f'unknown unit "{unit}"' if unit else "no unit"
         raise ValueError(f'"{text}" has {lacking}; a {noun} ends in one of {", ".join(units)}')
     value = Decimal(number) * units.get(unit, 1)
-    if value > _MOST:
-        raise ValueError(f'"{text}" is too much: the most is {_MOST} {next(iter(units))}')
+    if value > _MAX_VALUE:
+        raise ValueError(f'"{text}" is too large: the maximum is {_MAX_VALUE} {next(iter(units))}')
     if value != int(value):
         raise ValueError(f'"{text}" is not a whole number of {next(iter(units))}')
     return int(value)

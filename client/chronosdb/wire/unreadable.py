@@ -1,4 +1,4 @@
-"""What msgspec raises for bytes that are not the message they should be, in all places the same."""
+"""The exceptions that msgspec raises for malformed input."""
 
 from __future__ import annotations
 
@@ -6,5 +6,5 @@ from typing import Final
 
 import msgspec
 
-#: A value nested too deeply is a RecursionError, text that is no UTF-8 a UnicodeDecodeError.
+#: Deep nesting raises RecursionError; invalid UTF-8 raises UnicodeDecodeError.
 UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)

@@ -1,1 +1,1 @@
-"""What operators and set-up code do: groups, dead letters, recurring schedules, nodes."""
+"""Administration of clusters, dead letters and recurring schedules."""

@@ -1,4 +1,4 @@
-"""The cluster as an operator handles it: nodes come and go, copies are moved. Any node may be asked."""
+"""Cluster administration: membership, replica placement and upgrades."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
 
 
 class ClusterAdmin:
-    """Every method may be called again: what is done or under way already is not done twice.
+    """Cluster administration, available as `Client.cluster`. All methods are idempotent.
 
-    What moves data returns at once with how many partitions are still to be moved for it;
-    `status` shows how it goes on.
+    Methods that move data return immediately with the number of moves left. Use `status` to follow
+    their progress.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     async def status(self) -> ClusterState:
-        """The nodes, and how many partitions are not as they should be."""
+        """Return the state of each node, partition health counts, and current problems."""
         return (await self._describe(None)).cluster
 
     async def topic(self, name: str) -> list[PartitionState]:
-        """Where the copies of a topic's partitions are, and how far behind.
+        """Return the leader, replicas and replication lag of each partition of a topic.
 
         Raises:
             NotFound: no such topic.
@@ -36,10 +36,10 @@ class ClusterAdmin:
         return (await self._describe(check_name("topic", name))).topic
 
     async def add(self, node: str, peer_address: str, *, rack: str = "") -> None:
-        """Admit a node that its peers reach at `peer_address`; it may be started then.
+        """Register a new node and the address its peers connect to. Start it afterwards.
 
         Raises:
-            Conflict: a node of that name was removed.
+            Conflict: the name belongs to a removed node.
         """
         check_name("node", node)
         check_text("peer_address", peer_address, MAX_ADDRESS_CHARS)
@@ -47,7 +47,9 @@ class ClusterAdmin:
         await self._cluster.call(lambda r: m.AddNode(r, node, peer_address, rack), m.Done)
 
     async def drain(self, node: str, *, undo: bool = False) -> int:
-        """Move everything away from a node; or, `undo`, let it have partitions again.
+        """Start moving all replicas off a node, and return the number of moves left.
+
+        With `undo`, let the node receive replicas again.
 
         Raises:
             NotFound: no such node.
@@ -56,12 +58,12 @@ class ClusterAdmin:
         return (await self._cluster.call(lambda r: m.DrainNode(r, node, bool(undo)), m.Moves)).left
 
     async def remove(self, node: str, *, force: bool = False) -> int:
-        """Take a node out for good: done when it returns 0, else it is being drained; call it again.
+        """Drain a node and remove it permanently. Call repeatedly until this returns 0.
 
-        `force`: the node is dead and never comes back; what nobody else has is lost.
+        Use `force` only for a node that will never return: data that only it holds is lost.
 
         Raises:
-            Conflict: what is on it has nowhere to go.
+            Conflict: no other node can take its replicas.
             NotFound: no such node.
         """
         check_name("node", node)
@@ -72,13 +74,14 @@ class ClusterAdmin:
     async def transfer(
         self, to: str, *, topic: str | None = None, partition: int = 0, unclean: bool = False
     ) -> None:
-        """Have node `to` lead a partition, or without a topic the metadata.
+        """Make node `to` the leader of a partition, or the Raft leader if `topic` is None.
 
-        A copy that is not in sync leads once it is; `unclean`: at once, and what it lacks is lost.
+        A lagging replica takes over once it has caught up. With `unclean` it takes over
+        immediately, and the events it lacks are lost.
 
         Raises:
             NotFound: no such partition.
-            InvalidArgument: the node holds no copy of it.
+            InvalidArgument: the node has no replica of the partition.
         """
         check_name("node", to)
         if topic is not None:
@@ -89,15 +92,20 @@ class ClusterAdmin:
         )
 
     async def rebalance(self, *, cancel: bool = False) -> int:
-        """Spread copies and leaders over the nodes and racks; `cancel`: end such moves."""
+        """Balance replicas and leaders across nodes and racks; return the moves left.
+
+        With `cancel`, stop a rebalance in progress.
+        """
         return (await self._cluster.call(lambda r: m.Rebalance(r, bool(cancel)), m.Moves)).left
 
     async def set_replication(self, topic: str, replication: int) -> int:
-        """Let a topic and its dead-letter topic have so many copies from now on.
+        """Set the replication factor of a topic and its dead-letter topic.
+
+        Return the number of moves left.
 
         Raises:
             NotFound: no such topic.
-            InvalidArgument: there are not so many nodes, or fewer than its `min_insync`.
+            InvalidArgument: `replication` exceeds the node count or is below `min_insync`.
         """
         check_name("topic", topic)
         check_count("replication", replication, 1, MAX_REPLICATION)

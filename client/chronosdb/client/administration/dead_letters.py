@@ -1,10 +1,7 @@
-"""Lists, inspects, redrives and purges dead letters.
+"""Listing, redriving and purging of dead letters.
 
-Dead letters: events that used up their attempts; looked at, sent once more, or given up.
-
-Redriving is publishing and then settling. The new event's id is made from the dead letter, so that
-whatever is cut short can be done again: the second time the event is a duplicate. It is none after the
-redrive group was reset.
+A redrive publishes the event and then settles the dead letter. The new id is derived from the dead
+letter, so repeating an interrupted redrive creates no duplicates.
 """
 
 from __future__ import annotations
@@ -35,40 +32,39 @@ from chronosdb.wire.errors import NotFound
 from chronosdb.wire.event import MetaValue, epoch_ms
 from chronosdb.wire.letters import SUFFIX, Facts, dead_letter_topic, without_facts
 
-#: Letters in one page.
 PAGE_ROWS: Final = 1000
 
-#: With a rate, letters go out in so many portions a second at most.
-_PORTIONS_A_SECOND: Final = 10
+#: Batches per second in a rate-limited redrive.
+_BATCHES_PER_SECOND: Final = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetter:
-    """An event that used up its attempts, as it was published."""
+    """An event that exhausted its delivery attempts, with the details of the failure."""
 
-    #: The letter's own id, in the dead-letter topic.
+    #: The id in the dead-letter topic.
     id: str
-    #: The event: where it was, and its id there.
+    #: The location, id and due time of the original event.
     topic: str
     partition: int
     offset: int
     message_id: str
     schedule_ts: int
-    #: Who could not handle it, and why; empty for what a user put into the topic.
+    #: The group that failed, and why. Empty for events published directly to the `.dlq` topic.
     group: str
     reason: str
     attempts: int
-    #: Epoch ms at which it was given up.
+    #: When the event was dead-lettered, in epoch ms.
     failed_ts: int
     payload: bytes
-    #: Headers that are no map of names are under "undecodable", as the bytes they are.
+    #: Malformed headers appear as raw bytes under "undecodable".
     meta: dict[str, MetaValue]
     key: bytes | None
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A letter, where it lies, and the event to publish in order to redrive it."""
+    """A dead letter, its location, and the row to publish when redriving it."""
 
     partition: int
     position: int
@@ -78,14 +74,13 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """Which letters: with one of these ids (its own or its event's), of this group; None: any."""
+    """Criteria that select dead letters. A field that is None matches everything."""
 
     ids: frozenset[str] | None = None
     group: str | None = None
     before_ms: int | None = None
 
-    def chooses(self, letter: DeadLetter) -> bool:
-        """Whether it is one of them."""
+    def matches(self, letter: DeadLetter) -> bool:
         return (
             (self.ids is None or letter.id in self.ids or letter.message_id in self.ids)
             and self.group in {None, letter.group}
@@ -94,20 +89,26 @@ class Filter:
 
 
 class Pages:
-    """The letters of a topic that a filter chooses, partition after partition, oldest first."""
+    """An iterator over pages of matching dead letters, oldest first within each partition."""
 
-    # Not an async generator: one that a caller leaves half-way would have to be closed by hand.
+    # Not an async generator, which callers that stop early would have to close.
     def __init__(
-        self, cluster: Cluster, topics: Topics, topic: str, chosen: Filter, *, begun: bool = False
+        self,
+        cluster: Cluster,
+        topics: Topics,
+        topic: str,
+        selection: Filter,
+        *,
+        create_group: bool = False,
     ) -> None:
         self._cluster = cluster
         self._topics = topics
         self._topic = check_name("topic", topic)
         self._name = dead_letter_topic(topic)
-        self._filter = chosen
-        #: Whether the redrive group is to have begun wherever letters are chosen; see `_new_id`.
-        self._begun = begun
-        #: What is still to be asked for: partitions, and from which position; None: not known yet.
+        self._filter = selection
+        #: Whether to create the redrive group in partitions with matches; see `_new_id`.
+        self._create_group = create_group
+        #: The (partition, position) pairs left to read; None before the first page.
         self._places: deque[tuple[int, int]] | None = None
 
     def __aiter__(self) -> Self:
@@ -122,30 +123,30 @@ class Pages:
         ask = _list(self._name, partition, position)
         where = Partition(self._name, partition)
         page = await self._cluster.call(ask, m.DeadLettersPage, where)
-        found = self._chosen(partition, page)
-        if found and self._begun and page.since_ms is None:
+        found = self._matching(partition, page)
+        if found and self._create_group and page.since_ms is None:
             await self._cluster.call(settle_letters(where, (), "redriven"), m.Done, where)
             page = await self._cluster.call(ask, m.DeadLettersPage, where)
-            found = self._chosen(partition, page)
+            found = self._matching(partition, page)
         self._places.popleft()
         if page.next is not None:
             self._places.appendleft((partition, page.next))
         return found
 
-    def _chosen(self, partition: int, page: m.DeadLettersPage) -> list[Found]:
+    def _matching(self, partition: int, page: m.DeadLettersPage) -> list[Found]:
         found = _letters(self._name, partition, page)
-        return [one for one in found if self._filter.chooses(one.letter)]
+        return [one for one in found if self._filter.matches(one.letter)]
 
     async def _partitions(self) -> int:
         try:
             return (await self._topics.describe(self._name)).partitions
         except NotFound:
-            await self._topics.describe(self._topic)  # it exists, and nothing of it failed so far
+            await self._topics.describe(self._topic)  # Raises if the topic itself is missing.
             return 0
 
 
 class Letters:
-    """The letters of some pages, one by one; at most `limit`."""
+    """An iterator over at most `limit` dead letters from `pages`."""
 
     def __init__(self, pages: Pages, limit: int | None) -> None:
         self._pages = pages
@@ -171,7 +172,7 @@ class _Place(NamedTuple):
     position: int
     offset: int
     published_ms: int
-    #: When the redrive group began.
+    #: When the redrive group was created or last reset.
     since_ms: int | None
 
 
@@ -191,11 +192,11 @@ def _letters(topic: str, partition: int, page: m.DeadLettersPage) -> Sequence[Fo
 
 
 def _found(place: _Place, batch: EventBatch, i: int) -> Found:
-    """Event `i` of a page."""
+    """Decode event `i` of a page."""
     message_id, key, payload = batch.message_id(i), batch.key(i), batch.payload(i)
     name = text_id(message_id)
     facts, meta = without_facts(batch.meta(i))
-    facts = facts or _by_hand(place, name, batch.due[i])
+    facts = facts or _default_facts(place, name, batch.due[i])
     letter = DeadLetter(
         id=name,
         topic=facts.topic,
@@ -215,16 +216,17 @@ def _found(place: _Place, batch: EventBatch, i: int) -> Found:
     return Found(place.partition, place.position, letter, row)
 
 
-def _by_hand(place: _Place, name: str, due_ms: int) -> Facts:
-    """What there is to say of an event that no dead-letter office put there."""
+def _default_facts(place: _Place, name: str, due_ms: int) -> Facts:
+    """Build failure details for an event published directly to a dead-letter topic."""
     topic = place.topic.removesuffix(SUFFIX)
     return Facts("", "", 0, topic, place.partition, place.offset, name, due_ms)
 
 
 def _new_id(place: _Place, message_id: bytes) -> bytes:
-    """The id under which a letter's event is published again: the same until the group is reset.
+    """Derive the id of a redriven event, which is stable until the redrive group is reset.
 
-    So it must have begun before: it would begin with the first letter that is settled, in the middle.
+    The group must already exist. Otherwise the first settle would create it and change the ids
+    midway through the redrive.
     """
     whole = (
         place.topic,
@@ -240,7 +242,7 @@ def _new_id(place: _Place, message_id: bytes) -> bytes:
 def settle_letters(
     where: Partition, runs: Iterable[Run], outcome: str
 ) -> Callable[[int], m.Message]:
-    """These positions were dealt with; with none, the redrive group has begun at least."""
+    """Build a request that settles `runs`. With no runs, it only creates the redrive group."""
     column = encode_runs(runs)
     return lambda request: m.SettleDeadLetters(request, *where, column, outcome)
 
@@ -250,10 +252,11 @@ def _list(topic: str, partition: int, position: int) -> Callable[[int], m.Messag
 
 
 class DeadLetters:
-    """The dead letters of every topic; `topic` is where the events were, or its dead-letter topic.
+    """Dead-letter management, available as `Client.dlq`.
 
-    An id is a letter's own, or that of its event. A letter that was redriven or purged is gone from
-    here; `reset_group("….dlq", "chronos.redrive", to="earliest")` brings all of a topic's back.
+    `topic` may name the original topic or its dead-letter topic, and an id may be the dead letter's
+    or the original event's. Redriven and purged dead letters are no longer listed. To restore them,
+    call `reset_group("<topic>.dlq", "chronos.redrive", to="earliest")`.
     """
 
     def __init__(self, cluster: Cluster, topics: Topics) -> None:
@@ -263,7 +266,9 @@ class DeadLetters:
     def list(
         self, topic: str, *, group: str | None = None, limit: int | None = None
     ) -> AsyncIterator[DeadLetter]:
-        """The letters, oldest first in each partition; only those of `group` if one is given.
+        """Iterate over a topic's dead letters, oldest first within each partition.
+
+        Pass `group` to list only that group's failures.
 
         Raises:
             NotFound: no such topic.
@@ -272,7 +277,7 @@ class DeadLetters:
         return Letters(self._pages(topic, Filter(group=group)), checked)
 
     async def inspect(self, topic: str, message_id: str) -> DeadLetter | None:
-        """The first letter with this id, None if there is none.
+        """Return the first dead letter with this id, or None.
 
         Raises:
             NotFound: no such topic.
@@ -290,19 +295,20 @@ class DeadLetters:
         group: str | None = None,
         rate: float | None = None,
     ) -> int:
-        """Publish the events once more, due now, under new ids; how many.
+        """Republish dead letters to their original topic, and return their number.
 
-        All of them, or those with these `ids`, of this `group`; at most `rate` a second. Every group
-        of the topic gets them, also those that had settled them. May be cut short and called again.
+        The events get new ids and are due immediately. Every group receives them, including groups
+        that acked the originals. An interrupted redrive is safe to repeat. `ids` and `group`
+        restrict the selection, and `rate` limits the events per second.
 
         Raises:
             NotFound: no such topic.
-            InvalidArgument: `rate` is no number above 0.
+            InvalidArgument: `rate` is not a positive number.
         """
         pace = None if rate is None else check_rate(rate)
-        size = PAGE_ROWS if pace is None else max(1, int(pace / _PORTIONS_A_SECOND))
+        size = PAGE_ROWS if pace is None else max(1, int(pace / _BATCHES_PER_SECOND))
         count, next_s = 0, anyio.current_time()
-        async for page in self._pages(topic, _filter(ids, group), begun=True):
+        async for page in self._pages(topic, _filter(ids, group), create_group=True):
             for start in range(0, len(page), size):
                 portion = page[start : start + size]
                 await anyio.sleep_until(next_s)
@@ -320,14 +326,13 @@ class DeadLetters:
         group: str | None = None,
         before: dt.datetime | int | None = None,
     ) -> int:
-        """Give letters up: all, or those with these `ids`, of this `group`, from `before` a time.
+        """Discard dead letters, and return their number.
 
-        Returns:
-            How many.
+        All are discarded unless you select by `ids`, `group`, or failure time (`before`).
 
         Raises:
             NotFound: no such topic.
-            TypeError: a naive datetime.
+            TypeError: `before` is a naive datetime.
         """
         before_ms = None if before is None else epoch_ms(before)
         count = 0
@@ -336,8 +341,8 @@ class DeadLetters:
             count += len(page)
         return count
 
-    def _pages(self, topic: str, chosen: Filter, *, begun: bool = False) -> Pages:
-        return Pages(self._cluster, self._topics, topic, chosen, begun=begun)
+    def _pages(self, topic: str, selection: Filter, *, create_group: bool = False) -> Pages:
+        return Pages(self._cluster, self._topics, topic, selection, create_group=create_group)
 
     async def _publish(self, letters: Sequence[Found]) -> None:
         by_topic: defaultdict[str, list[Found]] = defaultdict(list)
@@ -372,6 +377,6 @@ class DeadLetters:
 
 
 def _filter(ids: Iterable[str] | None, group: str | None, before_ms: int | None = None) -> Filter:
-    if isinstance(ids, str):  # an iterable of its letters
-        raise TypeError(f"ids must be several ids, such as [{ids!r}], not one str")
+    if isinstance(ids, str):  # A str would be iterated character by character.
+        raise TypeError(f"ids must be a collection such as [{ids!r}], not a str")
     return Filter(None if ids is None else frozenset(ids), group, before_ms)

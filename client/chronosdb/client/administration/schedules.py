@@ -1,4 +1,4 @@
-"""Recurring schedules: events that are published again and again, by cron or at an interval."""
+"""Recurring schedules, which publish events by cron expression or at a fixed interval."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from chronosdb.wire.limits import (
 
 R = TypeVar("R", bound=m.Message)
 
-#: The node judges what makes sense; this only keeps numbers within the protocol.
+#: Only keeps values encodable; the node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62
 _CATCH_UPS: Final = ("all", "latest", "none")
 
@@ -32,10 +32,10 @@ Time = dt.datetime | int
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """A schedule as the node has it. Spans are seconds, `…_ts` are epoch ms.
+    """A recurring schedule. Durations are in seconds and `*_ts` fields in epoch ms.
 
-    Its events have the id "name/generation/occurrence", the occurrence in epoch ms; the generation
-    changes with every change of the schedule.
+    Its events have the id "name/generation/occurrence", with the occurrence in epoch ms. The
+    generation changes whenever the schedule does.
     """
 
     name: str
@@ -56,12 +56,12 @@ class Schedule:
     paused: bool
     generation: int
     put_ts: int
-    #: The next occurrence, jitter not counted; None: it is paused, or there is none.
+    #: The next occurrence without jitter, or None if the schedule is paused or has ended.
     next_ts: int | None
 
 
 class Schedules:
-    """The schedules of a node, by name."""
+    """Management of recurring schedules, available as `Client.schedules`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -85,30 +85,43 @@ class Schedules:
         end: Time | None = None,
         paused: bool = False,
     ) -> Schedule:
-        """Publish `payload` to `topic` again and again.
+        """Create or replace a schedule that publishes `payload` to `topic` repeatedly.
 
-        By `cron` in the zone `tz`, or `every` so many seconds, beginning at `start` (without it: one
-        interval from now). Replaces what has that name; an equal schedule goes on as it is,
-        and stays paused if it was.
+        Pass either `cron` or `every`. If an identical schedule exists, it is left unchanged, even
+        if paused. A schedule has no occurrences from before it was stored.
 
-        `cron` has five fields (minute hour day month weekday), or six, with seconds in front. When
-        clocks go forward, `gap` "skip" leaves out a time that no clock shows, "shift" has it later by
-        the length of the gap; when they go back, `fold` says which of two times of the same name is
-        meant: "first", "last" or "both". After a downtime `catch_up` says which of the missed
-        occurrences are made up: "all", the "latest", "none", or those not older than so many seconds.
-        Each event is delayed by up to `jitter` seconds, always the same for the same occurrence.
-        Nothing occurs before the schedule was put, before `start`, or at `end` or after it.
+        Args:
+            name: The schedule's unique name.
+            topic: The topic to publish to.
+            payload: The body of each event.
+            cron: Five fields (minute hour day month weekday), or six with seconds first.
+            every: An interval in seconds. The first occurrence is at `start`, or one interval from
+                now.
+            tz: The IANA time zone for `cron`.
+            key: The routing key of each event.
+            meta: The headers of each event.
+            gap: For local times skipped when clocks go forward: "skip" the occurrence, or "shift"
+                it later by the length of the gap.
+            fold: For local times repeated when clocks go back: "first", "last" or "both".
+            catch_up: The missed occurrences to publish after downtime: "all", "latest", "none", or
+                a maximum age in seconds.
+            jitter: The maximum delay added to each event, in seconds. The delay is deterministic
+                for a given occurrence.
+            start: The earliest time of an occurrence (aware datetime or epoch ms).
+            end: The exclusive upper bound on occurrences.
+            paused: Whether the schedule starts paused.
 
         Raises:
-            TypeError: a naive datetime.
-            InvalidArgument: this makes no schedule, or one that never occurs.
+            TypeError: a datetime is naive.
+            InvalidArgument: the schedule is invalid or would never occur.
             NotFound: no such topic.
             Overloaded: there are too many schedules.
         """
         check_name("topic", topic)
         if not isinstance(payload, bytes) or len(payload) > MAX_SCHEDULE_PAYLOAD_BYTES:
             raise InvalidArgument(
-                f"a schedule's payload must be bytes, at most {MAX_SCHEDULE_PAYLOAD_BYTES} of them"
+                "a schedule's payload must be bytes, of length at most"
+                f" {MAX_SCHEDULE_PAYLOAD_BYTES}"
             )
         when = _timetable(cron, every, tz, gap, fold, start=start, end=end, jitter=jitter)
         checked_key = None if key is None else check_key(key)
@@ -125,16 +138,16 @@ class Schedules:
         )
 
     async def get(self, name: str) -> Schedule:
-        """One schedule.
+        """Return the schedule called `name`.
 
         Raises:
-            NotFound: there is none of that name.
+            NotFound: no such schedule.
         """
         checked = _check_schedule(name)
         return await self._schedule(lambda request: m.GetSchedule(request, checked))
 
     async def list(self) -> AsyncIterator[Schedule]:
-        """All schedules by name, read in pages."""
+        """Iterate over all schedules in name order."""
         after, more = "", True
         while more:
             page = await self._cluster.call(_list(after), m.SchedulesPage)
@@ -144,28 +157,28 @@ class Schedules:
             more = page.more
 
     async def pause(self, name: str) -> Schedule:
-        """Let nothing more fire until it is resumed; when this returns, nothing does.
+        """Pause a schedule. Once this returns, none of its events fire until it is resumed.
 
         Raises:
-            NotFound: there is none of that name.
+            NotFound: no such schedule.
         """
         checked = _check_schedule(name)
         return await self._schedule(lambda request: m.PauseSchedule(request, checked, paused=True))
 
     async def resume(self, name: str) -> Schedule:
-        """Let a paused schedule go on from now; what would have been meanwhile is not made up.
+        """Resume a paused schedule. Occurrences missed while paused are skipped.
 
         Raises:
-            NotFound: there is none of that name.
+            NotFound: no such schedule.
         """
         checked = _check_schedule(name)
         return await self._schedule(lambda request: m.PauseSchedule(request, checked, paused=False))
 
     async def delete(self, name: str) -> None:
-        """Remove a schedule; when this returns, nothing more of it fires.
+        """Delete a schedule. Once this returns, none of its events fire.
 
         Raises:
-            NotFound: there is none of that name.
+            NotFound: no such schedule.
         """
         checked = _check_schedule(name)
         await self._cluster.delete(lambda request: m.DeleteSchedule(request, checked))
@@ -184,17 +197,18 @@ class Schedules:
         after: Time | None = None,
         count: int = 10,
     ) -> Sequence[int]:
-        """The next `count` occurrences behind `after` (None: now), in epoch ms, without jitter.
+        """Return the next `count` occurrences in epoch ms, without jitter.
 
-        Of the schedule `name`, or of one that would be put now with these arguments.
+        Pass the `name` of a stored schedule, or a rule as for `put`. The result lists occurrences
+        later than `after`, which defaults to now.
 
         Raises:
-            TypeError: a name and a rule, or neither; a naive datetime.
-            InvalidArgument: the rule makes no schedule.
-            NotFound: there is no schedule of that name.
+            TypeError: both or neither of a name and a rule are given, or a datetime is naive.
+            InvalidArgument: the rule is invalid.
+            NotFound: no such schedule.
         """
         if (name is not None) == (cron is not None or every is not None):
-            raise TypeError("give the name of a schedule, or cron= or every=, not both")
+            raise TypeError("pass either a schedule name or a rule (cron= or every=), not both")
         what: str | m.Timetable
         if name is None:
             what = _timetable(cron, every, tz, gap, fold, start=start, end=end, jitter=0)
@@ -248,7 +262,8 @@ def _check_schedule(name: str) -> str:
     check_name("schedule", name)
     if len(name) > MAX_SCHEDULE_NAME_CHARS:
         raise InvalidArgument(
-            f"a schedule's name has at most {MAX_SCHEDULE_NAME_CHARS} characters, not {len(name)}"
+            f"a schedule name may have at most {MAX_SCHEDULE_NAME_CHARS} characters, not"
+            f" {len(name)}"
         )
     return name
 

@@ -1,5 +1,5 @@
-"""Taking part in a group: from a subscription down to the leases it keeps up.
+"""The consumer side of the client.
 
-`subscription.py` is what the application iterates over. Below it `membership.py` takes a `node_subscription.py` at
-each node that leads something; what arrives waits in `inbox.py`, bounded by `credits.py`.
+The application iterates over a `Subscription`. Its `Membership` keeps a `NodeSubscription` on each
+partition leader. Deliveries wait in an `Inbox`, bounded by `Credits`.
 """

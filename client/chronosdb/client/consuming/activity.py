@@ -1,45 +1,41 @@
-"""Whether the application still works on what it is sent, or hangs, or does something else."""
+"""Detection of applications that have stopped consuming."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
 
-#: It is away when it has done nothing for so many ack timeouts.
-PATIENCE: Final = 10
+#: An application counts as stalled after this many ack timeouts without activity.
+STALL_TIMEOUTS: Final = 10
 
 
 class ActivityTracker:
-    """Of the application that holds a subscription."""
+    """A tracker of whether the application is still using its subscription."""
 
     def __init__(self) -> None:
-        #: Events that wait for it are better given to others.
-        self.away = False
-        #: Is called when it is back.
-        self.on_return: Callable[[], None] = _ignore
-        #: It has shown itself since the last look.
-        self._shown = True
-        #: When it did so last, or will have done: an event that it works on was extended until then.
-        self._shown_s = 0.0
+        #: While true, the member leaves the group so that other members get its events.
+        self.stalled = False
+        #: Called when a stalled application becomes active again.
+        self.on_return: Callable[[], None] = lambda: None
+        #: Whether there was activity since the last check.
+        self._active = True
+        #: The time of the last activity, or the end of a lease extension if that is later.
+        self._active_s = 0.0
 
-    def show(self) -> None:
-        """It does something."""
-        self._shown = True
-        if self.away:
-            self.away = False
+    def record(self) -> None:
+        """Record activity by the application."""
+        self._active = True
+        if self.stalled:
+            self.stalled = False
             self.on_return()
 
     def expect(self, until_s: float) -> None:
-        """It may work on something until then."""
-        self._shown_s = max(self._shown_s, until_s)
+        """Treat the application as active until `until_s`."""
+        self._active_s = max(self._active_s, until_s)
 
-    def look(self, now_s: float, ack_s: float) -> None:
-        """Judge, from time to time; `ack_s` is the ack timeout."""
-        if self._shown:
-            self._shown = False
-            self._shown_s = max(self._shown_s, now_s)
-        self.away = now_s >= self._shown_s + PATIENCE * ack_s
-
-
-def _ignore() -> None:
-    """Nobody wants to know."""
+    def update(self, now_s: float, ack_s: float) -> None:
+        """Update `stalled`. Called periodically with the ack timeout `ack_s`."""
+        if self._active:
+            self._active = False
+            self._active_s = max(self._active_s, now_s)
+        self.stalled = now_s >= self._active_s + STALL_TIMEOUTS * ack_s

@@ -1,7 +1,7 @@
-"""One subscription on one connection: the requests that only make sense there.
+"""The requests of one subscription on one connection.
 
-Leases live as long as this does. Acks gather here: all that come while the writer is busy with an
-earlier frame leave in one Ack per partition, and their callers share its answer. So do credits.
+Delivery leases end with the connection. Acks issued while the writer is busy are coalesced into one
+request per partition and share its response. Credit grants are coalesced too.
 """
 
 from __future__ import annotations
@@ -16,60 +16,59 @@ from chronosdb.client.network.connection import Connection, Sink
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
 
-#: Runs in one Ack (16 bytes each); more of them leave in several.
+#: The maximum number of position ranges (16 bytes each) per request.
 MAX_RUNS: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionOptions:
-    """What a member asks for when it joins a group."""
+    """The parameters with which a member joins a group."""
 
     topic: str
     group: str
     mode: str
     start: str | int
-    #: The name under which the nodes know that they have the same member. One alone may get others.
+    #: Identifies the member across nodes. Always set, since a standalone node may become a cluster.
     member: str
 
 
 class Source(NamedTuple):
-    """Where deliveries came from: a partition, and a life of the group there."""
+    """The origin of deliveries: a partition and the group's incarnation in it."""
 
     partition: int
     since_ms: int
 
 
 class Attachment:
-    """A subscription as one connection knows it, under the number `subscription`."""
+    """A subscription bound to one connection under the id `subscription`."""
 
-    def __init__(self, connection: Connection, subscription: int, line: NodeCredits) -> None:
+    def __init__(self, connection: Connection, subscription: int, account: NodeCredits) -> None:
         self.connection = connection
-        #: Where its deliveries are counted.
-        self.line = line
+        self.account = account
         self._subscription = subscription
-        #: The Acks that are queued and not yet made: their runs and their answers.
-        self._batcher: dict[Source, tuple[list[Run], ResponseFuture]] = {}
-        #: Credits in the Credit that is queued and not yet made.
+        #: The runs and response future of each Ack that is queued but not yet encoded.
+        self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
+        #: The amount of the Credit message that is queued but not yet encoded.
         self._granting = 0
 
-    def subscribe(self, terms: SubscriptionOptions, credits_: int, sink: Sink) -> ResponseFuture:
-        """Join; deliveries go to `sink` from now on."""
+    def subscribe(self, options: SubscriptionOptions, credits_: int, sink: Sink) -> ResponseFuture:
+        """Join the group and route deliveries to `sink`."""
         self.connection.bind(self._subscription, sink)
         return self.connection.ask(
             lambda request: m.Subscribe(
                 request,
                 self._subscription,
-                terms.topic,
-                terms.group,
-                terms.mode,
-                terms.start,
+                options.topic,
+                options.group,
+                options.mode,
+                options.start,
                 credits_,
-                terms.member,
+                options.member,
             )
         )
 
     def unsubscribe(self) -> ResponseFuture:
-        """Leave. Deliveries that still arrive are dropped: the node takes them back."""
+        """Leave the group. Late deliveries are dropped, and the node redelivers them."""
         self.connection.unbind(self._subscription)
         return self.connection.ask(lambda request: m.Unsubscribe(request, self._subscription))
 
@@ -84,21 +83,21 @@ class Attachment:
         return self.connection.ask(lambda request: m.Recall(request, self._subscription, count))
 
     def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
-        """Settle `runs`; they are when every reply is there."""
+        """Acknowledge `runs`. The ack is complete when all returned futures succeed."""
         replies = []
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
-            gathered, reply = self._batcher.get(source) or self._gather(source)
-            if len(gathered) + len(part) > MAX_RUNS:
-                gathered, reply = self._gather(source)
-            gathered += part
+            queued, reply = self._queued_acks.get(source) or self._queue_ack(source)
+            if len(queued) + len(part) > MAX_RUNS:
+                queued, reply = self._queue_ack(source)
+            queued += part
             replies.append(reply)
         return replies
 
     def nack(
         self, partition: int, position: int, attempt: int, delay_ms: int | None, reason: str
     ) -> ResponseFuture:
-        """Give one delivery back."""
+        """Request redelivery of one event."""
         return self.connection.ask(
             lambda request: m.Nack(
                 request, self._subscription, partition, position, attempt, delay_ms, reason
@@ -108,7 +107,7 @@ class Attachment:
     def extend(
         self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int
     ) -> ResponseFuture:
-        """Move the deadline of deliveries that have the same number of attempts."""
+        """Extend the leases of deliveries that share an attempt number."""
         return self.connection.ask(
             lambda request: m.Extend(
                 request, self._subscription, partition, encode_runs(runs), attempt, extend_ms
@@ -119,17 +118,17 @@ class Attachment:
         granting, self._granting = self._granting, 0
         return m.Credit(self._subscription, granting)
 
-    def _gather(self, source: Source) -> tuple[list[Run], ResponseFuture]:
-        """Queue a new Ack that takes runs until the writer gets there."""
-        gathered: list[Run] = []
+    def _queue_ack(self, source: Source) -> tuple[list[Run], ResponseFuture]:
+        """Queue an Ack that accepts more runs until the writer encodes it."""
+        queued: list[Run] = []
 
         def make(request: int) -> m.Ack:
-            if (current := self._batcher.get(source)) and current[0] is gathered:
-                del self._batcher[source]
-            runs = encode_runs(merged(gathered))
+            if (current := self._queued_acks.get(source)) and current[0] is queued:
+                del self._queued_acks[source]
+            runs = encode_runs(merged(queued))
             return m.Ack(request, self._subscription, source.partition, runs, source.since_ms)
 
-        reply = self.connection.ask_late(make)
-        if not reply.resolved:  # else it was refused at once and will never be made
-            self._batcher[source] = gathered, reply
-        return gathered, reply
+        reply = self.connection.ask_deferred(make)
+        if not reply.resolved:  # A request that failed immediately is never encoded.
+            self._queued_acks[source] = queued, reply
+        return queued, reply

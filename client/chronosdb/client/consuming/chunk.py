@@ -1,4 +1,4 @@
-"""The events of one Deliver frame, as columns, and which of them are settled."""
+"""The events of one Deliver frame and their settlement state."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.wire import messages as m
 
-#: What became of an event: nothing yet; the application has acked it or given it back; its lease is lost.
+#: Delivery states: unsettled, acked or nacked, and lease lost.
 OPEN: Final = 0
 SETTLED: Final = 1
 LAPSED: Final = 2
 
 
 class Chunk:
-    """A checked, read-only view of a Deliver frame, but for the marks of what became of its events."""
+    """A validated view of a Deliver frame that tracks the state of each event."""
 
     __slots__ = (
         "attachment",
@@ -35,14 +35,14 @@ class Chunk:
     )
 
     def __init__(self, message: m.Deliver, attachment: Attachment) -> None:
-        """Raises ProtocolError when the columns do not agree."""
+        """Parse `message`; raise ProtocolError if its column lengths differ."""
         self.batch = ReadBatch(message.batch)
         count = self.batch.count
-        #: Who holds the leases.
+        #: The subscription that holds the leases.
         self.attachment = attachment
         self.partition = message.partition
         self.sent_ms = message.sent_ms
-        #: In which life of the group: what was sent before a reset must not be acked after it.
+        #: The group's incarnation. Acks must not count after a group reset.
         self.since_ms = message.since_ms
         self.positions = checked_column("positions", message.positions, count)
         self.offsets = checked_column("offsets", message.offsets, count)
@@ -50,27 +50,26 @@ class Chunk:
         self.attempts = checked_column("attempts", message.attempts, count, "H")
         #: One byte per event: OPEN, SETTLED or LAPSED.
         self.marks = bytearray(count)
-        #: So many were handed to the application, from the first on.
+        #: The number of leading events already handed to the application.
         self.handed = 0
-        #: How long a lease lasts.
         self.lease_s = message.lease_ms / 1000
 
     def is_open(self, start: int = 0) -> bool:
-        """Whether one is open, from event `start` on."""
+        """Return whether any event from index `start` on is unsettled."""
         return self.marks.find(OPEN, start) >= 0
 
     def lapse(self, start: int) -> int:
-        """The leases from event `start` on are lost; how many were open."""
+        """Mark the open events from index `start` on as LAPSED, and return their number."""
         lapsed = self.marks.count(OPEN, start)
         self.marks[start:] = self.marks[start:].replace(bytes((OPEN,)), bytes((LAPSED,)))
         return lapsed
 
     def leases(self, start: int) -> dict[int, list[Run]]:
-        """The positions from event `start` on, by attempt."""
+        """Return the positions from index `start` on, grouped by attempt number."""
         attempts, positions = self.attempts[start:].tolist(), self.positions[start:].tolist()
         return {
             attempt: runs_of(
-                [p for p, its in zip(positions, attempts, strict=True) if its == attempt]
+                [p for p, other in zip(positions, attempts, strict=True) if other == attempt]
             )
             for attempt in dict.fromkeys(attempts)
         }
@@ -84,12 +83,12 @@ class Slice(NamedTuple):
     stop: int
 
     def settle(self) -> int:
-        """Mark these as settled; how many were open."""
+        """Mark the events as settled, and return how many were open."""
         marks = self.chunk.marks
         newly = marks.count(OPEN, self.start, self.stop)
         marks[self.start : self.stop] = b"\x01" * (self.stop - self.start)
         return newly
 
     def runs(self) -> list[Run]:
-        """Their positions."""
+        """Return the events' positions as ranges."""
         return runs_of(self.chunk.positions[self.start : self.stop].tolist())

@@ -1,10 +1,9 @@
-"""The arithmetic of flow control for one subscription, at one node or at several.
+"""Credit-based flow control for one subscription across one or more nodes.
 
-A credit is the right to send one event. All of them are somewhere: still with a node, spent on an event
-that waits in the client's buffer, spent on one that the application works on, or spare: settled and not
-yet given back. So the buffer can never hold more than `capacity` events. What the application does
-not hold, several nodes share equally, so that none starves by what it keeps in hand: whoever has more than
-its share is asked to return it, and where there are fewer credits than nodes they go round.
+A credit lets a node send one event. Each credit is granted to a node, buffered, held by the
+application, or spare, so the buffer never exceeds `capacity`. Credits that are not held are split
+evenly between nodes, and a node's excess is recalled. If there are fewer credits than nodes, they
+rotate.
 """
 
 from __future__ import annotations
@@ -13,9 +12,12 @@ from chronosdb.wire.errors import ProtocolError
 
 
 class NodeCredits:
-    """The credits of one node. Invariant: the three counts are ≥ 0; the first two are 0 while detached."""
+    """The credit account of one node.
 
-    __slots__ = ("buffered", "granted", "held", "place")
+    Invariant: all counts are ≥ 0, and `granted` and `buffered` are 0 while detached.
+    """
+
+    __slots__ = ("buffered", "granted", "held", "slot")
 
     def __init__(self) -> None:
         #: The node may still send this many events.
@@ -24,150 +26,149 @@ class NodeCredits:
         self.buffered = 0
         #: Events handed to the application and not settled.
         self.held = 0
-        #: Its index among the lines.
-        self.place = 0
+        #: This account's index in `Credits._accounts`.
+        self.slot = 0
 
     @property
-    def stock(self) -> int:
+    def available(self) -> int:
         """Events that the application may get from this node before more credits are needed."""
         return self.granted + self.buffered
 
 
 class Credits:
-    """Where the credits are.
+    """The credit accounts of one subscription.
 
-    Invariant: `granted`, `buffered` and `held` are the sums over all lines, those that were removed
-    included; together they are at most `capacity`.
+    Invariant: `granted`, `buffered` and `held` are sums over all accounts, including removed ones,
+    and total at most `capacity`.
     """
 
-    __slots__ = ("_lines", "_turn", "buffered", "capacity", "granted", "held")
+    __slots__ = ("_accounts", "_rotation", "buffered", "capacity", "granted", "held")
 
     def __init__(self, capacity: int) -> None:
-        assert capacity > 0, "a member without credits never gets an event"
+        assert capacity > 0, "capacity must be positive"
         self.capacity = capacity
         self.granted = 0
         self.buffered = 0
         self.held = 0
-        self._lines: list[NodeCredits] = []
-        #: Moves on to let others have the larger shares, when shares cannot be equal.
-        self._turn = 0
+        self._accounts: list[NodeCredits] = []
+        #: Selects the nodes that get the remainder when shares are unequal.
+        self._rotation = 0
 
     @property
     def spare(self) -> int:
-        """Credits that are nowhere."""
+        """The number of unallocated credits."""
         return self.capacity - self.granted - self.buffered - self.held
 
     @property
     def scarce(self) -> bool:
-        """Whether there is not one for each line, so that they have to take turns."""
-        return self.capacity - self.held < len(self._lines)
+        """Whether fewer credits are available than there are nodes."""
+        return self.capacity - self.held < len(self._accounts)
 
     @property
     def starved(self) -> bool:
-        """Whether a line of several has nothing, while there is something that it could have."""
-        if len(self._lines) < 2 or self.buffered + self.held == self.capacity:
+        """Whether one of several nodes has no credits although some could be moved to it."""
+        if len(self._accounts) < 2 or self.buffered + self.held == self.capacity:
             return False
-        return any(not line.stock for line in self._lines)
+        return any(not account.available for account in self._accounts)
 
     def add(self) -> NodeCredits:
-        """One more node is to send events."""
-        line = NodeCredits()
-        self._lines.append(line)
-        self._place()
-        return line
+        """Open an account for another node."""
+        account = NodeCredits()
+        self._accounts.append(account)
+        self._renumber()
+        return account
 
-    def remove(self, line: NodeCredits) -> None:
-        """A node will send no more. What the application holds of it still counts."""
-        self.detach(line)
-        self._lines.remove(line)
-        self._place()
+    def remove(self, account: NodeCredits) -> None:
+        """Close a node's account. Events that the application holds still count."""
+        self.detach(account)
+        self._accounts.remove(account)
+        self._renumber()
 
-    def turn(self) -> None:
-        """Let the next lines have what there is not enough of for all."""
-        self._turn += 1
+    def rotate(self) -> None:
+        """Rotate the larger shares to the next nodes."""
+        self._rotation += 1
 
-    def share(self, line: NodeCredits) -> int:
-        """The stock that a line should have."""
-        count = len(self._lines)
-        return (self.capacity - self.held + (line.place - self._turn) % count) // count
+    def share(self, account: NodeCredits) -> int:
+        """Return a node's fair share of the credits that the application does not hold."""
+        count = len(self._accounts)
+        return (self.capacity - self.held + (account.slot - self._rotation) % count) // count
 
-    def attach(self, line: NodeCredits) -> int:
-        """A subscription begins; what to grant it. What is held stays so across connections."""
-        assert line.granted == line.buffered == 0, "attached twice"
-        line.granted = min(self.share(line), self.spare)
-        self.granted += line.granted
-        return line.granted
+    def attach(self, account: NodeCredits) -> int:
+        """Return the initial grant of a new subscription. Held events survive reconnects."""
+        assert account.granted == account.buffered == 0, "the account is already attached"
+        account.granted = min(self.share(account), self.spare)
+        self.granted += account.granted
+        return account.granted
 
-    def detach(self, line: NodeCredits) -> None:
-        """The node took back everything it had sent that was not handed out."""
-        self.granted -= line.granted
-        self.buffered -= line.buffered
-        line.granted = line.buffered = 0
+    def detach(self, account: NodeCredits) -> None:
+        """Release a node's granted and buffered credits after its subscription ends."""
+        self.granted -= account.granted
+        self.buffered -= account.buffered
+        account.granted = account.buffered = 0
 
-    def receive(self, line: NodeCredits, count: int) -> None:
-        """The node sent events.
+    def receive(self, account: NodeCredits, count: int) -> None:
+        """Record that a node sent `count` events.
 
         Raises:
-            ProtocolError: more than it had credits for.
+            ProtocolError: the node exceeded its credits.
         """
-        if count > line.granted:
-            raise ProtocolError(f"the node sent {count} events; it had {line.granted} credits")
-        line.granted -= count
-        line.buffered += count
+        if count > account.granted:
+            raise ProtocolError(f"the node sent {count} events; it had {account.granted} credits")
+        account.granted -= count
+        account.buffered += count
         self.granted -= count
         self.buffered += count
 
-    def hand_out(self, line: NodeCredits, count: int) -> None:
-        """Buffered events went to the application."""
-        assert count <= line.buffered, "more events than there are"
-        line.buffered -= count
-        line.held += count
+    def hand_out(self, account: NodeCredits, count: int) -> None:
+        """Record that buffered events were handed to the application."""
+        assert count <= account.buffered, "handed out more events than are buffered"
+        account.buffered -= count
+        account.held += count
         self.buffered -= count
         self.held += count
 
-    def settle(self, line: NodeCredits, count: int) -> None:
-        """The application acked or nacked events."""
-        assert count <= line.held, "settled twice"
-        line.held -= count
+    def settle(self, account: NodeCredits, count: int) -> None:
+        """Record that the application acked or nacked events."""
+        assert count <= account.held, "an event was settled twice"
+        account.held -= count
         self.held -= count
 
-    def give_back(self, line: NodeCredits) -> int:
-        """The credits to grant a node now; 0 while it is better to let more gather.
+    def next_grant(self, account: NodeCredits) -> int:
+        """Allocate and return the credits to grant a node now, possibly 0.
 
-        They go back by halves, so that the node delivers in batches; but at once when nothing is
-        buffered, or an application that keeps many events in hand would starve, and to a node that
-        has none at all.
+        Grants wait until half a share is spare, so that the node delivers in batches. To avoid
+        starvation, they are immediate if the buffer is empty or the node has no credits.
         """
         if not (spare := self.spare):
             return 0
-        stock = line.granted + line.buffered
-        if stock and self.buffered and 2 * spare * len(self._lines) < self.capacity:
+        available = account.granted + account.buffered
+        if available and self.buffered and 2 * spare * len(self._accounts) < self.capacity:
             return 0
-        due = min(self.share(line) - stock, spare)
+        due = min(self.share(account) - available, spare)
         if due <= 0:
             return 0
-        line.granted += due
+        account.granted += due
         self.granted += due
         return due
 
-    def excess(self, line: NodeCredits) -> int:
-        """How many credits to ask back from a node, because others want for them."""
-        wanting = sum(max(0, self.share(other) - other.stock) for other in self._lines)
-        if wanting <= self.spare:
+    def excess(self, account: NodeCredits) -> int:
+        """Return how many credits to recall from a node because other nodes need them."""
+        deficit = sum(max(0, self.share(other) - other.available) for other in self._accounts)
+        if deficit <= self.spare:
             return 0
-        return max(0, min(line.granted, line.stock - self.share(line)))
+        return max(0, min(account.granted, account.available - self.share(account)))
 
-    def recalled(self, line: NodeCredits, count: int) -> None:
-        """A node has returned credits.
+    def recalled(self, account: NodeCredits, count: int) -> None:
+        """Record that a node returned `count` credits.
 
         Raises:
-            ProtocolError: more than it had.
+            ProtocolError: the node returned more credits than it had.
         """
-        if count > line.granted:
-            raise ProtocolError(f"the node returned {count} credits; it had {line.granted}")
-        line.granted -= count
+        if count > account.granted:
+            raise ProtocolError(f"the node returned {count} credits; it had {account.granted}")
+        account.granted -= count
         self.granted -= count
 
-    def _place(self) -> None:
-        for index, line in enumerate(self._lines):
-            line.place = index
+    def _renumber(self) -> None:
+        for index, account in enumerate(self._accounts):
+            account.slot = index

@@ -1,4 +1,4 @@
-"""What an application receives: one delivery, or a batch of them. Fields are decoded when asked for."""
+"""Deliveries and delivery batches, as the application receives them."""
 
 from __future__ import annotations
 
@@ -16,78 +16,79 @@ from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_REASON_CHARS
 
 
 class Settler(Protocol):
-    """What a delivery needs of its subscription."""
+    """The subscription operations that a delivery calls."""
 
     async def ack(self, slices: Sequence[Slice]) -> None:
-        """Settle; returns when that is durable."""
+        """Acknowledge deliveries and wait until the ack is durable."""
 
     async def nack(
         self, slices: Sequence[Slice], delay_ms: int | None, reason: str
     ) -> list[LeaseLost]:
-        """Give back; one error for each that was no longer ours to give."""
+        """Request redelivery, and return the errors for lost leases."""
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
-        """Give back without waiting for the answer."""
+        """Request redelivery without waiting for the response."""
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
-        """Move the ack deadline; raises LeaseLost."""
+        """Extend a delivery lease, or raise LeaseLost."""
 
 
 class Delivery(EventView[Chunk], eq=False, gc=False):
-    """One event, leased to this member until it is acked, given back, or its ack timeout passes.
+    """An event leased to this consumer until it is acked or nacked, or its ack timeout passes.
 
-    As a context manager it acks when the block succeeds and nacks when it fails, with the error's type
-    and text as the reason; the error passes on. A cancelled block gives the event back too.
+    `async with delivery:` acks if the block succeeds, and nacks if it raises or is cancelled. The
+    exception propagates, and its type and text become the nack reason.
     """
 
     _settler: Settler
 
     @property
     def position(self) -> int:
-        """Its place in the partition's delivery order."""
+        """The event's index in its partition's delivery order."""
         return self._chunk.positions[self._index]
 
     @property
     def attempt(self) -> int:
-        """1 for the first delivery to this group, then one more each time.
+        """The number of this delivery attempt within the group, starting at 1.
 
-        One that was in flight when the node went down comes with its number again.
+        A number can repeat if the node crashed while the event was in flight.
         """
         return self._chunk.attempts[self._index]
 
     @property
     def lateness_ms(self) -> int:
-        """From `schedule_ts` until the leader sent this delivery, on the leader's clock; never below 0.
+        """Milliseconds from `schedule_ts` until the leader sent this delivery.
 
-        On a further attempt it includes the attempts before.
+        It is measured on the leader's clock, is never negative, and includes earlier attempts.
         """
         return self._chunk.sent_ms - self.schedule_ts
 
     async def ack(self) -> None:
-        """Settle it: it is not delivered to this group again. Returns when that is durable.
+        """Acknowledge the event so that it is not delivered to this group again.
 
-        Counts also after the lease was lost, and over a reconnect. Acking twice is harmless.
+        Returns once the ack is durable. Acking is idempotent, and works even after a lost lease or
+        a reconnect.
         """
         await self._settler.ack((self._slice,))
 
     async def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """Give it back, to be delivered again after `delay` seconds (None: the group's back-off).
+        """Request redelivery after `delay` seconds, or after the group's backoff by default.
 
-        `reason` is kept for the dead-letter topic, cut to 1,024 characters.
+        `reason` is truncated to 1,024 characters and recorded if the event becomes a dead letter.
 
         Raises:
-            LeaseLost: it is no longer yours to give back.
+            LeaseLost: this consumer no longer holds the lease.
         """
         delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
-        lost = await self._settler.nack((self._slice,), delay_ms, _fitting(reason))
+        lost = await self._settler.nack((self._slice,), delay_ms, _clean_reason(reason))
         if lost:
             raise lost[0]
 
     async def extend(self, seconds: float) -> None:
-        """Ask for `seconds` more from now before the ack timeout.
+        """Extend the ack deadline to `seconds` from now.
 
         Raises:
-            LeaseLost: it is no longer yours.
+            LeaseLost: this consumer no longer holds the lease.
         """
         await self._settler.extend(self._slice, span_ms("seconds", seconds, MAX_EXTEND_MS))
 
@@ -101,17 +102,17 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         traceback: TracebackType | None,
     ) -> None:
         if self._chunk.marks[self._index] == SETTLED:
-            return  # the block has decided for itself
+            return  # The block already acked or nacked.
         if error is None:
             await self.ack()
         elif isinstance(error, Exception):
             try:
                 await self.nack(reason=f"{type(error).__name__}: {error}")
             except ChronosError:
-                # The handler's error is the news. Without the nack the ack timeout gives it back.
+                # Do not mask the handler's error. The ack timeout will redeliver the event.
                 return
         else:
-            # Cancelled: no time to wait for an answer.
+            # A cancelled task cannot wait for the response.
             self._settler.nack_soon((self._slice,), type(error).__name__)
 
     def __repr__(self) -> str:
@@ -126,9 +127,9 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
 
 class DeliveryBatch(Sequence[Delivery]):
-    """Deliveries that arrived together. Counting and acking them touches no single event.
+    """A sequence of deliveries that can be acked or nacked together without decoding them.
 
-    A slice of it is a batch too: what is to be settled otherwise can be left out.
+    Slicing returns another batch, so parts can be settled separately.
     """
 
     __slots__ = ("_ends", "_settler", "_slices")
@@ -136,17 +137,17 @@ class DeliveryBatch(Sequence[Delivery]):
     def __init__(self, settler: Settler, slices: Sequence[Slice]) -> None:
         self._settler = settler
         self._slices = slices
-        #: How many deliveries there are up to and with each slice.
+        #: Cumulative delivery counts, one per slice.
         self._ends = list(accumulate(stop - start for _, start, stop in slices))
 
     async def ack(self) -> None:
-        """Settle all of them, with one request per partition; see `Delivery.ack`."""
+        """Acknowledge the whole batch, with one request per partition; see `Delivery.ack`."""
         await self._settler.ack(self._slices)
 
     async def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """Give all of them back; those that are no longer ours are left alone."""
+        """Request redelivery of the whole batch, skipping lost leases; see `Delivery.nack`."""
         delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
-        await self._settler.nack(self._slices, delay_ms, _fitting(reason))
+        await self._settler.nack(self._slices, delay_ms, _clean_reason(reason))
 
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
@@ -175,7 +176,7 @@ class DeliveryBatch(Sequence[Delivery]):
         return f"<DeliveryBatch of {len(self)}>"
 
 
-def _fitting(reason: str) -> str:
+def _clean_reason(reason: str) -> str:
     if not isinstance(reason, str):
         raise TypeError(f"reason must be a str, not {type(reason).__name__}")
     return reason[:MAX_REASON_CHARS].encode(errors="replace").decode()

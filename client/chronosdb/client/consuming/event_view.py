@@ -1,4 +1,4 @@
-"""One event of a frame that has come: its fields are decoded when they are asked for."""
+"""A lazily decoded view of one event in a received frame."""
 
 from __future__ import annotations
 
@@ -12,78 +12,78 @@ from chronosdb.wire.event import MetaValue
 
 
 class Columns(Protocol):
-    """A checked frame: columns of equal length, and the partition that they are about."""
+    """The validated, equal-length columns of a frame from one partition."""
 
     @property
     def batch(self) -> ReadBatch:
-        """The events."""
+        """The encoded events."""
 
     @property
     def partition(self) -> int:
-        """Where all of them are."""
+        """The partition of all events in the frame."""
 
     @property
     def offsets(self) -> memoryview:
-        """i64: their places in publish order."""
+        """The events' offsets (i64)."""
 
     @property
     def published(self) -> memoryview:
-        """i64: when they were stored, epoch ms."""
+        """The events' publish times in epoch ms (i64)."""
 
 
 C = TypeVar("C", bound=Columns)
 
 
-# A msgspec struct, because there is one per event, and which the collector of cycles need not look at.
+# One is created per event, so use a cheap msgspec struct without GC tracking.
 class EventView(msgspec.Struct, Generic[C], eq=False, gc=False):
-    """What every event has, whichever way it came: row `_index` of `_chunk`."""
+    """The fields common to delivered and replayed events, decoded on access."""
 
     _chunk: C
     _index: int
 
     @property
     def message_id(self) -> str:
-        """The id it was published under."""
+        """The id that the event was published with."""
         return self._chunk.batch.message_ids[self._index]
 
     @property
     def payload(self) -> bytes:
-        """What was published."""
+        """The event's body."""
         return self._chunk.batch.payloads[self._index]
 
     @property
     def meta(self) -> dict[str, MetaValue]:
-        """Its headers; what is no map of names is under "undecodable", as the bytes it is."""
+        """The event's headers. Malformed headers appear as raw bytes under "undecodable"."""
         return decode_meta(self._chunk.batch.meta(self._index))
 
     @property
     def key(self) -> bytes | None:
-        """Its routing key, None when it has none."""
+        """The routing key, or None."""
         return self._chunk.batch.key(self._index)
 
     @property
     def schedule_ts(self) -> int:
-        """Epoch ms at which it was due."""
+        """The due time in epoch ms."""
         return self._chunk.batch.due[self._index]
 
     @property
     def expires_ts(self) -> int | None:
-        """Epoch ms from which on it is not delivered any more, None: there is no such time."""
+        """The expiry time in epoch ms, or None if the event never expires."""
         return self._chunk.batch.expires(self._index)
 
     @property
     def published_ts(self) -> int:
-        """Epoch ms at which the leader stored it."""
+        """The time at which the leader stored the event, in epoch ms."""
         published: int = self._chunk.published[self._index]
         return published
 
     @property
     def partition(self) -> int:
-        """The partition it is in."""
+        """The partition that stores the event."""
         return self._chunk.partition
 
     @property
     def offset(self) -> int:
-        """Its place in the partition's publish order."""
+        """The event's index in its partition's publish order."""
         offset: int = self._chunk.offsets[self._index]
         return offset

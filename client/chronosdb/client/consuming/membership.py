@@ -1,9 +1,8 @@
-"""Staying in a group, at every node that leads partitions of the topic.
+"""Group membership across all nodes that lead a topic's partitions.
 
-One task (`_keep`) takes a seat at each of those nodes and gives up those at others, whenever other nodes
-lead; it gives up all of them while the application is away. Each seat is renewed by itself when its connection is lost; the others go on meanwhile. What the
-application holds can be acked wherever its partition is led now, because positions never change, but
-only the seat that it came from can extend it or give it back: those leases end with their connection.
+A background task keeps one subscription per leader, and none while the application is stalled. Each
+subscription reconnects independently. Acks go to the current leader, because positions never
+change. Nacks and extensions need the original connection, because leases end with it.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from chronosdb.wire.limits import MAX_EXTEND_MS
 
 T = TypeVar("T")
 
-#: How long leaving waits for the nodes to confirm; they have the request by then in any case.
+#: How long `leave` waits for the nodes to confirm.
 LEAVE_S: Final = 2.0
-#: Even if no node says that leaders have changed, they are asked for this often in the long run.
-ASK_S: Final = 15.0
-#: And so soon after the last seat was confirmed.
-FIRST_ASK_S: Final = 0.5
-#: How long a node keeps credits that it does not use and another one wants for.
-TURN_S: Final = 0.1
+#: The longest interval between leader refreshes, in case a change notice is missed.
+REFRESH_S: Final = 15.0
+#: The delay of the first refresh after all subscriptions are confirmed.
+FIRST_REFRESH_S: Final = 0.5
+#: How long a node may keep unused credits that another node needs.
+ROTATION_S: Final = 0.1
 
 
 class Membership:
@@ -50,25 +49,25 @@ class Membership:
         self,
         cluster: Cluster,
         next_number: Callable[[], int],
-        terms: SubscriptionOptions,
+        options: SubscriptionOptions,
         inbox: Inbox,
     ) -> None:
         self._cluster = cluster
         self._next_number = next_number
-        self._terms = terms
+        self._options = options
         self._inbox = inbox
-        self._pause = partial(cluster.pause, Partition(terms.topic, 0))
-        self._keeping = anyio.CancelScope()
-        #: By the node's address, "" for any node.
-        self._seats: dict[str, NodeSubscription] = {}
-        #: Fires when a seat was confirmed, lost, taken or given up; when leaders changed; at the end.
+        self._pause = partial(cluster.pause, Partition(options.topic, 0))
+        self._scope = anyio.CancelScope()
+        #: Keyed by node address; "" means any node.
+        self._subscriptions: dict[str, NodeSubscription] = {}
+        #: Fires when a subscription or leader changes, and when the membership ends.
         self._changed = Signal()
         #: Fires when a node has no credits, while others do.
         self._starved = Signal()
         inbox.activity.on_return = self._changed.fire
 
     def begin(self, tasks: TaskGroup) -> None:
-        """Join, and stay a member until `leave`, in a task beside the application.
+        """Start the background task that maintains the membership until `leave`.
 
         Raises:
             ConnectionLost: the client is closed.
@@ -79,14 +78,14 @@ class Membership:
 
     async def _keep(self) -> None:
         try:
-            with self._keeping:
+            with self._scope:
                 if self._cluster.clustered:
-                    await self._cluster.refresh(self._terms.topic)
+                    await self._cluster.refresh(self._options.topic)
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(self._watch_leaders)
-                    tasks.start_soon(self._take_turns, tasks)
+                    tasks.start_soon(self._rotate_credits, tasks)
                     tasks.start_soon(self._keep_leases)
-                    await self._keep_seats(tasks)
+                    await self._keep_subscriptions(tasks)
         finally:
             self._end(client_closed())
 
@@ -94,7 +93,7 @@ class Membership:
         """Wait until every node has confirmed its first subscription.
 
         Raises:
-            ChronosError: one refused for good, or none could be asked within the deadline.
+            ChronosError: a node rejected the subscription, or none confirmed before the deadline.
         """
         timeout_s = self._cluster.retry.timeout_s
         with anyio.move_on_after(timeout_s):
@@ -103,112 +102,118 @@ class Membership:
             self._inbox.check()
             return
         if not self._confirmed(any):
-            troubles = [seat.trouble for seat in self._seats.values() if seat.trouble is not None]
-            raise next(iter(troubles), Timeout(f"no subscription within {timeout_s:g} s"))
+            errors = [
+                subscription.last_error
+                for subscription in self._subscriptions.values()
+                if subscription.last_error is not None
+            ]
+            raise next(
+                iter(errors), Timeout(f"no subscription was confirmed within {timeout_s:g} s")
+            )
 
     async def leave(self) -> None:
-        """Give everything back that was not handed out, and end the inbox."""
+        """Leave the group, releasing buffered events and closing the inbox."""
         replies = self._end(None)
-        self._keeping.cancel()
+        self._scope.cancel()
         with anyio.move_on_after(LEAVE_S):
             for reply in replies:
                 await _confirmed(reply)
 
     async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """The result of the first attempt that succeeds; see `Retry.run`."""
+        """Retry `attempt` until the deadline, refreshing leaders between attempts."""
         return await self._cluster.retry.run(attempt, self._pause)
 
     def attached(self, number: int) -> Attachment | None:
-        """Where the leader of a partition knows this member, if it does now."""
+        """Return the confirmed subscription on the leader of partition `number`, or None."""
         address = ""
         if self._cluster.clustered:
-            address = self._cluster.leaders.of(Partition(self._terms.topic, number))
-        seat = self._seats.get(address)
-        return seat.attachment if seat is not None and seat.confirmed else None
+            address = self._cluster.leaders.of(Partition(self._options.topic, number))
+        subscription = self._subscriptions.get(address)
+        return (
+            subscription.attachment if subscription is not None and subscription.confirmed else None
+        )
 
     async def attachment(self, number: int) -> Attachment:
-        """Where the leader of a partition knows this member, once it does.
+        """Wait for a confirmed subscription on the leader of partition `number`.
 
         Raises:
-            ChronosError: it never will again.
+            ChronosError: the membership has ended.
         """
         while (attachment := self.attached(number)) is None:
             self._inbox.check()
             if self._inbox.ended:
-                raise LeaseLost("the subscription was left; what was not acked is delivered again")
+                raise LeaseLost("the subscription is closed; unacked events will be redelivered")
             await self._changed.wait()
         return attachment
 
     async def settled(self, number: int, attachment: Attachment, reply: ResponseFuture) -> None:
-        """Return when the leader of a partition has done what was asked; see `Cluster.answer`."""
+        """Wait for a partition leader to confirm a request; see `Cluster.response`."""
         if not self._cluster.clustered:
             await reply.wait(m.Done)
             return
-        partition = Partition(self._terms.topic, number)
-        await self._cluster.answer(partition, attachment.connection, reply, m.Done)
+        partition = Partition(self._options.topic, number)
+        await self._cluster.response(partition, attachment.connection, reply, m.Done)
 
-    def lessee(self, attachment: Attachment) -> Attachment:
-        """`attachment`, as long as the leases of what it has brought live.
-
-        Raises:
-            LeaseLost: they do not any more.
-        """
-        alive = any(seat.attachment is attachment for seat in self._seats.values())
+    def require_live(self, attachment: Attachment) -> Attachment:
+        """Return `attachment`, or raise LeaseLost if its subscription or connection ended."""
+        alive = any(
+            subscription.attachment is attachment for subscription in self._subscriptions.values()
+        )
         if not alive or attachment.connection.lost.is_set():
-            raise LeaseLost("the lease ended with its connection; the event is delivered again")
+            raise LeaseLost("the lease ended with its connection; the event will be redelivered")
         return attachment
 
     def return_credits(self) -> None:
-        """Let the nodes send more, if it is time for that."""
-        for seat in self._seats.values():
-            seat.return_credits()
+        """Send any credit grants that are due."""
+        for subscription in self._subscriptions.values():
+            subscription.return_credits()
         if self._inbox.credits.starved:
             self._starved.fire()
 
-    # ---- seats -------------------------------------------------------------------------------
+    # ---- node subscriptions ------------------------------------------------------------------
 
-    async def _keep_seats(self, tasks: TaskGroup) -> None:
-        """Have a seat at each node that leads, and at no other."""
-        calm, waits_s = False, self._waits_s(calm=False)
+    async def _keep_subscriptions(self, tasks: TaskGroup) -> None:
+        """Keep a subscription on each partition leader and on no other node."""
+        stable, waits_s = False, self._waits_s(stable=False)
         while not self._inbox.ended:
-            self._match(tasks)
-            if not self._cluster.clustered or self._inbox.activity.away:
+            self._reconcile(tasks)
+            if not self._cluster.clustered or self._inbox.activity.stalled:
                 await self._changed.wait()
                 continue
-            was_calm, calm = calm, self._confirmed(all) and "" not in self._leaders()
-            if calm is not was_calm:
-                waits_s = self._waits_s(calm=calm)
+            was_stable, stable = stable, self._confirmed(all) and "" not in self._leaders()
+            if stable is not was_stable:
+                waits_s = self._waits_s(stable=stable)
             with anyio.move_on_after(next(waits_s)) as scope:
                 await self._changed.wait()
             if scope.cancelled_caught:
-                await self._cluster.refresh(self._terms.topic)
+                await self._cluster.refresh(self._options.topic)
 
-    def _match(self, tasks: TaskGroup) -> None:
+    def _reconcile(self, tasks: TaskGroup) -> None:
         leaders = [address for address in self._leaders() if address]
-        # If nobody leads now, as far as is known, those who did may do so again.
-        wanted = dict.fromkeys(leaders or self._seats or [""])
-        if self._inbox.activity.away:
+        # If no leader is known, stay on the previous leaders: they may be re-elected.
+        wanted = dict.fromkeys(leaders or self._subscriptions or [""])
+        if self._inbox.activity.stalled:
             wanted.clear()
-        for address in [address for address in self._seats if address not in wanted]:
-            self._seats.pop(address).leave()
-        for address in [address for address in wanted if address not in self._seats]:
-            self._seats[address] = seat = NodeSubscription(
+        for address in [address for address in self._subscriptions if address not in wanted]:
+            self._subscriptions.pop(address).leave()
+        for address in [address for address in wanted if address not in self._subscriptions]:
+            self._subscriptions[address] = subscription = NodeSubscription(
                 self._cluster,
                 address,
                 number=self._next_number(),
-                terms=self._terms,
+                options=self._options,
                 inbox=self._inbox,
                 changed=self._changed.fire,
             )
-            tasks.start_soon(self._occupy, seat)
-        self._level(tasks)
+            tasks.start_soon(self._run_subscription, subscription)
+        self._rebalance(tasks)
 
-    async def _occupy(self, seat: NodeSubscription) -> None:
+    async def _run_subscription(self, subscription: NodeSubscription) -> None:
         try:
-            await seat.keep()
+            await subscription.keep()
         except ChronosError as error:
             self._end(error)
-            self._keeping.cancel()
+            self._scope.cancel()
 
     async def _watch_leaders(self) -> None:
         while True:
@@ -218,74 +223,80 @@ class Membership:
     # ---- leases ------------------------------------------------------------------------------
 
     async def _keep_leases(self) -> None:
-        """Renew the leases of what waits in the inbox, and have those given up that are lost."""
+        """Renew the leases of buffered events and drop expired ones."""
         while True:
-            await self._inbox.until_next_look()
+            await self._inbox.wait_for_lease_check()
             now_s = anyio.current_time()
-            self._inbox.look(now_s)
+            self._inbox.expire(now_s)
             self.return_credits()
-            if self._inbox.activity.away:
+            if self._inbox.activity.stalled:
                 self._changed.fire()
             for renewal in self._inbox.leases.due(now_s):
                 with suppress(LeaseLost):
                     self._renew(renewal)
 
     def _renew(self, renewal: Renewal) -> None:
-        def told(answer: m.Answer) -> None:
-            # Refused: they run out, unless the next attempt is in time.
-            if isinstance(answer, m.Done):
+        def on_response(response: m.Answer) -> None:
+            # A failed renewal is retried at the next check.
+            if isinstance(response, m.Done):
                 self._inbox.leases.renewed(renewal, anyio.current_time())
 
-        attachment = self.lessee(renewal.attachment)
+        attachment = self.require_live(renewal.attachment)
         extend_ms = min(round(renewal.lease_s * 1000), MAX_EXTEND_MS)
         runs = merged(renewal.runs)
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
-            attachment.extend(renewal.partition, part, renewal.attempt, extend_ms).then(told)
+            attachment.extend(renewal.partition, part, renewal.attempt, extend_ms).then(on_response)
 
     # ---- credits of several nodes ------------------------------------------------------------
 
-    async def _take_turns(self, tasks: TaskGroup) -> None:
+    async def _rotate_credits(self, tasks: TaskGroup) -> None:
         credits_ = self._inbox.credits
         while True:
             if not credits_.starved:
                 await self._starved.wait()
-            await anyio.sleep(TURN_S)
-            # A turn lasts until its credits have come; else they might always come in the same one.
-            if credits_.scarce and not any(seat.recalling for seat in self._seats.values()):
-                credits_.turn()
-            self._level(tasks)
+            await anyio.sleep(ROTATION_S)
+            # Finish recalls before rotating, or the credits might always go to the same node.
+            if credits_.scarce and not any(
+                subscription.recalling for subscription in self._subscriptions.values()
+            ):
+                credits_.rotate()
+            self._rebalance(tasks)
 
-    def _level(self, tasks: TaskGroup) -> None:
+    def _rebalance(self, tasks: TaskGroup) -> None:
         """Move credits from the nodes that have too many to those that have too few."""
-        for seat in self._seats.values():
-            if self._inbox.credits.excess(seat.line):
-                tasks.start_soon(self._recall, seat)
+        for subscription in self._subscriptions.values():
+            if self._inbox.credits.excess(subscription.account):
+                tasks.start_soon(self._recall, subscription)
         self.return_credits()
 
-    async def _recall(self, seat: NodeSubscription) -> None:
+    async def _recall(self, subscription: NodeSubscription) -> None:
         with suppress(ChronosError):
-            await seat.recall()
+            await subscription.recall()
         self.return_credits()
 
     # ---- helpers -----------------------------------------------------------------------------
 
-    def _waits_s(self, *, calm: bool) -> Iterator[float]:
-        """Between asking who leads. Also in calm: what elections said last may be old already."""
+    def _waits_s(self, *, stable: bool) -> Iterator[float]:
+        """Return the delays between leader refreshes, which slow down but go on when stable."""
         retry = self._cluster.retry
-        return Backoff(FIRST_ASK_S, ASK_S).delays_s(retry.unit) if calm else retry.delays_s()
+        return (
+            Backoff(FIRST_REFRESH_S, REFRESH_S).delays_s(retry.unit) if stable else retry.delays_s()
+        )
 
     def _leaders(self) -> Sequence[str]:
-        return self._cluster.leaders.all(self._terms.topic) if self._cluster.clustered else ()
+        return self._cluster.leaders.all(self._options.topic) if self._cluster.clustered else ()
 
     def _confirmed(self, how: Callable[[Iterable[bool]], bool]) -> bool:
-        return bool(self._seats) and how(seat.confirmed for seat in self._seats.values())
+        return bool(self._subscriptions) and how(
+            subscription.confirmed for subscription in self._subscriptions.values()
+        )
 
     def _end(self, failure: ChronosError | None) -> list[ResponseFuture | None]:
-        """No more deliveries; what the nodes answer to that."""
+        """End the membership and return the pending Unsubscribe responses."""
         self._inbox.end(failure)
-        replies = [seat.leave() for seat in self._seats.values()]
-        self._seats.clear()
+        replies = [subscription.leave() for subscription in self._subscriptions.values()]
+        self._subscriptions.clear()
         self._changed.fire()
         return replies
 

@@ -1,4 +1,4 @@
-"""A member's place at one node: subscribed there, over as many connections as it takes."""
+"""A member's subscription on one node, restored after each reconnect."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from chronosdb.wire.errors import ChronosError, NotFound
 
 
 class NodeSubscription:
-    """One subscription at the node at `address`, "" for any node. Its deliveries go to `inbox`.
+    """A subscription on the node at `address` ("" for any node) that feeds `inbox`.
 
-    What waits in the inbox when its connection is lost is dropped, because it is delivered again.
+    Its buffered events are dropped when the connection is lost, because they will be redelivered.
     """
 
     def __init__(
@@ -29,31 +29,31 @@ class NodeSubscription:
         address: str,
         *,
         number: int,
-        terms: SubscriptionOptions,
+        options: SubscriptionOptions,
         inbox: Inbox,
         changed: Callable[[], None],
     ) -> None:
-        self.line = inbox.credits.add()
-        #: Ends `keep` when it is cancelled.
+        self.account = inbox.credits.add()
+        #: Cancel this to stop `keep`.
         self.scope = anyio.CancelScope()
-        #: Where Subscribe was sent and not refused, as long as that connection lives.
+        #: Set from sending Subscribe until it is rejected or the connection is lost.
         self.attachment: Attachment | None = None
-        #: The node has confirmed it. Invariant: only with an `attachment`.
+        #: Whether the node confirmed the subscription. Invariant: implies an `attachment`.
         self.confirmed = False
-        #: Credits were asked back, and there is no answer yet.
+        #: Whether a Recall request is in flight.
         self.recalling = False
         #: Why the last attempt to subscribe failed.
-        self.trouble: ChronosError | None = None
+        self.last_error: ChronosError | None = None
         self._cluster = cluster
         self._address = address
         self._number = number
-        self._terms = terms
+        self._options = options
         self._inbox = inbox
-        #: Is called when `confirmed` has changed.
+        #: Called when `confirmed` changes.
         self._changed = changed
 
     async def keep(self) -> None:
-        """Stay subscribed until cancelled; raises the error that says there is no point."""
+        """Stay subscribed until cancelled, or raise the first non-retryable error."""
         with self.scope:
             while True:
                 attachment = await self._attach()
@@ -61,73 +61,73 @@ class NodeSubscription:
                 self.detach()
 
     def detach(self) -> None:
-        """Forget the connection, and what it brought and was not handed out."""
+        """Unbind from the connection and drop the events buffered from it."""
         if self.attachment is None:
             return
         self.attachment.connection.unbind(self._number)
         self.attachment = None
-        self._inbox.drop(self.line)
+        self._inbox.drop(self.account)
         if self.confirmed:
             self.confirmed = False
             self._changed()
 
     def leave(self) -> ResponseFuture | None:
-        """Give up the place, and give everything back that was not handed out."""
+        """Unsubscribe, releasing buffered events for redelivery."""
         attachment = self.attachment
         self.scope.cancel()
         self.detach()
-        self._inbox.credits.remove(self.line)
+        self._inbox.credits.remove(self.account)
         return None if attachment is None else attachment.unsubscribe()
 
     def return_credits(self) -> None:
-        """Let the node send more, if it is time for that."""
-        if self.confirmed and (count := self._inbox.credits.give_back(self.line)):
+        """Send the node a credit grant if one is due."""
+        if self.confirmed and (count := self._inbox.credits.next_grant(self.account)):
             assert self.attachment is not None
             self.attachment.grant(count)
 
     async def recall(self) -> None:
-        """Ask the credits back that are beyond the node's share, if others want for them."""
-        attachment, excess = self.attachment, self._inbox.credits.excess(self.line)
+        """Reclaim credits above the node's share if other nodes need them."""
+        attachment, excess = self.attachment, self._inbox.credits.excess(self.account)
         if attachment is None or not self.confirmed or self.recalling or not excess:
             return
         self.recalling = True
         try:
             reply = await attachment.recall(excess).wait(m.Recalled)
             if attachment is self.attachment:
-                self._inbox.credits.recalled(self.line, min(reply.credits, excess))
+                self._inbox.credits.recalled(self.account, min(reply.credits, excess))
         finally:
             self.recalling = False
 
     async def _attach(self) -> Attachment:
-        """Subscribe, as often as it takes."""
+        """Subscribe, retrying transient errors indefinitely."""
         for delay_s in self._cluster.retry.delays_s():
             try:
                 connection = await self._cluster.node(self._address)
-                await checkpoint_if_cancelled()  # the seat may have been left on the way
-                return await self._subscribe(Attachment(connection, self._number, self.line))
+                await checkpoint_if_cancelled()  # `leave` may have been called meanwhile.
+                return await self._subscribe(Attachment(connection, self._number, self.account))
             except ChronosError as error:
                 self.detach()
-                if not error.retryable and not await self._is_late(error):
+                if not error.retryable and not await self._is_lagging(error):
                     raise
-                self.trouble = error
+                self.last_error = error
                 await anyio.sleep(delay_s)
-        raise AssertionError("the waits have no end")
+        raise AssertionError("unreachable: the backoff sequence is infinite")
 
     async def _subscribe(self, attachment: Attachment) -> Attachment:
         def receive(message: m.Deliver) -> None:
             self._inbox.receive(Chunk(message, attachment))
 
-        # Deliveries may arrive in one read with the confirmation: all is ready for them before.
+        # Set up first: deliveries can arrive in the same read as the confirmation.
         self.attachment = attachment
-        granted = self._inbox.credits.attach(self.line)
-        await attachment.subscribe(self._terms, granted, receive).wait(m.Done)
-        if self.attachment is attachment:  # else it was left when the answer was on its way
+        granted = self._inbox.credits.attach(self.account)
+        await attachment.subscribe(self._options, granted, receive).wait(m.Done)
+        if self.attachment is attachment:  # False if `leave` was called meanwhile.
             self.confirmed = True
             self._changed()
             self.return_credits()
         return attachment
 
-    async def _is_late(self, error: ChronosError) -> bool:
+    async def _is_lagging(self, error: ChronosError) -> bool:
         if not isinstance(error, NotFound):
             return False
-        return await self._cluster.may_come(Partition(self._terms.topic, 0), error)
+        return await self._cluster.exists_elsewhere(Partition(self._options.topic, 0), error)

@@ -1,8 +1,4 @@
-"""The events of a frame that has come, read a column at a time.
-
-Whoever asks for the payload of one event most often asks for the next one's too, and all of them together take a
-quarter of the time.
-"""
+"""Column-at-a-time decoding, four times faster than decoding each event separately."""
 
 from __future__ import annotations
 
@@ -13,11 +9,10 @@ from chronosdb.wire import EventBatch
 
 
 class ReadBatch(EventBatch):
-    """A batch that keeps what was decoded of it."""
+    """An `EventBatch` that caches its decoded columns."""
 
     @cached_property
     def message_ids(self) -> list[str]:
-        """Every message id."""
         ids = self.ids()
         try:
             return list(map(bytes.decode, ids))
@@ -26,7 +21,6 @@ class ReadBatch(EventBatch):
 
     @cached_property
     def payloads(self) -> list[bytes]:
-        """Every payload."""
         raw = bytes(self.blob)
         ends = self.body_ends[1:]
         return [

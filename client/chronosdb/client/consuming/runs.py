@@ -1,4 +1,4 @@
-"""Sets of positions as runs: pairs (first position, position after the last)."""
+"""Sets of positions represented as runs: half-open (start, stop) ranges."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ Run: TypeAlias = tuple[int, int]
 
 
 def runs_of(positions: Sequence[int]) -> list[Run]:
-    """The runs that cover `positions`, which may come in any order."""
+    """Return the runs that cover `positions`, which may be unsorted."""
     if not positions:
         return []
     first = positions[0]
     if positions == list(range(first, first + len(positions))):
-        return [(first, first + len(positions))]  # the usual delivery, without a Python loop
+        return [(first, first + len(positions))]  # Fast path for consecutive positions.
     return merged((position, position + 1) for position in positions)
 
 
 def merged(runs: Iterable[Run]) -> list[Run]:
-    """`runs` in order, overlapping and adjacent ones joined."""
+    """Sort `runs` and merge those that overlap or touch."""
     result: list[Run] = []
     for start, stop in sorted(runs):
         if result and start <= result[-1][1]:
@@ -32,5 +32,5 @@ def merged(runs: Iterable[Run]) -> list[Run]:
 
 
 def encode_runs(runs: Iterable[Run]) -> memoryview:
-    """The column of an Ack message: i64 pairs, little-endian."""
+    """Encode `runs` as little-endian i64 pairs."""
     return memoryview(array("q", chain.from_iterable(runs)).tobytes())

@@ -1,4 +1,4 @@
-"""What an application holds while it consumes: an iterator of deliveries, and the way back for acks."""
+"""The iterator of deliveries that `Client.consume` yields."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import LeaseLost, NotLeader
 from chronosdb.wire.limits import MAX_CREDITS
 
-#: Each takes a request of its own: so many at a time leave room for others on the connection.
+#: Each nack is a request. This limit leaves capacity for other requests on the connection.
 _NACKS_IN_FLIGHT: Final = 4096
 
 
 class Subscription:
-    """The deliveries to one member. Several tasks may iterate over it; each event goes to one."""
+    """An async iterator of `Delivery` objects, created by `Client.consume`.
+
+    Several tasks may share it; each event goes to one of them.
+    """
 
     def __init__(self, membership: Membership, inbox: Inbox) -> None:
         self._membership = membership
@@ -37,10 +40,10 @@ class Subscription:
         return self
 
     async def __anext__(self) -> Delivery:
-        """The next delivery.
+        """Return the next delivery.
 
-        One that is buffered is handed out without a pause: a loop that never waits, not even for an
-        ack, comes to a stop here when the credits are spent.
+        Buffered deliveries are returned without yielding to the event loop. If none are settled,
+        iteration blocks once the credits are used up.
         """
         if not await self._inbox.arrival():
             raise StopAsyncIteration
@@ -48,7 +51,7 @@ class Subscription:
         return Delivery(chunk, index, self)
 
     def batches(self, max_events: int = 500) -> AsyncIterator[DeliveryBatch]:
-        """Deliveries in batches of at most `max_events`: whatever is there, without waiting for more.
+        """Iterate over batches of up to `max_events` deliveries, without waiting to fill one.
 
         Raises:
             InvalidArgument: `max_events` is not a positive int.
@@ -56,10 +59,10 @@ class Subscription:
         return _Batches(self, self._inbox, check_count("max_events", max_events, 1, MAX_CREDITS))
 
     def take(self, limit: int) -> list[Slice]:
-        """Hand out at most `limit` of the deliveries that are there."""
+        """Remove and return up to `limit` buffered deliveries."""
         taken = self._inbox.take(limit)
-        # The last of the buffer: credits that were kept back for company go now, because an
-        # application that settles nothing of what it has in hand would wait for ever.
+        # If the buffer is now empty, send deferred grants. Otherwise an application that settles
+        # nothing further would wait forever.
         self._membership.return_credits()
         return taken
 
@@ -74,16 +77,16 @@ class Subscription:
     async def nack(
         self, slices: Sequence[Slice], delay_ms: int | None, reason: str
     ) -> list[LeaseLost]:
-        """Give deliveries back; see `Delivery.nack`. One error for each that was lost."""
+        """Nack deliveries and return the errors for lost leases; see `Delivery.nack`."""
         self._settle(slices)
         lost: list[LeaseLost] = []
-        for lot in _lots(slices):
-            nack = partial(self._nack_once, lot, delay_ms, reason)
+        for group in _nack_groups(slices):
+            nack = partial(self._nack_once, group, delay_ms, reason)
             lost += await self._membership.retry(nack)
         return lost
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
-        """Give deliveries back without waiting for the answer."""
+        """Nack deliveries without waiting for the response."""
         self._settle(slices)
         for part in slices:
             with suppress(LeaseLost):
@@ -98,17 +101,19 @@ class Subscription:
         self._membership.return_credits()
 
     async def _ack_once(self, runs: dict[Source, list[Run]]) -> None:
-        # What can be sent now does not wait for a partition that has no leader. Usually that is all of
-        # it, without a pause, so that more acks share a frame.
+        # Send to available leaders first, so a leaderless partition does not delay them. This
+        # usually needs no await, which lets more acks share a frame.
         asked: list[tuple[int, Attachment, ResponseFuture]] = []
         later: list[Source] = []
-        for source, its in runs.items():
+        for source, source_runs in runs.items():
             number = source.partition
             attachment = self._membership.attached(number)
             if attachment is None:
                 later.append(source)
             else:
-                asked += [(number, attachment, reply) for reply in attachment.ack(source, its)]
+                asked += [
+                    (number, attachment, reply) for reply in attachment.ack(source, source_runs)
+                ]
         for source in later:
             number = source.partition
             attachment = await self._membership.attachment(number)
@@ -128,13 +133,13 @@ class Subscription:
                 lost.append(error)
         for reply in replies:
             try:
-                await _kept(reply)
+                await _wait_for_lease_response(reply)
             except LeaseLost as error:
                 lost.append(error)
         return lost
 
     def _ask_nacks(self, part: Slice, delay_ms: int | None, reason: str) -> list[ResponseFuture]:
-        attachment, chunk = self._membership.lessee(part.chunk.attachment), part.chunk
+        attachment, chunk = self._membership.require_live(part.chunk.attachment), part.chunk
         return [
             attachment.nack(
                 chunk.partition, chunk.positions[i], chunk.attempts[i], delay_ms, reason
@@ -144,15 +149,15 @@ class Subscription:
 
     async def _extend_once(self, event: Slice, extend_ms: int) -> None:
         chunk, index, _ = event
-        attachment = self._membership.lessee(chunk.attachment)
-        await _kept(
+        attachment = self._membership.require_live(chunk.attachment)
+        await _wait_for_lease_response(
             attachment.extend(chunk.partition, event.runs(), chunk.attempts[index], extend_ms)
         )
         self._inbox.extend(chunk, anyio.current_time() + extend_ms / 1000)
 
 
 class _Batches:
-    # Not an async generator: one that a caller leaves half-way would have to be closed by hand.
+    # Not an async generator, which callers that stop early would have to close.
     def __init__(self, subscription: Subscription, inbox: Inbox, max_events: int) -> None:
         self._subscription = subscription
         self._inbox = inbox
@@ -167,24 +172,24 @@ class _Batches:
         return DeliveryBatch(self._subscription, self._subscription.take(self._max_events))
 
 
-def _lots(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
-    """The same deliveries, in lots of no more than may be given back at a time."""
-    lot: list[Slice] = []
+def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
+    """Split deliveries into groups of at most _NACKS_IN_FLIGHT."""
+    group: list[Slice] = []
     size = 0
     for chunk, start, stop in slices:
         for at in range(start, stop, _NACKS_IN_FLIGHT):
             part = Slice(chunk, at, min(at + _NACKS_IN_FLIGHT, stop))
             if size + part.stop - part.start > _NACKS_IN_FLIGHT:
-                yield lot
-                lot, size = [], 0
-            lot.append(part)
+                yield group
+                group, size = [], 0
+            group.append(part)
             size += part.stop - part.start
-    yield lot
+    yield group
 
 
-async def _kept(reply: ResponseFuture) -> None:
-    """Wait until the node has done what only the holder of a lease may ask; raises LeaseLost."""
+async def _wait_for_lease_response(reply: ResponseFuture) -> None:
+    """Wait for a nack or extend response, converting NotLeader to LeaseLost."""
     try:
         await reply.wait(m.Done)
     except NotLeader as error:
-        raise LeaseLost(f"the lease ended with its leader's term: {error.message}") from None
+        raise LeaseLost(f"the lease ended with a leader change: {error.message}") from None

@@ -1,4 +1,4 @@
-"""Node addresses as people write them: "host", "host:9000", "[::1]:9000", several with commas."""
+"""Parsing of node addresses such as "host", "host:9000" and "[::1]:9000"."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.wire.errors import InvalidArgument
 DEFAULT_PORT: Final = 9000
 MAX_ADDRESSES: Final = 64
 
-_EXAMPLE: Final = 'write "host:9000", "[::1]:9000", or several with commas'
+_EXAMPLE: Final = 'use "host:9000", "[::1]:9000", or a comma-separated list'
 _BRACKETED: Final = re.compile(r"\[(?P<host>[^\[\]]*)\](?::(?P<port>.*))?", re.DOTALL)
 _PLAIN: Final = re.compile(r"(?P<host>[^:\[\]]*)(?::(?P<port>[^:]*))?", re.DOTALL)
 _HOST_NAME: Final = re.compile(r"(?=.{1,253}\Z)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?")
@@ -19,7 +19,7 @@ _PORT: Final = re.compile(r"[0-9]{1,5}")
 
 
 class Address(NamedTuple):
-    """Where a node listens."""
+    """The host and port of a node."""
 
     host: str
     port: int
@@ -29,16 +29,16 @@ class Address(NamedTuple):
 
 
 def parse_addresses(text: str) -> tuple[Address, ...]:
-    """The addresses in `text`, in its order.
+    """Parse a comma-separated list of addresses.
 
     Raises:
-        InvalidArgument: no address, too many, or one that is not an address.
+        InvalidArgument: an address is malformed, or there are none or too many.
     """
     if not isinstance(text, str):
         raise InvalidArgument(f"addresses must be a str, not {type(text).__name__}; {_EXAMPLE}")
     parts = text.split(",")
     if len(parts) > MAX_ADDRESSES:
-        raise InvalidArgument(f"{len(parts)} addresses; at most {MAX_ADDRESSES} are allowed")
+        raise InvalidArgument(f"got {len(parts)} addresses; at most {MAX_ADDRESSES} are allowed")
     return tuple(_parse(part.strip()) for part in parts)
 
 

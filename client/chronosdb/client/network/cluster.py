@@ -1,9 +1,8 @@
-"""Requests to the node that can answer them.
+"""Request routing.
 
-What names a partition goes to the node that leads it; everything else to any node. Who leads is what
-the nodes said last (`LeaderCache`), which may be out of date: a request that fails for that reason is the
-reason to ask again (`MetadataRefresher`), and goes to the new leader within its one deadline. A client of a
-single node does none of this: nobody leads anything by name there, and any node is the one there is.
+Requests for a partition go to its cached leader; others go to any node. If the cached leader is
+stale, the client refreshes it and retries within the same deadline. A standalone node receives all
+requests, with no leader tracking.
 """
 
 from __future__ import annotations
@@ -35,34 +34,34 @@ from chronosdb.wire.errors import (
 
 R = TypeVar("R")
 
-#: While a partition has no leader, it is looked for this often at least: elections take about a second.
-LOOK_S: Final = 0.25
-#: A leader that has not answered within this time may be one no more; it is asked about.
-DOUBT_S: Final = 1.0
+#: The refresh interval while a partition has no leader. Elections take about a second.
+LEADER_POLL_S: Final = 0.25
+#: Check for a leader change if a response takes longer than this.
+SLOW_RESPONSE_S: Final = 1.0
 
-#: A request under way: whom it was sent to, and its answer.
+#: A request in flight: its connection and response future.
 Asked: TypeAlias = tuple[Connection, ResponseFuture]
 
 
 class Cluster:
-    """The nodes as one: requests, each with one deadline over all its attempts."""
+    """A router that sends each request to the right node and retries until its deadline."""
 
     def __init__(self, nodes: ConnectionPool, retry: Retry, tasks: TaskGroup) -> None:
         self.retry = retry
         self.leaders = LeaderCache()
         self._nodes = nodes
         self._refresher = MetadataRefresher(self.leaders, nodes, tasks)
-        nodes.on_leaders_changed = self._refresher.told
-        nodes.on_return = self.leaders.doubt
+        nodes.on_leaders_changed = self._refresher.notify
+        nodes.on_reconnect = self.leaders.reset_versions
 
     @property
     def clustered(self) -> bool:
-        """Whether there may be other nodes than the one that answers."""
+        """Whether the client is connected to a cluster rather than a standalone node."""
         return self._nodes.clustered
 
     @property
     def closed(self) -> bool:
-        """Whether the client is closed: nothing will be answered any more."""
+        """Whether the client is closed."""
         return self._nodes.closed
 
     # ---- requests ----------------------------------------------------------------------------
@@ -70,19 +69,17 @@ class Cluster:
     async def call(
         self, ask: RequestFactory, expected: type[R], partition: Partition | None = None
     ) -> R:
-        """The answer to one request, of the leader of `partition`, or without one of any node.
-
-        It is asked again within the deadline where that may help.
+        """Send a request to the leader of `partition`, or to any node, with retries.
 
         Raises:
             ChronosError: see `Retry.run`.
         """
         if partition is not None:
             return await self.finish(partition, ask, None, expected)
-        return await self._by_any(lambda connection: connection.ask(ask).wait(expected))
+        return await self._on_any_node(lambda connection: connection.ask(ask).wait(expected))
 
     async def call_upgraded(self, level: int, ask: RequestFactory, expected: type[R]) -> R:
-        """As `call`, to a node that supports feature level `level`. An older one would disconnect.
+        """Send a request to a node that supports feature `level`; older ones would disconnect.
 
         Raises:
             Conflict: every reachable node is older.
@@ -93,7 +90,7 @@ class Cluster:
                 connection = await self._find_upgraded(level, connection)
             return await connection.ask(ask).wait(expected)
 
-        return await self._by_any(once)
+        return await self._on_any_node(once)
 
     async def _find_upgraded(self, level: int, older: Connection) -> Connection:
         if self.clustered:
@@ -109,29 +106,29 @@ class Cluster:
         )
 
     async def delete(self, ask: RequestFactory) -> None:
-        """Have something deleted, by any node.
+        """Send a delete request to any node.
 
         Raises:
-            NotFound: there is no such thing. It is no error after an attempt that may have done it.
+            NotFound: the object does not exist, and no earlier attempt can have deleted it.
             ChronosError: see `Retry.run`.
         """
-        perhaps = False
+        maybe_deleted = False
 
         async def once(connection: Connection) -> None:
-            nonlocal perhaps
+            nonlocal maybe_deleted
             try:
                 await connection.ask(ask).wait(m.Done)
             except NotFound:
-                if not perhaps:
+                if not maybe_deleted:
                     raise
             except ChronosError as error:
-                perhaps = perhaps or not isinstance(error, Overloaded)
+                maybe_deleted = maybe_deleted or not isinstance(error, Overloaded)
                 raise
 
-        await self._by_any(once)
+        await self._on_any_node(once)
 
-    async def _by_any(self, once: Callable[[Connection], Awaitable[R]]) -> R:
-        """What `once` has of any node; another one is asked next time if this one could not be used."""
+    async def _on_any_node(self, once: Callable[[Connection], Awaitable[R]]) -> R:
+        """Run `once` on any node with retries. If the node keeps failing, avoid it next time."""
         asked: Connection | None = None
 
         async def attempt() -> R:
@@ -149,90 +146,90 @@ class Cluster:
     async def call_all(
         self, asks: Iterable[tuple[Partition, RequestFactory, int]], expected: type[R], budget: int
     ) -> list[R]:
-        """The answers of the partitions' leaders to many requests, in order; each comes with its size.
+        """Pipeline (partition, request, size) items to leaders; return the responses in order.
 
-        Requests are sent in order without waiting for answers, as long as those in flight are
-        together no larger than `budget`; one at least. Each has a deadline of its own.
+        The sizes in flight total at most `budget`, but one request is always allowed. Each request
+        has its own deadline.
 
         Raises:
-            ChronosError: of the first request that failed. Later ones may have succeeded.
+            ChronosError: the first failure. Later requests may have succeeded.
         """
-        answers: list[R] = []
-        flying: deque[tuple[Partition, RequestFactory, Asked | None, int]] = deque()
-        size, over = 0, False
+        responses: list[R] = []
+        in_flight: deque[tuple[Partition, RequestFactory, Asked | None, int]] = deque()
+        size, abandoned = 0, False
 
-        def unless_over(ask: RequestFactory, request: int) -> m.Message:
-            # What waits for a slow line would else pile up there, when its callers are long gone.
-            if over:
-                raise ConnectionLost("nobody waits for an answer any more")
+        def unless_abandoned(ask: RequestFactory, request: int) -> m.Message:
+            # Drop abandoned requests, which would otherwise pile up on a slow connection.
+            if abandoned:
+                raise ConnectionLost("the request was abandoned by its caller")
             return ask(request)
 
-        async def land() -> int:
-            partition, ask, asked, nbytes = flying.popleft()
-            answers.append(await self.finish(partition, ask, asked, expected))
+        async def finish_oldest() -> int:
+            partition, ask, asked, nbytes = in_flight.popleft()
+            responses.append(await self.finish(partition, ask, asked, expected))
             return nbytes
 
         try:
             for partition, ask, nbytes in asks:
-                while flying and size + nbytes > budget:
-                    size -= await land()
+                while in_flight and size + nbytes > budget:
+                    size -= await finish_oldest()
                 if self._nodes.clustered:
-                    connection = self.open(partition) or await self._soon(partition)
+                    connection = self.open(partition) or await self._try_connection(partition)
                 else:
                     connection = self._nodes.some
                 asked = None
                 if connection is not None:
-                    asked = connection, connection.ask_late(partial(unless_over, ask))
-                flying.append((partition, ask, asked, nbytes))
+                    asked = connection, connection.ask_deferred(partial(unless_abandoned, ask))
+                in_flight.append((partition, ask, asked, nbytes))
                 size += nbytes
-            while flying:
-                await land()
+            while in_flight:
+                await finish_oldest()
         finally:
-            over = True
-        return answers
+            abandoned = True
+        return responses
 
     # ---- connections -------------------------------------------------------------------------
 
     async def connection(self, partition: Partition) -> Connection:
-        """A connection to the leader of a partition.
+        """Return a connection to a partition's leader.
 
         Raises:
-            ChronosError: there is none now.
+            ChronosError: the leader is unreachable.
         """
         while address := self.leaders.of(partition):
-            # Anew each time: while we wait for one node another may become the leader.
+            # The leader can change during the wait, so look it up on each iteration.
             if (connection := self._nodes.at(address)) is not None:
                 return connection
             await self._nodes.changed.wait()
         return await self._nodes.any()
 
     async def node(self, address: str) -> Connection:
-        """A connection to the node at `address`; see `ConnectionPool.node`."""
+        """Return a connection to the node at `address`; see `ConnectionPool.node`."""
         return await self._nodes.node(address)
 
-    # ---- who leads ---------------------------------------------------------------------------
+    # ---- leaders -----------------------------------------------------------------------------
 
     def learn(self, reply: m.TopicReply) -> None:
-        """A node has described a topic."""
+        """Update the cached leaders and node addresses from a topic description."""
         self._refresher.learn(reply)
 
     async def refresh(self, topic: str) -> None:
-        """Find out who leads a topic's partitions now, if that can be done; see `MetadataRefresher.refresh`."""
+        """Try to refresh a topic's leaders; see `MetadataRefresher.refresh`."""
         await self._refresher.refresh(topic)
 
     async def pause(self, partition: Partition, error: ChronosError, delay_s: float) -> None:
-        """Wait before another attempt after `error`, and find out meanwhile where to make it."""
+        """Back off after `error`, and refresh the leaders if they may have changed."""
         if not self.clustered:
             await anyio.sleep(delay_s)
             return
         leaderless = not isinstance(error, Overloaded) or "leader" in error.details
-        with anyio.move_on_after(min(delay_s, LOOK_S) if leaderless else delay_s):
+        with anyio.move_on_after(min(delay_s, LEADER_POLL_S) if leaderless else delay_s):
             await self.leaders.changed.wait()
         if leaderless:
             await self.refresh(partition.topic)
 
-    async def may_come(self, partition: Partition, error: NotFound) -> bool:
-        """Whether a node that lacks a topic is only late: another one knows it."""
+    async def exists_elsewhere(self, partition: Partition, error: NotFound) -> bool:
+        """Return whether a NotFound came from a lagging node and the partition does exist."""
         if not self.clustered or error.details:
             return False
         await self.refresh(partition.topic)
@@ -240,32 +237,32 @@ class Cluster:
 
     # ---- attempts ----------------------------------------------------------------------------
 
-    async def answer(
+    async def response(
         self, partition: Partition, asked: Connection, reply: ResponseFuture, expected: type[R]
     ) -> R:
-        """The answer of the node behind `asked`, as long as it may be the one to give it.
+        """Wait for a response, watching for a leader change if it is slow.
 
         Raises:
-            NotLeader: it is silent, and others say that it leads this partition no more.
+            NotLeader: another node became the leader before a response arrived.
             ChronosError: see `ResponseFuture.wait`.
         """
         if not self.clustered:
             return await reply.wait(expected)
-        doubt_s = DOUBT_S
+        wait_s = SLOW_RESPONSE_S
         while True:
-            with anyio.move_on_after(doubt_s):
+            with anyio.move_on_after(wait_s):
                 return await reply.wait(expected)
-            doubt_s = LOOK_S
+            wait_s = LEADER_POLL_S
             await self.refresh(partition.topic)
             leader = self.leaders.of(partition)
             if leader not in {"", asked.welcome.address} and not reply.resolved:
                 raise NotLeader(
-                    f"no answer of {asked.welcome.address}, which leads partition"
-                    f" {partition.number} no more; the outcome is unknown"
+                    f"no response from {asked.welcome.address}, which no longer leads partition"
+                    f" {partition.number}; the outcome is unknown"
                 )
 
     def open(self, partition: Partition) -> Connection | None:
-        """The open connection to a partition's leader, if there is one."""
+        """Return the open connection to a partition's leader, or None."""
         address = self.leaders.of(partition)
         if not address:
             return self._nodes.some
@@ -273,8 +270,8 @@ class Cluster:
             return self._nodes.at(address)
         return None
 
-    async def _soon(self, partition: Partition) -> Connection | None:
-        """As `open`, but waits for a connection that is just being made."""
+    async def _try_connection(self, partition: Partition) -> Connection | None:
+        """Wait briefly for a connection to a partition's leader; return None on failure."""
         with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
             return await self.connection(partition)
         return None
@@ -282,7 +279,7 @@ class Cluster:
     async def finish(
         self, partition: Partition, ask: RequestFactory, first: Asked | None, expected: type[R]
     ) -> R:
-        """The answer to one request; `first` is an attempt that is already under way."""
+        """Complete a request with retries. `first` is an attempt already in flight, if any."""
         attempts = iter((first,))
 
         async def attempt() -> R:
@@ -291,7 +288,7 @@ class Cluster:
                 try:
                     return await self._attempt(partition, ask, asked, expected)
                 except NotFound as error:
-                    error.retryable = await self.may_come(partition, error)
+                    error.retryable = await self.exists_elsewhere(partition, error)
                     raise
             _, reply = asked or _asked(await self._nodes.any(), ask)
             return await reply.wait(expected)
@@ -303,27 +300,27 @@ class Cluster:
     ) -> R:
         connection, reply = asked or _asked(await self.connection(partition), ask)
         try:
-            return await self.answer(partition, connection, reply, expected)
+            return await self.response(partition, connection, reply, expected)
         except (NotLeader, ConnectionLost) as error:
-            elsewhere = self._elsewhere(partition, connection.welcome.address, error)
-            if not elsewhere or not error.retryable:
+            alternative = self._alternative(partition, connection.welcome.address, error)
+            if not alternative or not error.retryable:
                 raise
             first = error
-        connection, reply = _asked(await self._nodes.node(elsewhere), ask)
+        connection, reply = _asked(await self._nodes.node(alternative), ask)
         try:
-            return await self.answer(partition, connection, reply, expected)
+            return await self.response(partition, connection, reply, expected)
         except Overloaded:
             if first.details.get("leader"):
                 raise
-            # That one does nothing; but the first may have.
+            # Overloaded promises that nothing was stored, but the first attempt may have been.
             raise first from None
 
-    def _elsewhere(self, partition: Partition, asked: str, error: ChronosError) -> str:
-        """Which other node to ask without a wait, after `asked` has failed; "": none is known."""
+    def _alternative(self, partition: Partition, asked: str, error: ChronosError) -> str:
+        """Return another node to try immediately after `asked` failed, or "" if none is known."""
         hint = error.details.get("leader")
         if isinstance(hint, str) and hint:
-            # Who does not lead says who does. It may know better than we do, or worse.
-            self._refresher.told(partition.topic)
+            # Follow the leader hint, but refresh too, because the hint may be stale.
+            self._refresher.notify(partition.topic)
             return hint
         leader = self.leaders.of(partition)
         return "" if leader == asked else leader

@@ -1,8 +1,7 @@
 """One open connection: a reader, a writer and a keep-alive around `wire.Session`.
 
-Everything that changes state is synchronous: `ask` registers a request and queues its frame, the
-reader resolves it. Only `run` does I/O. When the connection is lost, for whatever reason, every
-request in flight is answered with that reason, so nobody waits for a dead peer.
+State changes are synchronous: `ask` queues a request, and the reader resolves its future. Only
+`run` performs I/O. When the connection is lost, all requests in flight fail.
 """
 
 from __future__ import annotations
@@ -32,82 +31,82 @@ from chronosdb.wire.frames import LENGTH_BYTES
 
 READ_BYTES: Final = 256 * 1024
 WRITE_BYTES: Final = 256 * 1024
-#: Requests without an answer, on one connection.
+#: The limit on outstanding requests per connection.
 MAX_IN_FLIGHT: Final = 65_536
-#: Ask for a sign of life after this long without a byte in one of the directions …
+#: Send a ping after this long without traffic in one direction.
 QUIET_S: Final = 10.0
-#: … and give the connection up after this long without a byte from the node: the question included.
+#: Close the connection after receiving nothing for this long, including QUIET_S.
 DEAD_S: Final = 30.0
-#: The same where other nodes can take over, well within the usual deadline of a request.
+#: Shorter limits in a cluster, so that failover fits within the default request timeout.
 CLUSTER_QUIET_S: Final = 3.0
 CLUSTER_DEAD_S: Final = 7.0
-#: The wait for a sign of life is cut into so many. A program that blocks the event loop wakes late from one
-#: of them, hears what has come meanwhile during the next, and so does not take its own silence for the node's.
+#: The ping timeout is split into several sleeps. If the application blocks the event loop during
+#: one, the reader catches up during the next, and the node is not mistaken for dead.
 WAITS: Final = 4
 #: How long closing may wait for the last frames to be written.
 FLUSH_S: Final = 0.5
 
-#: Makes a request, given its number.
+#: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
-#: Takes the deliveries of one subscription; raises ProtocolError when they make no sense.
+#: Receives a subscription's deliveries; raises ProtocolError if they are invalid.
 Sink: TypeAlias = Callable[[m.Deliver], None]
 
-#: Takes what one stream of a replay is sent; as with Sink.
+#: Receives a replay stream's messages; raises ProtocolError if they are invalid.
 ReplaySink: TypeAlias = Callable[[m.Replayed | m.ReplayEnd], None]
 
-#: The number in a `Failed` that is about the connection, not about a request.
+#: The request number of a `Failed` that applies to the whole connection.
 _NO_REQUEST: Final = 0
 
 
 class Connection:
-    """A connection after its handshake. `run` must be running for anything to move."""
+    """An established connection to a node. It sends and receives only while `run` is running."""
 
     def __init__(
         self, stream: ByteStream, session: Session, welcome: m.Welcome, now_ms: Callable[[], int]
     ) -> None:
         self.welcome = welcome
-        #: Where it was dialled; None: by a test.
+        #: The address that was dialled; None in tests.
         self.dialled: Address | None = None
         self.lost = anyio.Event()
-        #: Is told of a topic whose leaders have changed.
-        self.on_leaders_changed: Callable[[str], None] = _ignore
+        #: Called with the name of a topic whose leaders changed.
+        self.on_leaders_changed: Callable[[str], None] = lambda _topic: None
         self._stream = stream
         self._session = session
         self._now_ms = now_ms
         self._outbox = Outbox()
         self._sinks: dict[int, Sink] = {}
-        #: Invariant: holds exactly the streams that may still be sent something; empty once lost.
+        #: Invariant: holds exactly the open replay streams; empty once the connection is lost.
         self._replays: dict[int, ReplaySink] = {}
         self._last_request = _NO_REQUEST
-        #: Invariant: holds exactly the requests that were queued and have no answer; empty once lost.
+        #: Invariant: holds exactly the outstanding requests; empty once the connection is lost.
         self._pending: dict[int, ResponseFuture] = {}
         #: Why the connection is lost. Invariant: set once, together with `lost`.
         self._loss: ConnectionLost | None = None
         self._received_s = self._sent_s = anyio.current_time()
-        #: The last question for a sign of life.
+        #: The latest keep-alive ping.
         self._probe: ResponseFuture | None = None
-        alone = not welcome.address
-        self._quiet_s = QUIET_S if alone else CLUSTER_QUIET_S
-        self._dead_s = DEAD_S if alone else CLUSTER_DEAD_S
+        standalone = not welcome.address
+        self._quiet_s = QUIET_S if standalone else CLUSTER_QUIET_S
+        self._dead_s = DEAD_S if standalone else CLUSTER_DEAD_S
 
     @property
-    def heard_s(self) -> float:
-        """When the last byte came, on the event loop's clock."""
+    def received_s(self) -> float:
+        """The event loop time at which data was last received."""
         return self._received_s
 
     @property
     def busy(self) -> bool:
-        """Whether somebody waits for an answer, or for deliveries."""
+        """Whether the connection has outstanding requests, subscriptions or replays."""
         probing = self._probe is not None and not self._probe.resolved
         return bool(len(self._pending) > probing or self._sinks or self._replays)
 
-    # ---- state: synchronous, called by anyone ------------------------------------------------
+    # ---- synchronous state changes -----------------------------------------------------------
 
     def ask(self, ask: RequestFactory) -> ResponseFuture:
-        """Queue a request; the reply tells what became of it, also when it could not be queued.
+        """Queue a request and return its future, which also reports a failure to queue it.
 
         Raises:
-            InvalidArgument: the message is larger than this node takes.
+            InvalidArgument: the message exceeds the node's frame size limit.
         """
         reply, accepted = self._register()
         if accepted:
@@ -118,15 +117,15 @@ class Connection:
                 raise
         return reply
 
-    def ask_late(self, ask: RequestFactory) -> ResponseFuture:
-        """As `ask`, but `ask` is called only when the writer gets there. The reply tells what it raises."""
+    def ask_deferred(self, ask: RequestFactory) -> ResponseFuture:
+        """Queue a request that is built just before it is written. Errors go to the future."""
         reply, accepted = self._register()
         if accepted:
             self._outbox.push(partial(self._encode_late, reply, ask))
         return reply
 
     def tell(self, make: Callable[[], m.Message]) -> None:
-        """Queue a message that has no reply, made when the writer gets there.
+        """Queue a one-way message, built just before it is written.
 
         Does nothing once the connection is lost.
         """
@@ -135,24 +134,24 @@ class Connection:
 
     def bind(self, subscription: int, sink: Sink) -> None:
         """Hand the deliveries of `subscription` to `sink`."""
-        assert subscription not in self._sinks, "a subscription's number is used once at a time"
+        assert subscription not in self._sinks, "the subscription id is already in use"
         self._sinks[subscription] = sink
 
     def unbind(self, subscription: int) -> None:
-        """Drop what still arrives for `subscription`."""
+        """Discard further deliveries for `subscription`."""
         self._sinks.pop(subscription, None)
 
     def bind_replay(self, stream: int, sink: ReplaySink) -> None:
-        """Hand what comes for `stream` to `sink`; its end too, also when the connection is lost."""
-        assert stream not in self._replays, "a stream's number is used once"
+        """Route a replay stream to `sink`, which also gets a ReplayEnd on connection loss."""
+        assert stream not in self._replays, "the stream id is already in use"
         self._replays[stream] = sink
 
     def unbind_replay(self, stream: int) -> None:
-        """Drop what still arrives for `stream`."""
+        """Discard further messages for `stream`."""
         self._replays.pop(stream, None)
 
     def loss(self) -> ConnectionLost:
-        """Why the connection is lost; only after it was."""
+        """Return the error that ended the connection, which must already be lost."""
         assert self._loss is not None, "the connection is open"
         return self._loss
 
@@ -162,7 +161,9 @@ class Connection:
         if self._loss is not None:
             reply.resolve(to_failed(self._loss))
         elif len(self._pending) >= MAX_IN_FLIGHT or reply.request in self._pending:
-            reply.resolve(to_failed(Overloaded(f"{MAX_IN_FLIGHT} requests wait for an answer")))
+            reply.resolve(
+                to_failed(Overloaded(f"too many requests in flight (limit {MAX_IN_FLIGHT})"))
+            )
         else:
             self._pending[reply.request] = reply
             return reply, True
@@ -172,8 +173,8 @@ class Connection:
         data = self._session.send(message)
         if len(data) - LENGTH_BYTES > self.welcome.max_frame_bytes:
             raise InvalidArgument(
-                f"a request of {len(data) - LENGTH_BYTES} bytes;"
-                f" this node takes at most {self.welcome.max_frame_bytes}"
+                f"the request is {len(data) - LENGTH_BYTES} bytes; this node takes at most"
+                f" {self.welcome.max_frame_bytes}"
             )
         return data
 
@@ -187,8 +188,7 @@ class Connection:
     def _lose(self, error: ChronosError) -> None:
         if self._loss is not None:
             return
-        # Whoever asks from now on has no part in a violation of the protocol: for them it is only a
-        # connection that is gone.
+        # Only requests in flight see a protocol error. Later ones get a retryable ConnectionLost.
         self._loss = error if isinstance(error, ConnectionLost) else ConnectionLost(error.message)
         pending, self._pending = self._pending, {}
         for reply in pending.values():
@@ -202,7 +202,7 @@ class Connection:
     # ---- I/O: the tasks of `run` -------------------------------------------------------------
 
     async def run(self) -> None:
-        """Move bytes until the connection is lost; `loss()` then says why."""
+        """Read and write until the connection is lost; `loss()` then returns the cause."""
         try:
             async with anyio.create_task_group() as tasks:
                 for pump in (self._read, self._write, self._keep_alive):
@@ -212,9 +212,9 @@ class Connection:
             await anyio.aclose_forcefully(self._stream)
 
     async def close(self, error: ConnectionLost | None = None) -> None:
-        """Say goodbye, write what is queued, but do not wait long for a peer that does not read.
+        """Send Closing and flush queued frames, waiting at most FLUSH_S.
 
-        Whoever still waits is told `error`; without one, that the client is closed.
+        Outstanding requests fail with `error`, which defaults to "the client is closed".
         """
         if self._loss is not None:
             return
@@ -269,16 +269,18 @@ class Connection:
                     break
             else:
                 discard_unsent_on_close(self._stream)
-                raise ConnectionLost(f"not a byte from the node for {self._dead_s:.0f} s")
+                raise ConnectionLost(
+                    f"the connection timed out: no data from the node for {self._dead_s:.0f} s"
+                )
 
     def _dispatch(self, message: m.ClientMessage | m.ServerMessage) -> None:
         match message:
             case m.Deliver():
-                # None: the subscription was left while this was on its way; the node takes it back.
+                # Deliveries that arrive after unsubscribing are dropped and redelivered.
                 if sink := self._sinks.get(message.subscription):
                     sink(message)
             case m.Replayed() | m.ReplayEnd():
-                # None: the replay was left while this was on its way.
+                # Messages can still arrive after a replay is closed.
                 if replay := self._replays.get(message.stream):
                     replay(message)
             case m.LeadersChanged():
@@ -286,18 +288,14 @@ class Connection:
             case m.Ping():
                 self.tell(partial(m.Pong, message.request, self._now_ms()))
             case m.Closing():
-                raise ConnectionLost(f"the node closes the connection: {message.reason}")
+                raise ConnectionLost(f"the node is closing the connection: {message.reason}")
             case m.Failed(request=request) if request == _NO_REQUEST:
                 raise to_error(message)
             case m.Answer():
                 self._resolve(message.request, message)
 
-    def _resolve(self, request: int, answer: m.Answer) -> None:
+    def _resolve(self, request: int, response: m.Answer) -> None:
         reply = self._pending.pop(request, None)
         if reply is None:
-            raise ProtocolError(f"the node answered request {request}, which waits for no answer")
-        reply.resolve(answer)
-
-
-def _ignore(_topic: str) -> None:
-    """Nobody wants to know."""
+            raise ProtocolError(f"the node responded to unknown request {request}")
+        reply.resolve(response)

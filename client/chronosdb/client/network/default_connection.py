@@ -1,4 +1,4 @@
-"""The client's line to any node: one connection at a time, renewed whenever it is lost."""
+"""The client's default connection, which goes to any reachable node."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 
-#: After a connection that lived this long, waits between attempts start short again.
-GOOD_S: Final = 5.0
+#: Reset the backoff after a connection has lasted this long.
+STABLE_S: Final = 5.0
 
 
 class DefaultConnection:
-    """A connection that is always there, or about to be. `met` is told of each before it is used."""
+    """A connection that reconnects automatically, calling `on_connect` for each new one."""
 
     def __init__(
         self,
         dialer: Dialer,
         retry: Retry,
         connection: Connection,
-        met: Callable[[Connection], None],
+        on_connect: Callable[[Connection], None],
     ) -> None:
         self._dialer = dialer
         self._retry = retry
-        self._met = met
-        #: The open connection. Invariant: None only while `_failure` says why.
+        self._on_connect = on_connect
+        #: Invariant: None only while `_failure` is set.
         self.current: Connection | None = connection
         self._failure: m.Failed | None = None
-        #: No connection will follow: the client is closed, or every node refuses it for good.
+        #: Set when the client is closed or every node has rejected it permanently.
         self._ended = False
         #: Fires whenever one of the above changes.
         self._changed = Signal()
-        met(connection)
+        on_connect(connection)
 
     async def run(self) -> None:
-        """Keep a connection until cancelled, or until every node refuses this client for good."""
+        """Stay connected until cancelled, or until every node rejects the client permanently."""
         connection = self.current
         delays_s = self._retry.delays_s()
         try:
@@ -51,10 +51,8 @@ class DefaultConnection:
                 await connection.run()
                 self._change(None, connection.loss())
                 if connection.welcome.address and connection.dialled is not None:
-                    self._dialer.known_addresses.failed(
-                        connection.dialled
-                    )  # others are likelier to answer
-                if anyio.current_time() - started_s >= GOOD_S:
+                    self._dialer.known_addresses.failed(connection.dialled)
+                if anyio.current_time() - started_s >= STABLE_S:
                     delays_s = self._retry.delays_s()
                 connection = await self._reconnect(delays_s)
         except BaseException:
@@ -63,21 +61,21 @@ class DefaultConnection:
             raise
 
     async def close(self) -> None:
-        """Say goodbye to the node; cancel `run` after this."""
+        """Close the connection gracefully. Cancel `run` afterwards."""
         if self.current is not None:
             await self.current.close()
 
     async def connection(self) -> Connection:
-        """The open connection; without one, what comes of the next attempt to make one.
+        """Return the open connection, waiting for the next reconnect attempt if needed.
 
         Raises:
-            ChronosError: that attempt failed, or there will be no more.
+            ChronosError: the attempt failed, or reconnecting has stopped.
         """
         if self.current is None and not self._ended:
             await self._changed.wait()
         if self.current is not None:
             return self.current
-        assert self._failure is not None, "without a connection there is a reason"
+        assert self._failure is not None, "disconnected without a recorded failure"
         raise to_error(self._failure)
 
     async def _reconnect(self, delays_s: Iterator[float]) -> Connection | None:
@@ -89,7 +87,7 @@ class DefaultConnection:
                 self._ended = not error.retryable
                 self._change(None, error)
             else:
-                self._met(connection)
+                self._on_connect(connection)
                 self._change(connection, None)
                 return connection
             if self._ended:

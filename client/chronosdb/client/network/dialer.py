@@ -1,4 +1,4 @@
-"""Makes connections: stream and handshake, one address after the other."""
+"""Opening of connections, including the handshake."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost, ProtocolError
 from chronosdb.wire.limits import PROTOCOL_VERSION
 
-#: For stream and handshake with one address: past this another address may well be quicker.
+#: The timeout for connecting to one address, including the handshake.
 DIAL_S: Final = 5.0
 #: The head start of each IP address of a name over the next, as in Happy Eyeballs.
 _STAGGER_S: Final = 0.25
-#: What a node must take at least, so that every request without payloads fits.
+#: The smallest acceptable frame limit: every request without payloads must fit.
 MIN_FRAME_BYTES: Final = 128 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Dialer:
-    """Who to call, and as whom."""
+    """A connection factory that holds the node addresses and the client's credentials."""
 
     known_addresses: KnownAddresses
     hello: m.Hello
     open_stream: StreamFactory
     seams: Seams
-    #: None: `open_stream` is given names as they are.
+    #: If None, host names are passed to `open_stream` unresolved.
     resolve: Resolver | None = None
 
     async def dial(self, within_s: float = math.inf) -> Connection:
-        """A connection to the first node that gives one.
+        """Connect to the first known address that completes the handshake.
 
-        Each address has its share of what is left of `within_s`: silent ones do not use up all of it.
+        The remaining time is split between the addresses, so an unresponsive one cannot use it all.
 
         Raises:
-            ChronosError: none did. It is retryable unless every node refused for good, say for a
-                wrong token.
+            ChronosError: all addresses failed. The error is retryable unless every node rejected
+                the client permanently, for example because of a wrong token.
         """
         failures: list[ChronosError] = []
         addresses = self.known_addresses.in_order()
@@ -57,17 +57,17 @@ class Dialer:
             except ChronosError as error:
                 self.known_addresses.failed(address)
                 failures.append(error)
-        # One node that may come back is reason enough to try again.
+        # Prefer a retryable error, since that node may recover.
         raise max(failures, key=lambda error: error.retryable)
 
     async def dial_one(self, address: Address, within_s: float = DIAL_S) -> Connection:
-        """A connection to the node at `address`; raises ChronosError."""
+        """Connect to the node at `address`, or raise ChronosError."""
         try:
             with anyio.fail_after(within_s), stream_errors(f"connecting to {address}"):
                 hosts = [address.host] if self.resolve is None else await self.resolve(address.host)
                 if len(hosts) == 1:
                     stream = await self.open_stream(hosts[0], address.port)
-                    connection = await self._shake_hands(stream)
+                    connection = await self._handshake(stream)
                 else:
                     connection = await self._race(address, hosts[:MAX_ADDRESSES])
                 connection.dialled = address
@@ -84,7 +84,7 @@ class Dialer:
             try:
                 with stream_errors(f"connecting to {address}"):
                     stream = await self.open_stream(host, address.port)
-                    connected.append((stream, await self._shake_hands(stream)))
+                    connected.append((stream, await self._handshake(stream)))
             except ChronosError as error:
                 failures.append(error)
                 failed.set()
@@ -104,10 +104,10 @@ class Dialer:
             with anyio.CancelScope(shield=True):
                 for stream, _ in connected:
                     await anyio.aclose_forcefully(stream)
-        # A node's refusal, say of the token, tells more than an address where nothing listens.
+        # A rejection by a node is more informative than a failure to connect.
         raise min(failures, key=lambda error: isinstance(error, ConnectionLost))
 
-    async def _shake_hands(self, stream: ByteStream) -> Connection:
+    async def _handshake(self, stream: ByteStream) -> Connection:
         session = Session(Role.CLIENT)
         try:
             await stream.send(session.send(self.hello))
@@ -123,7 +123,7 @@ async def _first_message(stream: ByteStream, session: Session) -> object:
         while (message := session.next_message()) is None:
             session.receive_data(await stream.receive(READ_BYTES))
     except ProtocolError as error:
-        # That is no refusal: while a node is away, a proxy may answer in its place.
+        # Retryable, because a proxy may respond in place of a node that is down.
         error.retryable = True
         raise
     return message
@@ -134,18 +134,20 @@ def _accepted(message: object) -> m.Welcome:
         case m.Failed():
             raise to_error(message)
         case m.Closing():
-            raise ConnectionLost(f"the node closes the connection: {message.reason}")
+            raise ConnectionLost(f"the node is closing the connection: {message.reason}")
         case m.Welcome() if message.version != PROTOCOL_VERSION:
             raise ProtocolError(
-                f"the node speaks protocol {message.version}, this client {PROTOCOL_VERSION}:"
-                " use a client of the node's release"
+                f"the node speaks protocol {message.version}, but this client speaks"
+                f" {PROTOCOL_VERSION}; install the client version that matches the node"
             )
         case m.Welcome() if message.max_frame_bytes < MIN_FRAME_BYTES:
             raise ProtocolError(
-                f"the node takes frames of {message.max_frame_bytes} bytes;"
-                f" this client needs {MIN_FRAME_BYTES}"
+                f"the node limits frames to {message.max_frame_bytes} bytes; this client needs"
+                f" {MIN_FRAME_BYTES}"
             )
         case m.Welcome():
             return message
         case _:
-            raise ProtocolError(f"the node greets with {type(message).__name__}, not Welcome")
+            raise ProtocolError(
+                f"invalid handshake: the node sent {type(message).__name__}, not Welcome"
+            )

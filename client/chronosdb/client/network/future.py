@@ -1,4 +1,4 @@
-"""The answer to one request, before and after it has come."""
+"""The future that holds a request's response."""
 
 from __future__ import annotations
 
@@ -15,55 +15,56 @@ R = TypeVar("R")
 
 
 class ResponseFuture:
-    """One request's answer; any number of tasks may wait for it, and one callback.
+    """A pending response, with any number of waiters and at most one callback.
 
-    Invariant: resolved at most once, by the node's answer or by the loss of the connection.
+    Invariant: resolved at most once, by the node's response or by the loss of the connection.
     """
 
-    __slots__ = ("_answer", "_arrived", "_then", "request")
+    __slots__ = ("_arrived", "_response", "_then", "request")
 
     def __init__(self, request: int) -> None:
         self.request = request
-        self._answer: Answer | None = None
-        #: Made when somebody waits: most answers are for a callback, or there before anybody asks.
+        self._response: Answer | None = None
+        #: Created lazily, because most responses never have a waiting task.
         self._arrived: anyio.Event | None = None
         self._then: Callable[[Answer], None] | None = None
 
-    def resolve(self, answer: Answer) -> None:
-        """Give the answer to all who wait."""
-        assert self._answer is None, "a request has one answer"
-        self._answer = answer
+    def resolve(self, response: Answer) -> None:
+        """Set the response, wake the waiters and run the callback."""
+        assert self._response is None, "the future is already resolved"
+        self._response = response
         if self._arrived is not None:
             self._arrived.set()
         if self._then is not None:
-            self._then(answer)
+            self._then(response)
 
     def then(self, callback: Callable[[Answer], None]) -> None:
-        """Have `callback` called with the answer: at once if it is there, else by who resolves it."""
-        assert self._then is None, "one callback"
+        """Call `callback` with the response when it arrives, or now if it already has."""
+        assert self._then is None, "the future already has a callback"
         self._then = callback
-        if self._answer is not None:
-            callback(self._answer)
+        if self._response is not None:
+            callback(self._response)
 
     @property
     def resolved(self) -> bool:
-        """Whether the answer is there."""
-        return self._answer is not None
+        """Whether the response has arrived."""
+        return self._response is not None
 
     async def wait(self, expected: type[R]) -> R:
-        """The answer, once it is there.
+        """Wait for the response and return it.
 
         Raises:
             ChronosError: the request failed.
             ProtocolError: the node answered with a message of another type.
         """
-        if self._answer is None:
+        if self._response is None:
             self._arrived = self._arrived or anyio.Event()
             await self._arrived.wait()
-        if isinstance(self._answer, Failed):
-            raise to_error(self._answer)
-        if not isinstance(self._answer, expected):
+        if isinstance(self._response, Failed):
+            raise to_error(self._response)
+        if not isinstance(self._response, expected):
             raise ProtocolError(
-                f"the node answered {type(self._answer).__name__} where {expected.__name__} belongs"
+                f"unexpected response from the node: {type(self._response).__name__} instead of"
+                f" {expected.__name__}"
             )
-        return self._answer
+        return self._response

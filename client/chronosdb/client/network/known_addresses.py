@@ -1,4 +1,4 @@
-"""Whom to call: the addresses that the application gave, and the nodes that were heard of since."""
+"""The configured and discovered addresses of the nodes."""
 
 from __future__ import annotations
 
@@ -9,37 +9,37 @@ from chronosdb.wire.errors import InvalidArgument
 
 
 class KnownAddresses:
-    """Addresses in the order in which to try them: any node of the cluster will do."""
+    """Node addresses in the order in which to try them."""
 
     def __init__(self, given: Sequence[Address]) -> None:
         self._given = tuple(given)
-        self._heard: tuple[Address, ...] = ()
-        #: Invariant: those given and those heard of, each once; one that failed is behind the others.
+        self._discovered: tuple[Address, ...] = ()
+        #: Invariant: holds each configured or discovered address once, recent failures last.
         self._order = list(dict.fromkeys(given))
 
     def in_order(self) -> tuple[Address, ...]:
-        """All of them, the most promising first."""
+        """Return all addresses, with those that failed most recently last."""
         return tuple(self._order)
 
     def learn(self, nodes: Iterable[str]) -> None:
-        """These are the nodes of the cluster now; without one, nothing is known."""
-        heard = tuple(found for text in nodes if (found := address_of(text)) is not None)
-        if not heard or heard == self._heard:
+        """Replace the discovered node addresses. An empty list is ignored."""
+        discovered = tuple(found for text in nodes if (found := address_of(text)) is not None)
+        if not discovered or discovered == self._discovered:
             return
-        self._heard = heard[:MAX_ADDRESSES]
-        wanted = dict.fromkeys((*self._given, *self._heard))
+        self._discovered = discovered[:MAX_ADDRESSES]
+        wanted = dict.fromkeys((*self._given, *self._discovered))
         kept = [address for address in self._order if address in wanted]
         self._order = list(dict.fromkeys((*kept, *wanted)))
 
     def failed(self, address: Address) -> None:
-        """Try this one after the others."""
+        """Move `address` to the end of the order."""
         if address in self._order:
             self._order.remove(address)
             self._order.append(address)
 
 
 def address_of(text: str) -> Address | None:
-    """The one address in `text`, as a node wrote it; None if it is none."""
+    """Parse an address advertised by a node; return None if it is invalid."""
     try:
         [address] = parse_addresses(text)
     except (InvalidArgument, ValueError):

@@ -1,4 +1,4 @@
-"""Which node leads which partition, as far as this client was told. No I/O."""
+"""The client's cache of partition leaders."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
 
-#: Beyond this many topics the one that nobody asked about for longest is forgotten.
+#: Beyond this many topics, the least recently used one is evicted.
 MAX_KNOWN: Final = 10_000
 
 
@@ -22,14 +22,14 @@ class Partition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Topic:
-    """`leaders` by partition; "": the node that was asked, or of a cluster that nobody does."""
+    """Leader addresses by partition; "" for a standalone node or a leaderless partition."""
 
     leaders: Sequence[str]
     version: int
 
 
 class LeaderCache:
-    """The leaders of each topic that was described. What it says may be out of date at any time."""
+    """An LRU cache of each topic's partition leaders. Entries may be stale."""
 
     def __init__(self) -> None:
         self._topics: dict[str, _Topic] = {}
@@ -37,19 +37,19 @@ class LeaderCache:
         self.changed = Signal()
 
     def of(self, partition: Partition) -> str:
-        """The address of the node that leads a partition; "": any node, as far as is known."""
+        """Return the address of a partition's leader, or "" if it is unknown."""
         topic = self._known(partition.topic)
         if topic is None or partition.number >= len(topic.leaders):
             return ""
         return topic.leaders[partition.number]
 
     def all(self, topic: str) -> Sequence[str]:
-        """The leaders of a topic's partitions; none of a topic that was not described."""
+        """Return a topic's leaders by partition; empty if the topic is not cached."""
         known = self._known(topic)
         return () if known is None else known.leaders
 
     def learn(self, reply: m.TopicReply) -> bool:
-        """A node has described a topic; whether that is news. An answer from an older view is none."""
+        """Cache a topic description unless it is outdated; return whether leaders changed."""
         topic, version = reply.topic, reply.version
         known = self._known(topic.name)
         if known is not None and version < known.version:
@@ -63,15 +63,15 @@ class LeaderCache:
         return True
 
     def forget(self, topic: str) -> None:
-        """There is no such topic any more."""
+        """Remove a deleted topic from the cache."""
         self._topics.pop(topic, None)
 
-    def doubt(self) -> None:
-        """Any next answer is news: the nodes may be back from a backup, with smaller versions than before."""
-        self._topics = {name: _Topic(its.leaders, 0) for name, its in self._topics.items()}
+    def reset_versions(self) -> None:
+        """Accept any version next, since a restore from backup may have lowered the versions."""
+        self._topics = {name: _Topic(entry.leaders, 0) for name, entry in self._topics.items()}
 
     def _known(self, name: str) -> _Topic | None:
-        """What was said of a topic, which is the last to be forgotten now."""
+        """Return a topic's entry and mark it as recently used."""
         topic = self._topics.pop(name, None)
         if topic is not None:
             self._topics[name] = topic

@@ -1,4 +1,4 @@
-"""Finding out who leads: many may ask at the same time, and again and again; the nodes are asked once."""
+"""Refreshing of partition leaders. Concurrent refreshes of a topic share one request."""
 
 from __future__ import annotations
 
@@ -15,136 +15,138 @@ from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
-#: A topic is not described twice within this time.
-REST_S: Final = 0.05
-#: So many nodes are believed that there is no such topic. One alone may not have heard of it yet.
-LACKING: Final = 2
-#: So many times running nodes are believed that are no majority, where there is a connection to no other.
-BELIEVED: Final = 4
-#: A node that does not answer within this time is left for another.
-ANSWER_S: Final = 1.0
+#: The minimum interval between refreshes of a topic.
+MIN_INTERVAL_S: Final = 0.05
+#: The number of nodes that must report a topic as missing. A single node may be lagging.
+NOT_FOUND_QUORUM: Final = 2
+#: Connect to further nodes after this many consecutive refreshes from a minority.
+MAX_MINORITY_REFRESHES: Final = 4
+#: Try another node if there is no response within this time.
+RESPONSE_TIMEOUT_S: Final = 1.0
 
 
-class _Enquiry:
-    """A topic that is being asked about, or was a moment ago."""
+class _Refresh:
+    """A running or just completed refresh of one topic."""
 
-    def __init__(self, told_by: Connection | None) -> None:
-        #: Set when the answer is there, or there is none.
+    def __init__(self, notifier: Connection | None) -> None:
+        #: Set when the refresh succeeds or fails.
         self.done = anyio.Event()
-        #: A node that has more to say than what was asked so far; None: any node is as good.
-        self.told_by = told_by
-        #: How many nodes have said by now that there is no such topic.
-        self.lacking = 0
+        #: The connection that announced a leader change since the last request, if any.
+        self.notifier = notifier
+        #: The number of nodes that reported the topic as missing.
+        self.not_found = 0
 
 
 class MetadataRefresher:
-    """Keeps `leaders` up to date, topic by topic, when somebody has reason to doubt it."""
+    """A service that updates the leader cache on demand, one topic at a time."""
 
     def __init__(self, leaders: LeaderCache, nodes: ConnectionPool, tasks: TaskGroup) -> None:
         self._leaders = leaders
         self._nodes = nodes
         self._tasks = tasks
-        #: Invariant: one task for each.
-        self._enquiries: dict[str, _Enquiry] = {}
+        #: Invariant: each entry has one running task.
+        self._refreshes: dict[str, _Refresh] = {}
         #: By topic, the address of the node that was asked last.
         self._asked_last: dict[str, str] = {}
-        #: How many times running there was no majority to ask. The others may have cut those off.
-        self._alone = 0
+        #: Consecutive refreshes with connections to only a minority, which may be partitioned off.
+        self._minority_refreshes = 0
 
     async def refresh(self, topic: str) -> None:
-        """Return when a node has said who leads a topic, just before or from now on; or none did."""
+        """Start or join a refresh of a topic's leaders, and wait until it succeeds or fails."""
         if not self._nodes.closed:
-            await self._enquiry(topic, None).done.wait()
+            await self._start(topic, None).done.wait()
 
-    def told(self, topic: str, connection: Connection | None = None) -> None:
-        """A topic's leaders have changed; the node behind `connection` knows more."""
+    def notify(self, topic: str, connection: Connection | None = None) -> None:
+        """Refresh a cached topic in the background, asking `connection` first."""
         if self._leaders.all(topic) and not self._nodes.closed:
-            self._enquiry(topic, connection)
+            self._start(topic, connection)
 
     def learn(self, reply: m.TopicReply) -> None:
-        """A node has described a topic."""
+        """Update the cached leaders and node addresses from a topic description."""
         self._nodes.learn(reply.nodes)
         if self._leaders.learn(reply):
-            self._nodes.changed.fire()  # for those who wait for a node that does not lead any more
+            self._nodes.changed.fire()  # Wake tasks that are connecting to a former leader.
 
-    def _enquiry(self, topic: str, told_by: Connection | None) -> _Enquiry:
-        enquiry = self._enquiries.get(topic)
-        if enquiry is None:
-            enquiry = self._enquiries[topic] = _Enquiry(told_by)
-            self._tasks.start_soon(self._enquire, topic, enquiry)
-        elif told_by is not None:
-            enquiry.told_by = told_by
-        return enquiry
+    def _start(self, topic: str, notifier: Connection | None) -> _Refresh:
+        state = self._refreshes.get(topic)
+        if state is None:
+            state = self._refreshes[topic] = _Refresh(notifier)
+            self._tasks.start_soon(self._run, topic, state)
+        elif notifier is not None:
+            state.notifier = notifier
+        return state
 
-    async def _enquire(self, topic: str, enquiry: _Enquiry) -> None:
+    async def _run(self, topic: str, state: _Refresh) -> None:
         again = True
         while again:
-            told_by, enquiry.told_by = enquiry.told_by, None
-            enquiry.lacking = 0
-            if not await self._ask(topic, told_by, enquiry) and enquiry.lacking:
+            notifier, state.notifier = state.notifier, None
+            state.not_found = 0
+            if not await self._ask(topic, notifier, state) and state.not_found:
                 self._leaders.forget(topic)
-            enquiry.done.set()
-            await anyio.sleep(REST_S)
-            again = enquiry.told_by is not None
-        del self._enquiries[topic]
+            state.done.set()
+            await anyio.sleep(MIN_INTERVAL_S)
+            again = state.notifier is not None
+        del self._refreshes[topic]
 
-    async def _ask(self, topic: str, told_by: Connection | None, enquiry: _Enquiry) -> bool:
-        """Whether a node has described the topic."""
-        with suppress(ChronosError), anyio.move_on_after(ANSWER_S):
+    async def _ask(self, topic: str, notifier: Connection | None, state: _Refresh) -> bool:
+        """Ask nodes for the topic in turn, and return whether one described it."""
+        with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
             await self._nodes.any()
-        candidates = self._candidates(topic, told_by)
-        self._alone = self._alone + 1 if len(candidates) <= len(self._nodes.others()) else 0
-        if self._alone > BELIEVED:
-            self._alone = 0
-            described = await self._others_describe(topic, enquiry)
-            if described or enquiry.lacking == LACKING:
+        candidates = self._candidates(topic, notifier)
+        self._minority_refreshes = (
+            self._minority_refreshes + 1 if len(candidates) <= len(self._nodes.others()) else 0
+        )
+        if self._minority_refreshes > MAX_MINORITY_REFRESHES:
+            self._minority_refreshes = 0
+            described = await self._others_describe(topic, state)
+            if described or state.not_found == NOT_FOUND_QUORUM:
                 return described
         for connection in candidates:
             self._asked_last[topic] = connection.welcome.address
             if len(self._asked_last) > MAX_KNOWN:
                 del self._asked_last[next(iter(self._asked_last))]
-            if await self._described(topic, connection, enquiry):
+            if await self._described(topic, connection, state):
                 return True
-            if enquiry.lacking == LACKING:
+            if state.not_found == NOT_FOUND_QUORUM:
                 return False
-        return await self._others_describe(topic, enquiry)
+        return await self._others_describe(topic, state)
 
-    async def _others_describe(self, topic: str, enquiry: _Enquiry) -> bool:
-        """Whether one of the nodes has that there is no connection to."""
+    async def _others_describe(self, topic: str, state: _Refresh) -> bool:
+        """Ask the nodes not yet connected, and return whether one described the topic."""
         for address in self._nodes.others():
-            with suppress(ChronosError), anyio.move_on_after(ANSWER_S):
+            with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
                 connection = await self._nodes.node(address)
-                if await self._described(topic, connection, enquiry):
+                if await self._described(topic, connection, state):
                     return True
-            if enquiry.lacking == LACKING:
+            if state.not_found == NOT_FOUND_QUORUM:
                 break
         return False
 
-    def _candidates(self, topic: str, told_by: Connection | None) -> Sequence[Connection]:
-        """Whom to ask: who knows more, and then who was heard of last, for others may be dead.
+    def _candidates(self, topic: str, notifier: Connection | None) -> Sequence[Connection]:
+        """Order the connections to ask: `notifier` first, then the most recently active.
 
-        But not the same one twice running: a node that the others have cut off, and that led until then,
-        answers as quickly as ever, and will not know better.
+        The node asked last time comes last, because a partitioned former leader responds quickly
+        but with stale metadata.
         """
         last = self._asked_last.get(topic)
         found = sorted(
-            self._nodes.open(), key=lambda one: (one.welcome.address == last, -one.heard_s)
+            self._nodes.open(), key=lambda one: (one.welcome.address == last, -one.received_s)
         )
-        if told_by is not None and not told_by.lost.is_set():
-            found.insert(0, told_by)
-        # There may be two connections to one node: it has one say.
+        if notifier is not None and not notifier.lost.is_set():
+            found.insert(0, notifier)
+        # Count each node once, even if it has two connections.
         by_node: dict[str, Connection] = {}
         for connection in found:
             by_node.setdefault(connection.welcome.address, connection)
         return list(by_node.values())
 
-    async def _described(self, topic: str, connection: Connection, enquiry: _Enquiry) -> bool:
-        with anyio.move_on_after(ANSWER_S):
+    async def _described(self, topic: str, connection: Connection, state: _Refresh) -> bool:
+        with anyio.move_on_after(RESPONSE_TIMEOUT_S):
             try:
                 reply = connection.ask(lambda request: m.DescribeTopic(request, topic))
                 self.learn(await reply.wait(m.TopicReply))
             except NotFound:
-                enquiry.lacking += 1
+                state.not_found += 1
             except ChronosError:
                 pass  # another node may know
             else:

@@ -1,4 +1,4 @@
-"""The line to one node of a cluster: a connection that is made when somebody needs it."""
+"""An on-demand connection to one node of a cluster."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.default_connection import GOOD_S
+from chronosdb.client.network.default_connection import STABLE_S
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost
 
-#: A connection that nobody used for this long is closed.
+#: Close a connection that has been unused for this long.
 IDLE_S: Final = 60.0
 
 
 class NodeConnection:
-    """No connection, one that is being made, or an open one. After a failure it rests for a moment."""
+    """A connection to one node that opens on first use and backs off after a failure."""
 
     def __init__(
         self,
@@ -33,15 +33,15 @@ class NodeConnection:
         self._dial = dial
         self._retry = retry
         self._tasks = tasks
-        #: Fires when the connection is there, or is not to be had.
+        #: Fires when the connection opens or fails.
         self._changed = changed
-        #: The open connection. Invariant: not None only while `_under_way`.
+        #: Invariant: not None only while `_running`.
         self._current: Connection | None = None
-        self._under_way = False
+        self._running = False
         self._scope = anyio.CancelScope()
-        #: Why the last attempt failed or the last connection ended; not tried again before `_rested_s`.
+        #: The last failure. It is raised to callers until `_retry_at_s`.
         self._failure: m.Failed | None = None
-        self._rested_s = self._used_s = anyio.current_time()
+        self._retry_at_s = self._used_s = anyio.current_time()
         self._delays_s = retry.delays_s()
 
     @property
@@ -51,27 +51,27 @@ class NodeConnection:
 
     @property
     def idle(self) -> bool:
-        """Whether nobody has used it for a while."""
+        """Whether the connection has been unused for IDLE_S."""
         if self._current is not None and self._current.busy:
             self._used_s = anyio.current_time()
         return anyio.current_time() >= self._used_s + IDLE_S
 
     def reach(self) -> Connection | None:
-        """The open connection; None while it is being made.
+        """Return the open connection, or start connecting and return None.
 
         Raises:
-            ChronosError: it could not be made, a moment ago.
+            ChronosError: the last attempt failed and its backoff has not elapsed.
         """
         now_s = self._used_s = anyio.current_time()
-        if not self._under_way:
-            if self._failure is not None and now_s < self._rested_s:
+        if not self._running:
+            if self._failure is not None and now_s < self._retry_at_s:
                 raise to_error(self._failure)
-            self._under_way = True
+            self._running = True
             self._tasks.start_soon(self._run)
         return self._current
 
     async def close(self, error: ConnectionLost | None = None) -> None:
-        """Say goodbye to the node; see `Connection.close`."""
+        """Close the connection gracefully; see `Connection.close`."""
         if self._current is not None:
             await self._current.close(error)
         self._scope.cancel()
@@ -82,18 +82,18 @@ class NodeConnection:
             try:
                 connection = await self._dial()
             except ChronosError as error:
-                self._rest(error)
+                self._back_off(error)
                 return
             self._current = connection
             self._changed.fire()
             await connection.run()
-            if anyio.current_time() - began_s >= GOOD_S:
+            if anyio.current_time() - began_s >= STABLE_S:
                 self._delays_s = self._retry.delays_s()
-            self._rest(connection.loss())
+            self._back_off(connection.loss())
 
-    def _rest(self, error: ChronosError) -> None:
+    def _back_off(self, error: ChronosError) -> None:
         self._current = None
-        self._under_way = False
+        self._running = False
         self._failure = to_failed(error)
-        self._rested_s = anyio.current_time() + next(self._delays_s)
+        self._retry_at_s = anyio.current_time() + next(self._delays_s)
         self._changed.fire()

@@ -1,7 +1,7 @@
-"""Frames that wait for a connection's writer.
+"""The queue of outgoing frames of a connection.
 
-Callers only append; one writer takes what has gathered and sends it in one piece. So a burst of small
-requests costs one system call, and no caller's cancellation can leave half a frame on the stream.
+One writer sends the queued frames together. A burst of small requests therefore costs one system
+call, and a cancelled caller cannot leave a partial frame on the stream.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import anyio
 
 from chronosdb.client.runtime.seams import this_thread
 
-#: A frame, or what makes it when the writer gets there (an ack that gathers more until then).
+#: A frame, or a function that builds it just before it is written.
 Outgoing: TypeAlias = bytes | Callable[[], bytes]
 
 
@@ -23,26 +23,26 @@ class Outbox:
 
     def __init__(self) -> None:
         self._frames: deque[Outgoing] = deque()
-        #: Invariant: `_filled` is set exactly when there are frames, but for those of other threads.
+        #: Invariant: set exactly when frames are queued, ignoring those from other threads.
         self._filled = anyio.Event()
-        #: Tells who waits for it that everything is written; None: nobody does.
+        #: Set when everything is written; None if no task is waiting for that.
         self._idle: anyio.Event | None = None
-        #: The writer waits for frames: what it took before is sent.
+        #: True while the writer has sent everything and is waiting for frames.
         self._waiting = False
         self._thread = this_thread()
 
     def push(self, outgoing: Outgoing) -> None:
         """Append a frame."""
         self._frames.append(outgoing)
-        # What is forgotten half-way may be collected in any thread, and then says goodbye from there. No other
-        # thread can wake the writer: that frame leaves with the next one, a sign of life at the latest.
+        # The finalizer of an abandoned replay can push from any thread. Other threads cannot wake
+        # the writer, so that frame goes out with the next one, at the latest a keep-alive ping.
         if this_thread() == self._thread:
             self._filled.set()
 
     async def take(self, limit: int) -> bytes:
-        """The next frames, at least one; no further one is added once there are `limit` bytes.
+        """Wait for a frame, then return queued frames until their size reaches `limit`.
 
-        Only the writer calls this, and only when what it took before is sent.
+        Only the writer calls this, after sending the previous result.
         """
         if not self._frames:
             if self._idle is not None:
@@ -54,7 +54,7 @@ class Outbox:
         return self.take_nowait(limit)
 
     def take_nowait(self, limit: int | None = None) -> bytes:
-        """As `take`, but nothing when nothing waits; no `limit`: everything."""
+        """Return queued frames without waiting, until their size reaches `limit`, if given."""
         taken: list[bytes] = []
         size = 0
         while self._frames and (limit is None or size < limit):

@@ -1,7 +1,6 @@
-"""The connections of a client: one to any node, always; one to each other node that is needed.
+"""The client's connections: a default one, plus one per additional node as needed.
 
-A node that is all there is (`Welcome.address` empty) is the any node, and there is no other. So a client
-of one node has one connection, whatever it does.
+A client of a standalone node (empty `Welcome.address`) uses only the default connection.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError, ConnectionLost, Overloaded
 
-#: Nodes with a connection at the same time, beside the first.
+#: The limit on connections besides the default one.
 MAX_NODE_CONNECTIONS: Final = 64
-#: How long a request that could go elsewhere waits for a node that was never called before.
+#: How long a request waits for a new connection before trying an alternative.
 CONNECT_TIMEOUT_S: Final = 1.0
 
-#: Is told of a topic whose leaders have changed, by the node at the other end.
-Heard = Callable[[str, Connection], None]
+#: Receives a topic whose leaders changed and the connection that reported it.
+LeadersCallback = Callable[[str, Connection], None]
 
 
 class ConnectionPool:
-    """Connections by node. `run` must be running."""
+    """A pool of connections keyed by node address. `run` must be running."""
 
     def __init__(
         self, dialer: Dialer, retry: Retry, connection: Connection, tasks: TaskGroup
@@ -41,39 +40,38 @@ class ConnectionPool:
         self._dialer = dialer
         self._retry = retry
         self._tasks = tasks
-        #: Fires when a node can be reached, or cannot.
+        #: Fires when a connection opens or fails.
         self.changed = Signal()
-        #: To whom what a connection says of leaders is handed on.
-        self.on_leaders_changed: Heard = _ignore
-        #: Is called when a node can be reached after none could.
-        self.on_return: Callable[[], None] = _nothing
+        self.on_leaders_changed: LeadersCallback = lambda _topic, _connection: None
+        #: Called on reconnecting after all connections were lost.
+        self.on_reconnect: Callable[[], None] = lambda: None
         self._cluster_id = connection.welcome.cluster_id
-        #: Whether other nodes may lead what this one does not.
+        #: False while connected to a standalone node.
         self.clustered = False
-        self._any = DefaultConnection(dialer, retry, connection, self._met)
-        #: By address. Invariant: at most MAX_LANES; `_sweep` is running while there are any.
-        self._lanes: dict[str, NodeConnection] = {}
-        #: The addresses of all nodes, as nodes say them.
+        self._default = DefaultConnection(dialer, retry, connection, self._on_connect)
+        #: Keyed by address. Invariant: `_sweep` runs while this is not empty.
+        self._by_address: dict[str, NodeConnection] = {}
+        #: The advertised addresses of all nodes.
         self._known: tuple[str, ...] = ()
-        #: The address of a node that could not do what any node can; "": there is none.
+        #: A node to avoid for requests that any node can serve, or "".
         self._avoided = ""
-        #: The client is closed: no connection will be made, and no task begun.
+        #: Once set, no further connections or tasks are started.
         self.closed = False
 
     async def run(self) -> None:
         """Keep a connection to any node until cancelled."""
-        await self._any.run()
+        await self._default.run()
 
     async def close(self) -> None:
-        """Say goodbye to every node; cancel the tasks after this."""
+        """Close all connections gracefully. Cancel the tasks afterwards."""
         self.closed = True
         async with anyio.create_task_group() as tasks:
-            for lane in self._lanes.values():
-                tasks.start_soon(lane.close)
-            await self._any.close()
+            for entry in self._by_address.values():
+                tasks.start_soon(entry.close)
+            await self._default.close()
 
     def learn(self, addresses: list[str]) -> None:
-        """These are the nodes of the cluster now; without one, nothing is known."""
+        """Replace the discovered node addresses. An empty list is ignored."""
         if addresses:
             self._known = tuple(addresses[:MAX_NODE_CONNECTIONS])
             self._dialer.known_addresses.learn(addresses)
@@ -81,32 +79,32 @@ class ConnectionPool:
     @property
     def some(self) -> Connection | None:
         """An open connection to any node, if there is one."""
-        return self._any.current or next(self.open(), None)
+        return self._default.current or next(self.open(), None)
 
     def open(self) -> Iterator[Connection]:
-        """The open connections, that to any node first."""
-        lanes = (lane.current for lane in self._lanes.values())
-        return (found for found in (self._any.current, *lanes) if found is not None)
+        """Iterate over the open connections, the default one first."""
+        currents = (entry.current for entry in self._by_address.values())
+        return (found for found in (self._default.current, *currents) if found is not None)
 
     def others(self) -> list[str]:
-        """The addresses of nodes without an open connection."""
-        there = {connection.welcome.address for connection in self.open()}
-        return [address for address in self._known if address not in there]
+        """Return the addresses of nodes without an open connection."""
+        connected = {connection.welcome.address for connection in self.open()}
+        return [address for address in self._known if address not in connected]
 
     async def any(self) -> Connection:
-        """An open connection to any node; without one, what comes of the next attempt to make one.
+        """Return a connection to any node, waiting for a reconnect attempt if none is open.
 
         Raises:
             ChronosError: see `DefaultConnection.connection`.
         """
-        return await self._other() or self.some or await self._any.connection()
+        return await self._other() or self.some or await self._default.connection()
 
     def avoid(self, connection: Connection) -> None:
-        """Next time another node is to do what any node can: this one may be cut off from them."""
+        """Prefer other nodes for later requests, because this one may be partitioned off."""
         self._avoided = connection.welcome.address
 
     async def _other(self) -> Connection | None:
-        """A connection to another node than the one to avoid; None: there is none to avoid, or no other."""
+        """Return a connection to an alternative node, if one is being avoided and one exists."""
         if not self._avoided:
             return None
         for connection in self.open():
@@ -119,26 +117,26 @@ class ConnectionPool:
         return None
 
     def at(self, address: str) -> Connection | None:
-        """The open connection to the node at `address`; None while it is being made.
+        """Return the open connection to `address`, or start connecting and return None.
 
         Raises:
-            ChronosError: it could not be made, a moment ago.
+            ChronosError: the last attempt failed and its backoff has not elapsed.
         """
         if self.closed:
             raise client_closed()
-        lane = self._lanes.get(address)
-        if lane is None:
-            first = self._any.current
+        entry = self._by_address.get(address)
+        if entry is None:
+            first = self._default.current
             if first is not None and first.welcome.address == address:
                 return first
-            lane = self._new_lane(address)
-        return lane.reach()
+            entry = self._add_node(address)
+        return entry.reach()
 
     async def node(self, address: str) -> Connection:
-        """A connection to the node at `address`, "" for any node.
+        """Return a connection to the node at `address`, or to any node if it is "".
 
         Raises:
-            ChronosError: it cannot be had now.
+            ChronosError: the node is unreachable.
         """
         if not address:
             return await self.any()
@@ -146,51 +144,49 @@ class ConnectionPool:
             await self.changed.wait()
         return connection
 
-    def _new_lane(self, address: str) -> NodeConnection:
-        if len(self._lanes) >= MAX_NODE_CONNECTIONS:
-            raise Overloaded(f"this client has connections to {MAX_NODE_CONNECTIONS} nodes already")
+    def _add_node(self, address: str) -> NodeConnection:
+        if len(self._by_address) >= MAX_NODE_CONNECTIONS:
+            raise Overloaded(
+                f"the client has reached its limit of {MAX_NODE_CONNECTIONS} connections"
+            )
 
         async def dial() -> Connection:
             return await self._dial(address)
 
-        if not self._lanes:
+        if not self._by_address:
             self._tasks.start_soon(self._sweep)
-        lane = self._lanes[address] = NodeConnection(dial, self._retry, self._tasks, self.changed)
-        return lane
+        entry = self._by_address[address] = NodeConnection(
+            dial, self._retry, self._tasks, self.changed
+        )
+        return entry
 
     async def _dial(self, text: str) -> Connection:
         address = address_of(text)
         if address is None:
-            raise ConnectionLost(f"a leader is said to be at {text!r}, which is no address")
+            raise ConnectionLost(f"the cluster reported an invalid leader address: {text!r}")
         connection = await self._dialer.dial_one(address)
         found = connection.welcome.cluster_id
         if found != self._cluster_id:
             error = ConnectionLost(f"the node at {text} belongs to another cluster, {found}")
             await connection.discard(error)
             raise error
-        self._met(connection)
+        self._on_connect(connection)
         return connection
 
     async def _sweep(self) -> None:
-        """Close what nobody uses any more."""
-        while self._lanes:
+        """Close idle connections periodically."""
+        while self._by_address:
             await anyio.sleep(IDLE_S / 2)
-            for address, lane in [(a, lane) for a, lane in self._lanes.items() if lane.idle]:
-                del self._lanes[address]
-                await lane.close(ConnectionLost("the connection was closed: nobody used it"))
+            for address, entry in [
+                (a, entry) for a, entry in self._by_address.items() if entry.idle
+            ]:
+                del self._by_address[address]
+                await entry.close(ConnectionLost("the connection was closed because it was idle"))
 
-    def _met(self, connection: Connection) -> None:
+    def _on_connect(self, connection: Connection) -> None:
         welcome = connection.welcome
         self._cluster_id = welcome.cluster_id
         if self.clustered and self.some is None:
-            self.on_return()
+            self.on_reconnect()
         self.clustered = self.clustered or bool(welcome.address)
         connection.on_leaders_changed = lambda topic: self.on_leaders_changed(topic, connection)
-
-
-def _ignore(_topic: str, _connection: Connection) -> None:
-    """Nobody wants to know."""
-
-
-def _nothing() -> None:
-    """Nobody wants to know."""

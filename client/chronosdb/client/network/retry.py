@@ -1,7 +1,7 @@
-"""Attempts within one deadline.
+"""Retries within a deadline.
 
-Every request of this protocol may be repeated: topics are created once, a publish carries its message
-id, an ack names positions that never change. So one rule serves all: what is retryable is retried.
+Every request is safe to repeat: topics are created once, publishes carry message ids, and acks name
+immutable positions. So every retryable error is retried.
 """
 
 from __future__ import annotations
@@ -17,51 +17,51 @@ from chronosdb.wire.errors import ChronosError, ConnectionLost, NotLeader, Timeo
 
 T = TypeVar("T")
 
-#: After these an attempt may have succeeded all the same.
+#: Errors after which the attempt may still have succeeded.
 _UNKNOWN: Final = (ConnectionLost, Timeout, NotLeader)
 
-#: Waits after an attempt that failed with an error, for up to so many seconds.
+#: Waits up to the given number of seconds after a failed attempt.
 Pause: TypeAlias = Callable[[ChronosError, float], Awaitable[None]]
 
 
 async def sleep(_error: ChronosError, delay_s: float) -> None:
-    """The pause for which one error is as good as another."""
+    """Sleep for `delay_s` regardless of the error. This is the default `Pause`."""
     await anyio.sleep(delay_s)
 
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """How long a request may take in all, and the waits between its attempts."""
+    """A retry policy: the overall timeout of a request and the backoff between attempts."""
 
     timeout_s: float
     backoff: Backoff
     unit: Callable[[], float]
 
     def delays_s(self) -> Iterator[float]:
-        """The waits between attempts, in seconds, without end."""
+        """Return an infinite sequence of backoff delays in seconds."""
         return self.backoff.delays_s(self.unit)
 
     async def run(self, attempt: Callable[[], Awaitable[T]], pause: Pause = sleep) -> T:
-        """The result of the first attempt that succeeds.
+        """Call `attempt` until it succeeds, and return its result.
 
         Raises:
-            ChronosError: an attempt failed for good, or the last one before the deadline failed.
-            Timeout: no attempt came to an end before the deadline.
-            Overloaded, NotFound: all attempts were refused. One that may have succeeded is not taken back
-                by a later refusal.
+            ChronosError: a non-retryable error, or the last error before the deadline. An error
+                with an unknown outcome takes precedence over later retryable rejections such as
+                Overloaded, which would imply that nothing was stored.
+            Timeout: the deadline passed during an attempt.
         """
-        told: ChronosError | None = None
+        reported: ChronosError | None = None
         with anyio.move_on_after(self.timeout_s):
             for delay_s in self.delays_s():
-                if not isinstance(told, _UNKNOWN):
-                    told = None  # No longer true once another attempt is under way.
+                if not isinstance(reported, _UNKNOWN):
+                    reported = None  # A rejection says nothing about the next attempt.
                 try:
                     return await attempt()
                 except ChronosError as error:
                     if not error.retryable:
                         raise
                     last = error
-                if told is None or isinstance(last, _UNKNOWN):
-                    told = last
+                if reported is None or isinstance(last, _UNKNOWN):
+                    reported = last
                 await pause(last, delay_s)
-        raise told or Timeout(f"no answer within {self.timeout_s:g} s; the outcome is unknown")
+        raise reported or Timeout(f"no answer within {self.timeout_s:g} s; the outcome is unknown")

@@ -1,5 +1,5 @@
-"""Storing events: from what a caller says to columns on their way.
+"""The publishing side of the client.
 
-Single events gather (`auto_batching.py`), batches go at once (`publisher.py`), and `buffered.py` makes
-batches of what comes one by one.
+`auto_batching` implements `Client.publish`, `publisher` implements `Client.publish_many`, and
+`buffered` implements `Client.publisher`.
 """

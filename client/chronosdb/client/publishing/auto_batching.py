@@ -1,11 +1,9 @@
-"""Single publishes that meet travel in one frame per partition.
+"""Automatic batching of concurrent `publish` calls into one frame per partition.
 
-A frame costs about as much as twenty events, so that is where the rate comes from. Who publishes alone waits
-for no company: the frame leaves as soon as the connection's writer gets there. While it is on its way, what is
-published gathers until it is answered, but not for long.
+A frame costs about as much as twenty events. A lone publish is sent immediately. Events published
+while a frame is in flight are collected until its response arrives or a short timeout passes.
 
-The usual way takes no task but those of the callers and of the connection. A frame that is slow or refused is
-given a task, which sees to it as to any other request.
+The fast path starts no task per frame. A slow or rejected frame gets a task that retries it.
 """
 
 from __future__ import annotations
@@ -35,27 +33,30 @@ from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 
-#: Nobody waits much longer than this for a frame of others: the leader that it went to may have died.
-_PATIENCE_S: Final = 0.01
+#: Roughly how long events wait behind an earlier frame, whose leader may have failed.
+_MAX_WAIT_S: Final = 0.01
 
 
 class Destination(NamedTuple):
-    """What the events of one frame have in common; `partitions` and `acks` as in `Publish`."""
+    """The `Publish` parameters that all events in a frame share."""
 
     partition: Partition
     partitions: int
     acks: int | None
 
 
-class _Load:
-    """Events that travel together. Invariant: `outcomes` is empty until `done`, then one for each."""
+class _Frame:
+    """Events sent in one request.
+
+    Invariant: `outcomes` is empty until `done` is set, then has one entry per event.
+    """
 
     __slots__ = (
         "asked",
+        "cancelled",
         "columns",
         "done",
         "events",
-        "given_up",
         "nbytes",
         "open",
         "outcomes",
@@ -68,191 +69,190 @@ class _Load:
         self.to = to
         self.events: list[Event] = []
         self.nbytes = 0
-        #: Takes further events: there is room, and no frame was made of it yet.
+        #: True until the frame is full or has been encoded.
         self.open = True
-        #: What the frame was made of.
         self.columns: Columns | None = None
-        #: The first attempt; None: there was none yet.
+        #: The first attempt, once it has been queued.
         self.asked: Asked | None = None
         self.outcomes: Sequence[Outcome] = ()
         self.done = anyio.Event()
-        #: The `id` of each event whose caller was cancelled. It is in no further attempt: who has looked for
-        #: it since, and not found it, must not find it later. Shared by all loads that it may be in.
-        self.given_up: set[int] = set()
-        #: Those in the last attempt.
+        #: The `id()` of each event whose caller was cancelled. Retries omit them, so that an event
+        #: found missing does not appear later. Shared with the frames split off this one.
+        self.cancelled: set[int] = set()
+        #: Indices of the events in the last attempt.
         self.sent: Sequence[int] = ()
-        #: Of its task, if it has one.
+        #: The cancel scope of the retry task, if any.
         self.scope: anyio.CancelScope | None = None
 
     def add(self, event: Event) -> int:
-        """Take `event` along; which one it is."""
+        """Append `event` and return its index."""
         self.events.append(event)
         self.nbytes += len(event.payload)
         self.open = self.nbytes < FRAME_BYTES and len(self.events) < FRAME_EVENTS
         return len(self.events) - 1
 
-    def give_up(self, index: int) -> None:
-        """Nobody waits for this one any more."""
-        self.given_up.add(id(self.events[index]))
-        self.look()
+    def mark_cancelled(self, index: int) -> None:
+        """Record that the caller publishing event `index` was cancelled."""
+        self.cancelled.add(id(self.events[index]))
+        self.stop_if_abandoned()
 
-    def look(self) -> None:
-        """End its task if nobody waits."""
-        if self.scope is not None and len(self.given_up) == len(self.events):
+    def stop_if_abandoned(self) -> None:
+        """Cancel the retry task if all callers were cancelled."""
+        if self.scope is not None and len(self.cancelled) == len(self.events):
             self.scope.cancel()
 
     def end(self, outcomes: Sequence[Outcome]) -> None:
-        """Nobody waits any more. Without outcomes the client is closed, or there is a bug."""
+        """Wake the callers. Empty `outcomes` fails them all with "the client is closed"."""
         self.outcomes = outcomes or [client_closed() for _ in self.events]
         self.done.set()
 
 
-class _Lane:
-    """What is published to one destination."""
+class _Queue:
+    """The batching state of one destination."""
 
-    __slots__ = ("load", "under_way")
+    __slots__ = ("frame", "in_flight")
 
     def __init__(self, to: Destination) -> None:
-        #: The last load.
-        self.load = _Load(to)
-        #: How many loads the next one waits for.
-        self.under_way = 0
+        #: The newest frame.
+        self.frame = _Frame(to)
+        #: The number of frames that the next one waits for.
+        self.in_flight = 0
 
 
 class AutoBatcher:
-    """The single publishes of a client. It is bounded by its callers: each waits for one event."""
+    """A batcher of concurrent publishes. It holds one event per waiting caller."""
 
     def __init__(self, cluster: Cluster, tasks: TaskGroup, ids: IdGenerator) -> None:
         self._cluster = cluster
         self._tasks = tasks
         self._ids = ids
-        #: Invariant: something is under way in each.
-        self._lanes: dict[Destination, _Lane] = {}
-        #: The loads under way that have no task. Invariant: while there are any, `_watch` runs.
-        self._under_way: dict[_Load, None] = {}
+        #: Invariant: each queue has a frame in flight.
+        self._queues: dict[Destination, _Queue] = {}
+        #: Frames in flight without a retry task. Invariant: `_watch` runs while there are any.
+        self._in_flight: dict[_Frame, None] = {}
         self._watched = False
 
     async def publish(self, to: Destination, event: Event) -> PublishResult:
-        """Store one event, which has an id; raises what `Client.publish` does."""
+        """Publish an event that already has an id. Errors are as for `Client.publish`."""
         if self._cluster.closed:
             raise client_closed()
-        lane = self._lanes.get(to)
-        if lane is None:
-            lane = self._lanes[to] = _Lane(to)
-        elif not lane.load.open:
-            lane.load = _Load(to)
-        load = lane.load
-        index = load.add(event)
-        if load not in self._under_way and not (load.open and lane.under_way):
-            self._depart(load, lane)
+        queue = self._queues.get(to)
+        if queue is None:
+            queue = self._queues[to] = _Queue(to)
+        elif not queue.frame.open:
+            queue.frame = _Frame(to)
+        frame = queue.frame
+        index = frame.add(event)
+        if frame not in self._in_flight and not (frame.open and queue.in_flight):
+            self._send(frame, queue)
         try:
-            await load.done.wait()
+            await frame.done.wait()
         except BaseException:
-            load.give_up(index)
+            frame.mark_cancelled(index)
             raise
-        outcome = load.outcomes[index]
+        outcome = frame.outcomes[index]
         if isinstance(outcome, ChronosError):
             raise outcome
         return outcome
 
-    # ---- the usual way -----------------------------------------------------------------------
+    # ---- fast path ---------------------------------------------------------------------------
 
-    def _depart(self, load: _Load, lane: _Lane) -> None:
-        lane.under_way += 1
-        self._under_way[load] = None
+    def _send(self, frame: _Frame, queue: _Queue) -> None:
+        queue.in_flight += 1
+        self._in_flight[frame] = None
         if not self._watched:
             self._watched = True
             self._tasks.start_soon(self._watch)
-        connection = self._cluster.open(load.to.partition)
+        connection = self._cluster.open(frame.to.partition)
         if connection is None:
-            self._escort(load)
+            self._start_retry(frame)
             return
-        reply = connection.ask_late(partial(self._request, load))
-        load.asked = connection, reply
-        reply.then(partial(self._answered, load))
+        reply = connection.ask_deferred(partial(self._request, frame))
+        frame.asked = connection, reply
+        reply.then(partial(self._on_response, frame))
 
-    def _request(self, load: _Load, request: int) -> m.Publish:
-        """Called when the connection's writer gets there: until then others may join."""
-        load.open = False
-        (topic, partition), partitions, acks = load.to
-        load.columns = columns = columns_of(load.events, self._ids)
-        load.sent = range(len(load.events))
-        if load.given_up:
-            load.sent = [i for i in load.sent if id(load.events[i]) not in load.given_up]
-            if not load.sent:
-                raise InvalidArgument("nobody waits for any of these events")
-        batch = memoryview(columns.encode(load.sent))
+    def _request(self, frame: _Frame, request: int) -> m.Publish:
+        """Close the frame to new events and encode it, just before it is written."""
+        frame.open = False
+        (topic, partition), partitions, acks = frame.to
+        frame.columns = columns = columns_of(frame.events, self._ids)
+        frame.sent = range(len(frame.events))
+        if frame.cancelled:
+            frame.sent = [i for i in frame.sent if id(frame.events[i]) not in frame.cancelled]
+            if not frame.sent:
+                raise InvalidArgument("all publishes in this batch were cancelled")
+        batch = memoryview(columns.encode(frame.sent))
         return m.Publish(request, topic, partition, batch, acks, partitions)
 
-    def _answered(self, load: _Load, answer: m.Answer) -> None:
-        if load not in self._under_way:
-            return  # its task waits for the same answer
-        if isinstance(answer, m.Published) and not answer.duplicates:
-            load.end(_results(load, answer))
-            self._make_way(load)
+    def _on_response(self, frame: _Frame, response: m.Answer) -> None:
+        if frame not in self._in_flight:
+            return  # The retry task handles the response.
+        if isinstance(response, m.Published) and not response.duplicates:
+            frame.end(_results(frame, response))
+            self._release(frame)
         else:
-            self._escort(load)
+            self._start_retry(frame)
 
-    def _make_way(self, load: _Load) -> None:
-        """The next load of its lane waits for it no longer."""
-        load.open = False
-        del self._under_way[load]
-        lane = self._lanes[load.to]
-        lane.under_way -= 1
-        if lane.under_way:
+    def _release(self, frame: _Frame) -> None:
+        """Stop `frame` from holding back the next frame for its destination."""
+        frame.open = False
+        del self._in_flight[frame]
+        queue = self._queues[frame.to]
+        queue.in_flight -= 1
+        if queue.in_flight:
             return
-        if lane.load.open:
-            self._depart(lane.load, lane)
+        if queue.frame.open:
+            self._send(queue.frame, queue)
         else:
-            del self._lanes[load.to]
+            del self._queues[frame.to]
 
-    # ---- the slow way ------------------------------------------------------------------------
+    # ---- slow path ---------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        while slow := list(self._under_way):
-            await anyio.sleep(_PATIENCE_S)
-            for load in slow:
-                if load in self._under_way:
-                    self._escort(load)
+        while slow := list(self._in_flight):
+            await anyio.sleep(_MAX_WAIT_S)
+            for frame in slow:
+                if frame in self._in_flight:
+                    self._start_retry(frame)
         self._watched = False
 
-    def _escort(self, load: _Load) -> None:
-        """Give it a task, with a deadline."""
+    def _start_retry(self, frame: _Frame) -> None:
+        """Hand `frame` to a task that retries it until the deadline."""
         if self._cluster.closed:
-            load.end(())
+            frame.end(())
         else:
-            self._tasks.start_soon(self._see_to, load)
-        self._make_way(load)
+            self._tasks.start_soon(self._retry, frame)
+        self._release(frame)
 
-    async def _see_to(self, load: _Load) -> None:
+    async def _retry(self, frame: _Frame) -> None:
         outcomes: Sequence[Outcome] = ()
         try:
-            with anyio.CancelScope() as load.scope:
-                load.look()
-                store = partial(self._store, load)
-                outcomes = await publish_each(store, load.events, self._finish(load))
+            with anyio.CancelScope() as frame.scope:
+                frame.stop_if_abandoned()
+                store = partial(self._store, frame)
+                outcomes = await publish_each(store, frame.events, self._finish(frame))
         finally:
-            load.end(outcomes)
+            frame.end(outcomes)
 
-    async def _finish(self, load: _Load) -> list[PublishResult]:
-        ask = partial(self._request, load)
-        partition = load.to.partition
-        return _results(load, await self._cluster.finish(partition, ask, load.asked, m.Published))
+    async def _finish(self, frame: _Frame) -> list[PublishResult]:
+        ask = partial(self._request, frame)
+        partition = frame.to.partition
+        return _results(frame, await self._cluster.finish(partition, ask, frame.asked, m.Published))
 
-    async def _store(self, whole: _Load, events: Sequence[Event]) -> list[PublishResult]:
-        """Some events of a load, by themselves."""
-        load = _Load(whole.to)
-        load.events += events
-        load.given_up = whole.given_up
-        return await self._finish(load)
+    async def _store(self, whole: _Frame, events: Sequence[Event]) -> list[PublishResult]:
+        """Publish a subset of a frame's events as a separate frame."""
+        frame = _Frame(whole.to)
+        frame.events += events
+        frame.cancelled = whole.cancelled
+        return await self._finish(frame)
 
 
-def _results(load: _Load, answer: m.Published) -> list[PublishResult]:
-    assert load.columns is not None, "an answer to what was never asked"
-    names = picked(load.columns.message_ids, load.sent)
-    found = results(names, load.to.partition.number, answer)
-    if len(found) == len(load.events):
+def _results(frame: _Frame, response: m.Published) -> list[PublishResult]:
+    assert frame.columns is not None, "received a response to an unsent frame"
+    names = picked(frame.columns.message_ids, frame.sent)
+    found = results(names, frame.to.partition.number, response)
+    if len(found) == len(frame.events):
         return found
-    by_index = dict(zip(load.sent, found, strict=True))
-    # Nobody looks at the others.
-    return [by_index.get(i, found[0]) for i in range(len(load.events))]
+    by_index = dict(zip(frame.sent, found, strict=True))
+    # Cancelled callers get a placeholder, which they never read.
+    return [by_index.get(i, found[0]) for i in range(len(frame.events))]

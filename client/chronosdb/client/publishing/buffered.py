@@ -1,9 +1,7 @@
-"""The buffered publisher: single events in, batches out.
+"""The buffered publisher, which batches events that are sent one at a time.
 
-Events that are sent within the same few milliseconds travel and are synced together, which costs a
-fraction of what each alone would. Whoever sends gets a handle at once and the result when it is on
-disk; when too much waits, sending waits. Batches are of one partition each: what another one refuses, or
-keeps waiting because it has no leader, is no matter of theirs.
+Events sent within a few milliseconds share a request and a disk sync. Each batch covers one
+partition, so a failing or leaderless partition does not delay the batches of others.
 """
 
 from __future__ import annotations
@@ -27,12 +25,12 @@ from chronosdb.wire import Event
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.event import Meta
 
-#: Batches of one partition under way at a time.
+#: Concurrent batches per partition.
 _IN_FLIGHT: Final = 4
 
 
 class Sent:
-    """An event on its way. `await` it for its PublishResult, or for the error that it met."""
+    """A handle to a buffered event. Await it to get the `PublishResult` or raise the error."""
 
     def __init__(self, event: Event) -> None:
         self.event = event
@@ -41,20 +39,20 @@ class Sent:
 
     @property
     def done(self) -> bool:
-        """Whether the result is there."""
+        """Whether the publish has succeeded or failed."""
         return self._outcome is not None
 
     def settle(self, outcome: Outcome) -> None:
-        """Give the result to all who wait."""
+        """Set the outcome and wake all waiters."""
         self._outcome = outcome
         self._done.set()
 
     async def settled(self) -> None:
-        """Return when the result is there."""
+        """Wait until the publish has succeeded or failed, without raising its error."""
         await self._done.wait()
 
     async def result(self) -> PublishResult:
-        """Where the event is stored, once it is on disk; raises the ChronosError that it met."""
+        """Wait until the event is on disk and return its result, or raise its `ChronosError`."""
         await self.settled()
         if isinstance(self._outcome, ChronosError):
             raise self._outcome
@@ -65,8 +63,8 @@ class Sent:
         return self.result().__await__()
 
 
-class _Lane:
-    """What waits to be sent to one partition. Invariant: while anything does, one task is about to take it."""
+class _Queue:
+    """Unsent events for one partition. Invariant: one task is pending while any are waiting."""
 
     def __init__(self) -> None:
         self.waiting: list[Sent] = []
@@ -75,10 +73,9 @@ class _Lane:
 
 
 class BufferedPublisher:
-    """Made by `Client.publisher`. Any number of tasks may send at once.
+    """A publisher that batches events, created by `Client.publisher`. Tasks may share it.
 
-    Invariant: `_room` has a slot for every event that may still be taken in; an event holds one from
-    `send` until its result is there.
+    An event counts against `max_buffered` from `send` until its result arrives.
     """
 
     def __init__(
@@ -99,9 +96,9 @@ class BufferedPublisher:
         self._tasks = tasks
         self._linger = linger
         self._max_batch = max_batch
-        self._room = anyio.Semaphore(max_buffered)
-        self._lanes: defaultdict[int, _Lane] = defaultdict(_Lane)
-        #: All without a result, the oldest first.
+        self._capacity = anyio.Semaphore(max_buffered)
+        self._queues: defaultdict[int, _Queue] = defaultdict(_Queue)
+        #: Events without a result, oldest first.
         self._unsettled: dict[Sent, None] = {}
         self._closed = False
 
@@ -117,7 +114,9 @@ class BufferedPublisher:
         expires_at: dt.datetime | int | None = None,
         expires_after: float | None = None,
     ) -> Sent:
-        """Take an event in, as `Client.publish` would; waits while too many are on their way.
+        """Buffer an event and return a handle to its result. Waits while the buffer is full.
+
+        The arguments are those of `Client.publish`.
 
         Raises:
             TypeError, InvalidArgument: as `Client.publish`.
@@ -125,7 +124,7 @@ class BufferedPublisher:
         """
         event = new_event(
             payload,
-            # Fixed here: a batch that is sent again in parts must not store an event twice.
+            # Assign the id now, so that retrying parts of a batch cannot store an event twice.
             message_id=self._ids.take(1)[0] if message_id is None else message_id,
             key=key,
             meta=meta,
@@ -135,48 +134,48 @@ class BufferedPublisher:
             expires_after=expires_after,
             now_ms=self._now_ms,
         )
-        await self._room.acquire()
+        await self._capacity.acquire()
         if self._closed:
-            self._room.release()
+            self._capacity.release()
             raise client_closed("publisher")
-        return self._take_in(Sent(event))
+        return self._enqueue(Sent(event))
 
-    def _take_in(self, sent: Sent) -> Sent:
-        lane = self._lanes[self._partition(sent.event)]
-        lane.waiting.append(sent)
+    def _enqueue(self, sent: Sent) -> Sent:
+        queue = self._queues[self._partition(sent.event)]
+        queue.waiting.append(sent)
         self._unsettled[sent] = None
-        if len(lane.waiting) == 1:
-            lane.full = anyio.Event()
-            self._tasks.start_soon(self._send_soon, lane)
-        if len(lane.waiting) >= self._max_batch:
-            lane.full.set()
+        if len(queue.waiting) == 1:
+            queue.full = anyio.Event()
+            self._tasks.start_soon(self._send_soon, queue)
+        if len(queue.waiting) >= self._max_batch:
+            queue.full.set()
         return sent
 
     async def flush(self) -> None:
-        """Return when every event taken in so far has its result, good or bad."""
-        for lane in self._lanes.values():
-            lane.full.set()
+        """Send all buffered events, and wait until each has succeeded or failed."""
+        for queue in self._queues.values():
+            queue.full.set()
         for sent in list(self._unsettled):
             if not sent.done:
                 await sent.settled()
 
     def close(self) -> None:
-        """Take no more in. What was taken in goes its way, for as long as the client lives."""
+        """Reject further events. Buffered events are still sent while the client is open."""
         self._closed = True
 
-    async def _send_soon(self, lane: _Lane) -> None:
-        """One batch: what is here when the linger is over, or when it is full."""
+    async def _send_soon(self, queue: _Queue) -> None:
+        """Send one batch once it is full or the linger time has passed."""
         try:
             with anyio.move_on_after(self._linger):
-                await lane.full.wait()
-            async with lane.in_flight:
-                batch = lane.waiting[: self._max_batch]
-                del lane.waiting[: self._max_batch]
-                if lane.waiting:  # Next in turn: what comes later must not overtake it.
-                    self._tasks.start_soon(self._send_soon, lane)
+                await queue.full.wait()
+            async with queue.in_flight:
+                batch = queue.waiting[: self._max_batch]
+                del queue.waiting[: self._max_batch]
+                if queue.waiting:  # Schedule the remainder now to preserve order.
+                    self._tasks.start_soon(self._send_soon, queue)
                 await self._send(batch)
         except BaseException:
-            # The client ends, and nobody will send the rest.
+            # The client is closing, so fail all remaining events.
             self.close()
             for sent in list(self._unsettled):
                 self._settle(sent, client_closed())
@@ -185,17 +184,17 @@ class BufferedPublisher:
     async def _send(self, batch: Sequence[Sent]) -> None:
         outcomes = await publish_each(self._publish, [sent.event for sent in batch])
         for sent, outcome in zip(batch, outcomes, strict=True):
-            if not sent.done:  # else the client has ended meanwhile
+            if not sent.done:  # Closing the client may have failed it already.
                 self._settle(sent, outcome)
 
     def _settle(self, sent: Sent, outcome: Outcome) -> None:
         sent.settle(outcome)
-        self._room.release()
+        self._capacity.release()
         del self._unsettled[sent]
 
 
 def check_linger(linger: float) -> float:
-    """Seconds to wait for company; raises InvalidArgument."""
+    """Validate a linger time in seconds, or raise InvalidArgument."""
     if not isinstance(linger, (int, float)) or not 0 <= linger < math.inf:
-        raise InvalidArgument(f"linger must be seconds, 0 or more, not {linger!r}")
+        raise InvalidArgument(f"linger must be 0 or more seconds, not {linger!r}")
     return float(linger)

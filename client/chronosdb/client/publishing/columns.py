@@ -1,4 +1,4 @@
-"""Events as columns: what a publish encodes, without a Python object per event in between."""
+"""Conversion of events to columns, without an intermediate object per event."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from chronosdb.wire.batch import NOW, RELATIVE
 
 T = TypeVar("T")
 
-#: A frame holds no more than this, unless one event alone is larger: the node commits frame by frame,
-#: so larger ones would only wait longer for their turn.
+#: Frame limits, exceeded only by a single large event. The node commits frame by frame, so larger
+#: frames would only add latency.
 FRAME_BYTES: Final = 1024 * 1024
 FRAME_EVENTS: Final = 4096
 
@@ -24,9 +24,9 @@ _EXPIRY_BYTES: Final = 8
 
 
 class Columns(NamedTuple):
-    """Checked events, one list per field. Invariant: all of one length, at least 1.
+    """Validated events as one list per field.
 
-    The last four are empty where no event has any: whoever has none pays nothing for them.
+    Invariant: the lists have equal, non-zero length, except that the last four are empty if unused.
     """
 
     message_ids: Sequence[str]
@@ -39,7 +39,7 @@ class Columns(NamedTuple):
     expires: Sequence[int | None]
 
     def by_partition(self, partitions: int) -> dict[int, list[int]]:
-        """Which events go where: indices in order, by partition."""
+        """Group the event indices by partition, preserving their order."""
         if partitions == 1:
             return {0: list(range(len(self.ids)))}
         groups: defaultdict[int, list[int]] = defaultdict(list)
@@ -49,7 +49,7 @@ class Columns(NamedTuple):
         return groups
 
     def cut(self, indices: Sequence[int]) -> Iterator[Sequence[int]]:
-        """`indices` in pieces that each fit a frame."""
+        """Split `indices` into pieces that each fit in a frame."""
         if len(indices) <= FRAME_EVENTS and self._nbytes(indices) <= FRAME_BYTES:
             yield indices
             return
@@ -64,7 +64,7 @@ class Columns(NamedTuple):
         yield indices[start:]
 
     def encode(self, indices: Sequence[int]) -> bytes:
-        """The batch of these events."""
+        """Encode the events at `indices` as a batch."""
         return encode_columns(
             ids=picked(self.ids, indices),
             dues=picked(self.dues, indices),
@@ -76,20 +76,17 @@ class Columns(NamedTuple):
         )
 
     def _nbytes(self, indices: Sequence[int]) -> int:
-        """The bytes of these events in a batch; see `_weights`."""
+        """Return the total encoded size of the events at `indices`; see `_weights`."""
         lengths = (sum(map(len, column)) for column in self._variable(indices))
         return len(indices) * self._row_bytes + sum(lengths)
 
     def _weights(self, indices: Sequence[int]) -> list[int]:
-        """The bytes of each of these events in a batch.
-
-        A little too many for those that do not expire, among others that do: frames may be smaller.
-        """
+        """Return the encoded size of each event, slightly overestimated if only some expire."""
         lengths = (map(len, column) for column in self._variable(indices))
         return [self._row_bytes + sum(one) for one in zip(*lengths, strict=True)]
 
     def _variable(self, indices: Sequence[int]) -> list[Sequence[bytes]]:
-        """The columns of these events whose entries differ in length."""
+        """Return the variable-length columns of the events at `indices`."""
         columns = (self.ids, self.payloads, self.keys, self.metas)
         return [picked(column, indices) for column in columns if column]
 
@@ -99,24 +96,26 @@ class Columns(NamedTuple):
 
 
 def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
-    """The columns of `events`, at least one; events without an id get one of `new_ids`.
+    """Convert one or more events to columns, generating missing ids with `new_ids`.
 
     Raises:
-        TypeError: one of them is no Event.
-        InvalidArgument: an event's headers cannot be sent.
+        TypeError: an item is not an Event.
+        InvalidArgument: an event's headers are invalid.
     """
-    assert events, "columns of no events"
-    for kind in set(map(type, events)):  # a few at most, however many events
+    assert events, "events must not be empty"
+    for kind in set(map(type, events)):  # Check each distinct type once.
         if not issubclass(kind, Event):
-            raise TypeError(f"events must be Events, Event(payload=b'…'), not {kind.__name__}")
-    # A comprehension each: rows that are taken apart again would be a tuple per event.
+            raise TypeError(
+                f"events must be Event objects, such as Event(payload=b'…'), not {kind.__name__}"
+            )
+    # One comprehension per column avoids a tuple per event.
     names = _named([event.message_id for event in events], new_ids)
     dues = [event.schedule_ts for event in events]
     keys = [event.key for event in events]
     metas = [event.meta for event in events]
     relatives = [event.relative for event in events]
     expires = [event.expires_ts for event in events]
-    timed, lasting = None not in dues, any(relatives)
+    timed, any_relative = None not in dues, any(relatives)
     return Columns(
         message_ids=names,
         ids=list(map(str.encode, names)),
@@ -125,7 +124,7 @@ def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
         keys=[key or b"" for key in keys] if any(keys) else (),
         metas=[encode_meta(meta) for meta in metas] if any(metas) else (),
         flags=()
-        if timed and not lasting
+        if timed and not any_relative
         else [
             RELATIVE if relative or due is None else 0
             for due, relative in zip(dues, relatives, strict=True)
@@ -143,8 +142,7 @@ def _named(message_ids: Sequence[str | None], new_ids: IdGenerator) -> Sequence[
 
 
 def picked(column: Sequence[T], indices: Sequence[int]) -> Sequence[T]:
-    """The entries of `column` at `indices`, which ascend; none where it is empty."""
-    # As many as there are entries are all of them, in order.
+    """Select the ascending `indices` from `column`. An empty column stays empty."""
     if not column or len(indices) == len(column):
         return column
     return [column[i] for i in indices]

@@ -1,7 +1,7 @@
 """Message ids for events published without one.
 
-128 bits in 32 hex digits: 48 bits of epoch ms, then 80 random bits (the idea of UUIDv7). Sorted ids
-are in the order they were made, so the node's index by id grows at its end.
+An id is 32 hex digits: 48 bits of epoch ms, then 80 random bits, much like UUIDv7. Ids sort in
+creation order, so inserts go to the end of the node's id index.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ _RANDOM_BYTES = 10
 
 
 class IdGenerator:
-    """Makes ids that strictly increase, whatever the clock does."""
+    """A generator of strictly increasing ids, even if the clock goes backwards."""
 
     def __init__(self, seams: Seams) -> None:
         self._seams = seams
@@ -20,7 +20,7 @@ class IdGenerator:
         self._next = 0
 
     def take(self, count: int) -> list[str]:
-        """`count` new ids, ascending. One draw of randomness serves them all: they are consecutive."""
+        """Return `count` new consecutive ids."""
         random = int.from_bytes(self._seams.random_bytes(_RANDOM_BYTES), "big")
         first = max(self._next, self._seams.now_ms() << 8 * _RANDOM_BYTES | random)
         self._next = first + count

@@ -1,4 +1,4 @@
-"""An event as `publish` states it: its times from the words that a caller has for them."""
+"""Construction of an `Event` from the arguments of `publish`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def new_event(
     expires_after: float | None,
     now_ms: Callable[[], int],
 ) -> Event:
-    """The event; relative times count from `now_ms()`, an expiry from the due time.
+    """Build an event. `after` counts from `now_ms()`, and `expires_after` from the due time.
 
     Raises:
-        TypeError: both of two words for one time, or a naive datetime.
-        InvalidArgument: a value beyond its limit.
+        TypeError: a time is given in both forms, or a datetime is naive.
+        InvalidArgument: a value exceeds its limit.
     """
     schedule_ts, relative = due_time(at, after, now_ms)
     return Event(
@@ -34,12 +34,12 @@ def new_event(
         schedule_ts=schedule_ts,
         message_id=message_id,
         key=key,
-        meta=_kept(meta) if meta else {},
+        meta=_copy_meta(meta) if meta else {},
         relative=relative,
         expires_ts=expiry_time(expires_at, expires_after, schedule_ts, now_ms),
     )
 
 
-def _kept(meta: Meta) -> Meta:
-    """`meta` as it is now: it is encoded later, and its owner may have gone on to the next event by then."""
+def _copy_meta(meta: Meta) -> Meta:
+    """Copy `meta`, because the caller may modify it before it is encoded."""
     return dict(meta) if isinstance(meta, Mapping) else meta

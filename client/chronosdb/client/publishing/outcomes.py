@@ -1,4 +1,4 @@
-"""What became of each event of a batch, where one that is refused must not spoil the others."""
+"""Per-event outcomes of a batch, so that one rejected event does not fail the others."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ async def publish_each(
     events: Sequence[Event],
     first: Awaitable[list[PublishResult]] | None = None,
 ) -> list[Outcome]:
-    """Publish `events` together; the outcome of each, in order. Every error is an exception of its own.
+    """Publish `events` together, and return a result or a separate exception for each.
 
-    `first` is an attempt with all of them that has begun already.
+    `first` is an attempt with all events that has already started.
 
-    An event that is refused takes its whole frame with it: the node names it, or it is found by halves,
-    and the others are published without it. What was stored the first time is found by its id.
+    One rejected event fails its whole frame. The event is identified from the error or by
+    bisection, and the rest are republished. Their ids prevent duplicates.
     """
     try:
         return [*await (first or publish(events))]
     except ChronosError as error:
-        # A topic that is not there, or not as it was, is not the fault of one of them.
+        # Retryable errors and a missing or recreated topic affect all events alike.
         if error.retryable or isinstance(error, NotFound) or len(events) == 1:
             return [to_error(to_failed(error)) for _ in events]
         taken = taken_ids(error, events)
@@ -45,9 +45,9 @@ async def publish_each(
 
 
 def taken_ids(error: ChronosError, events: Sequence[Event]) -> dict[str | None, Conflict]:
-    """What is to be said of those of `events` that `error` names as taken by other content.
+    """Return a Conflict for each message id that `error` reports as conflicting.
 
-    Of two events with one id the first may be the one to store: halves tell.
+    Ids that occur twice in `events` are left to bisection, since the first may be valid.
     """
     named = error.details.get("message_ids") if isinstance(error, Conflict) else None
     if not isinstance(named, list):

@@ -1,4 +1,4 @@
-"""Publishing: events to columns, columns to partitions, frames in flight, results back in order."""
+"""Batch publishing: routes events to partitions and pipelines the frames."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Overloaded, ProtocolError, Timeout
 
-#: Encoded events of one `publish_many` that may be on their way at once.
+#: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
 
 
 class _Piece(NamedTuple):
-    """Events that travel in one frame: their indices among all of the call's."""
+    """The partition and indices of the events in one frame."""
 
     partition: int
     indices: Sequence[int]
@@ -40,14 +40,13 @@ async def publish_events(
     *,
     acks: int | None,
 ) -> list[PublishResult]:
-    """Store `events`; one result each, in their order. `acks` as in `Publish`.
+    """Publish `events` and return their results in order. `acks` is the wire value.
 
-    Ids are fixed before the first attempt, so that however often a frame is sent, each of its events
-    is stored once.
+    Ids are assigned before the first attempt, so retries never store an event twice.
 
     Raises:
         NotFound: no such topic.
-        ChronosError: of the first frame that failed; other frames may be stored.
+        ChronosError: the first frame's failure. Other frames may have been stored.
     """
     if not events:
         return []
@@ -65,17 +64,17 @@ async def _publish(
     ]
     asks = _asks(topic, partitions, columns, pieces, acks)
     try:
-        answers = await cluster.call_all(asks, m.Published, IN_FLIGHT_BYTES)
+        responses = await cluster.call_all(asks, m.Published, IN_FLIGHT_BYTES)
     except Overloaded as error:
         if len(pieces) == 1:
             raise
-        # That one stored nothing; the others may have.
+        # Overloaded promises that nothing was stored, but other frames may have been.
         raise Timeout(f"{error.message}; the outcome of the other events is unknown") from None
-    return _in_order(columns, pieces, answers)
+    return _in_order(columns, pieces, responses)
 
 
 def partition_of(event: Event, partitions: int) -> int:
-    """Where an event with an id goes, of so many partitions."""
+    """Return the partition of an event that has an id."""
     if partitions == 1:
         return 0
     assert event.message_id is not None
@@ -83,9 +82,9 @@ def partition_of(event: Event, partitions: int) -> int:
 
 
 async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Callable[[Event], int]:
-    """Tells where an event with an id goes, as far as is known: of a topic that nobody describes, to 0.
+    """Return a function that maps an event to its partition, or to 0 if the topic is unknown.
 
-    It is asked for now: events of one key would else overtake those that came before the topic was known.
+    The partition count is fetched now. Learning it later could reorder events with the same key.
     """
     with suppress(ChronosError):
         await topics.partitions(topic)
@@ -95,7 +94,7 @@ async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Call
 def _asks(
     topic: str, partitions: int, columns: Columns, pieces: Sequence[_Piece], acks: int | None
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
-    """The requests; each is encoded only when there is room for it in flight."""
+    """Yield publish requests, encoding each only when it can be sent."""
     for piece in pieces:
         partition = Partition(topic, piece.partition)
         batch = memoryview(columns.encode(piece.indices))
@@ -105,17 +104,17 @@ def _asks(
 def publish_request(
     partition: Partition, partitions: int, batch: memoryview, acks: int | None = None
 ) -> RequestFactory:
-    """Stores an encoded batch in a partition, chosen of so many."""
+    """Build a publish request. `partitions` is the partition count used for routing."""
     topic, number = partition
     return lambda request: m.Publish(request, topic, number, batch, acks, partitions)
 
 
 def _in_order(
-    columns: Columns, pieces: Sequence[_Piece], answers: Sequence[m.Published]
+    columns: Columns, pieces: Sequence[_Piece], responses: Sequence[m.Published]
 ) -> list[PublishResult]:
     found = [
-        results(picked(columns.message_ids, piece.indices), piece.partition, answer)
-        for piece, answer in zip(pieces, answers, strict=True)
+        results(picked(columns.message_ids, piece.indices), piece.partition, response)
+        for piece, response in zip(pieces, responses, strict=True)
     ]
     if len(found) == 1:
         return found[0]
@@ -127,14 +126,16 @@ def _in_order(
     return [by_index[index] for index in range(len(columns.ids))]
 
 
-def results(names: Sequence[str], partition: int, answer: m.Published) -> list[PublishResult]:
-    """Where the events with these ids are; raises ProtocolError when `answer` is not about so many."""
+def results(names: Sequence[str], partition: int, response: m.Published) -> list[PublishResult]:
+    """Build a result per message id; raise ProtocolError if the response has another count."""
     count = len(names)
-    offsets: Sequence[int] = range(answer.first_offset, answer.first_offset + count)
+    offsets: Sequence[int] = range(response.first_offset, response.first_offset + count)
     duplicates: Sequence[bool] = [False] * count
-    if answer.offsets or answer.duplicates:
-        if len(answer.offsets) != 8 * count or len(answer.duplicates) != count:
-            raise ProtocolError(f"a reply to {count} events does not have {count} entries")
-        offsets = array("q", answer.offsets)
-        duplicates = [flag != 0 for flag in answer.duplicates]
+    if response.offsets or response.duplicates:
+        if len(response.offsets) != 8 * count or len(response.duplicates) != count:
+            raise ProtocolError(
+                f"the response to a publish of {count} events does not have {count} entries"
+            )
+        offsets = array("q", response.offsets)
+        duplicates = [flag != 0 for flag in response.duplicates]
     return list(map(PublishResult, names, repeat(partition), offsets, duplicates))

@@ -1,4 +1,4 @@
-"""A replayed event, and the frame that its fields are decoded from when asked for."""
+"""Replayed events and the frames that they are decoded from."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from chronosdb.wire.messages.replay import ReplayBy
 
 
 class ReplayChunk:
-    """A checked, read-only view of a Replayed frame."""
+    """A validated, read-only view of a Replayed frame."""
 
     __slots__ = ("batch", "by", "fired", "offsets", "partition", "positions", "published", "times")
 
     def __init__(self, message: m.Replayed, by: ReplayBy, partition: int) -> None:
-        """Raises ProtocolError when the columns do not agree."""
+        """Parse `message`; raise ProtocolError if its column lengths differ."""
         self.by = by
         self.partition = partition
         self.batch = ReadBatch(message.batch)
@@ -28,11 +28,11 @@ class ReplayChunk:
         self.published = checked_column("published", message.published, count)
         self.positions = checked_column("positions", message.positions, known)
         self.fired = checked_column("fired", message.fired, known)
-        #: By which events of several partitions are merged, and paced.
+        #: The timestamps used for merging and pacing.
         self.times = {"scheduled": self.batch.due, "fired": self.fired}.get(by, self.published)
 
     def place_after(self, index: int, first: m.ReplayPlace) -> m.ReplayPlace:
-        """The place behind an event of a stream that was opened at `first`."""
+        """Return the resume point after event `index` of a stream opened at `first`."""
         if self.by == "scheduled":
             at, offset = self.batch.due[index], self.offsets[index]
         else:
@@ -42,33 +42,33 @@ class ReplayChunk:
 
 
 class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
-    """An event as it is stored. There is nothing to ack: a replay touches no group.
+    """An event returned by `Client.replay`. It needs no ack.
 
-    `schedule_ts` is: by "scheduled", as rescheduled before the replay began; by "fired", when it was
-    due when it fired; else as published.
+    With by="scheduled", `schedule_ts` is the due time when the replay began. With by="fired", it is
+    the final due time. Otherwise it is the due time as published.
     """
 
-    _terms: ReplayOptions
-    #: Where its stream was opened.
+    _options: ReplayOptions
+    #: The point at which the event's stream was opened.
     _first: m.ReplayPlace
-    #: How far the other partitions had come. Invariant: never changed.
-    _trail: Mapping[int, m.ReplayPlace]
+    #: The resume points of the other partitions. Invariant: never mutated.
+    _places: Mapping[int, m.ReplayPlace]
 
     @property
     def fired_ts(self) -> int | None:
-        """Epoch ms at which it fired; None unless the replay is by "fired"."""
+        """The time at which the event fired, in epoch ms; None unless by="fired"."""
         return self._chunk.fired[self._index] if self._chunk.fired else None
 
     @property
     def position(self) -> int | None:
-        """Its place in the partition's delivery order; None unless the replay is by "fired"."""
+        """The event's index in its partition's delivery order; None unless by="fired"."""
         return self._chunk.positions[self._index] if self._chunk.positions else None
 
     @property
     def token(self) -> bytes:
-        """Resumes behind this event: give it to `replay` together with the same arguments."""
+        """A token to resume after this event. Pass it to `replay` with the same arguments."""
         place = self._chunk.place_after(self._index, self._first)
-        return self._terms.token({**self._trail, self.partition: place})
+        return self._options.token({**self._places, self.partition: place})
 
     def __repr__(self) -> str:
         return (

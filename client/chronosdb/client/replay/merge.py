@@ -1,4 +1,4 @@
-"""Several sources as one: always the earliest event, by time and then by partition."""
+"""Merging of partition streams by time, then by partition."""
 
 from __future__ import annotations
 
@@ -11,41 +11,41 @@ from chronosdb.client.replay.source import Source, Wakeup, open_all
 
 
 class Merge:
-    """The events of some sources.
+    """A k-way merge of replay sources.
 
-    A `patient` one takes no event before it has seen the next one of every source: the order is that of
-    time. An impatient one takes the earliest of what has come.
+    A `strict` merge waits for the next event of every source, which guarantees time order.
+    Otherwise it returns the earliest event received so far.
     """
 
     def __init__(
-        self, cluster: Cluster, sources: Iterable[Source], bell: Wakeup, *, patient: bool
+        self, cluster: Cluster, sources: Iterable[Source], wakeup: Wakeup, *, strict: bool
     ) -> None:
         self._cluster = cluster
-        self._bell = bell
-        self._patient = patient
-        #: Sources by the time of their next event. Invariant: each source is here, in `_unknown`, or
-        #: has ended.
+        self._wakeup = wakeup
+        self._strict = strict
+        #: Sources by the time of their next event. Invariant: each source is here, in `_unknown`,
+        #: or has ended.
         self._heap: list[tuple[int, int, Source]] = []
-        #: Those whose next event has not come, as far as we looked.
+        #: Sources that had no buffered event when last checked.
         self._unknown = list(sources)
 
     def ready(self) -> Source | None:
-        """The source of the next event, if that is known already.
+        """Return the source of the next event, or None if it is not known yet.
 
         Raises:
-            ChronosError: why a source has no more.
+            ChronosError: a source failed.
         """
         if self._unknown:
-            self._look()
-        if not self._heap or (self._patient and self._unknown):
+            self._poll()
+        if not self._heap or (self._strict and self._unknown):
             return None
         return self._heap[0][-1]
 
     async def next(self) -> Source | None:
-        """The source of the next event; None when all have ended.
+        """Wait for the next event and return its source, or None if all sources have ended.
 
         Raises:
-            ChronosError: why a source has no more, or cannot be had.
+            ChronosError: a source failed or could not be opened.
         """
         while (source := self.ready()) is None:
             if not self._unknown:
@@ -54,11 +54,11 @@ class Merge:
             if closed:
                 await open_all(self._cluster, closed)
             else:
-                await self._bell.wait()
+                await self._wakeup.wait()
         return source
 
     def take(self) -> tuple[ReplayChunk, int]:
-        """The event of the source that `next` named."""
+        """Remove and return the event of the source that `next` returned."""
         source = self._heap[0][-1]
         taken = source.take()
         if not source.has_head:
@@ -68,7 +68,7 @@ class Merge:
             heapq.heapreplace(self._heap, _entry(source))
         return taken
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         unknown: list[Source] = []
         for source in self._unknown:
             if source.has_head:

@@ -1,4 +1,4 @@
-"""What is asked of a replay, checked."""
+"""Validation of replay arguments."""
 
 from __future__ import annotations
 
@@ -16,37 +16,36 @@ from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.messages.replay import ReplayBy, ReplayPlace
 from chronosdb.wire.replay_token import TOKEN_VERSION, Token, decode_token, encode_token
 
-#: The orders there are.
 ORDERS: Final[tuple[ReplayBy, ...]] = get_args(ReplayBy)
 
 
 @dataclass(frozen=True, slots=True)
 class ReplayOptions:
-    """Which events of a topic, in which order: those in [start, end), None: no bound."""
+    """The selection and order of a replay. The range is [start, end); None is unbounded."""
 
     topic: str
     by: ReplayBy
-    #: Epoch ms; by "offset", offsets.
+    #: Epoch ms, or offsets when `by` is "offset".
     start: int | None
     end: int | None
     key: bytes | None
     partition: int | None
 
     def partitions(self, count: int) -> Sequence[int]:
-        """Where they are; a key is in one partition only."""
+        """Return the partitions that can hold matching events."""
         if self.partition is not None:
             return (self.partition,)
         return range(count) if self.key is None else (partition_for(self.key, b"", count),)
 
     def token(self, places: Mapping[int, ReplayPlace]) -> bytes:
-        """These terms, and how far each partition has come."""
+        """Encode these options and the partitions' resume points as a token."""
         return encode_token(self._token(places))
 
     def places(self, token: bytes | None) -> dict[int, ReplayPlace]:
-        """How far each partition had come.
+        """Return each partition's resume point from `token`.
 
         Raises:
-            InvalidArgument: no token, or one of other terms.
+            InvalidArgument: the token is malformed or belongs to a replay with other options.
         """
         if token is None:
             return {}
@@ -55,8 +54,9 @@ class ReplayOptions:
         found = decode_token(token)
         if found != self._token(found.places):
             raise InvalidArgument(
-                f"the token is of a replay of {found.topic!r} by {found.by!r} from {found.start} to"
-                f" {found.end}, key {found.key!r}, partition {found.partition}: give the same ones"
+                f"the token belongs to a replay of {found.topic!r} by {found.by!r} from"
+                f" {found.start} to {found.end}, key {found.key!r}, partition {found.partition};"
+                " pass the same arguments to resume it"
             )
         return found.places
 
@@ -82,11 +82,11 @@ def replay_options(
     key: bytes | None,
     partition: int | None,
 ) -> ReplayOptions:
-    """The arguments of a call.
+    """Validate the arguments of `Client.replay`.
 
     Raises:
-        InvalidArgument: a value that is not allowed.
-        TypeError: a naive datetime, or no int by "offset".
+        InvalidArgument: an argument is invalid.
+        TypeError: a datetime is naive, or is used with by="offset".
     """
     order = next((known for known in ORDERS if known == by), None)
     if order is None:
@@ -105,24 +105,20 @@ def replay_options(
 
 
 def check_follow(order: ReplayBy, *, follow: bool) -> bool:
-    """Whether a replay goes on with what is committed later.
-
-    Raises:
-        InvalidArgument: in this order it cannot.
-    """
+    """Return `follow`, or raise InvalidArgument if `order` does not support following."""
     if follow and order == "scheduled":
         raise InvalidArgument(
-            "by='scheduled' cannot follow: an event may be published that is due before the last one"
-            " you got; follow by='published' or by='fired'"
+            "by='scheduled' cannot follow, because a new event may be due before those already"
+            " returned; use by='published' or by='fired'"
         )
     return follow
 
 
 def check_speed(speed: object) -> float | None:
-    """How many times faster than the original the events come; None: as fast as they can.
+    """Validate a replay's speed factor. None disables pacing.
 
     Raises:
-        InvalidArgument: not a positive, finite number.
+        InvalidArgument: `speed` is not a positive, finite number.
     """
     if speed is None:
         return None

@@ -1,4 +1,4 @@
-"""What an application iterates over."""
+"""The iterator that `Client.replay` returns."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.merge import Merge
 from chronosdb.client.replay.options import ReplayOptions
-from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, cut_all
+from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, fix_end_points
 from chronosdb.client.topics import Topics
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.limits import MAX_CREDITS, MAX_REPLAYS
@@ -23,11 +23,11 @@ from chronosdb.wire.messages import ReplayPlace
 
 
 class Replay:
-    """Stored events, in order, each once; made by `Client.replay`.
+    """An async iterator of `ReplayedEvent` objects, created by `Client.replay`.
 
-    For one task at a time. Nothing is asked before the first event is waited for. An iteration that is
-    left half-way ends its streams when it is forgotten; `aclose` (or `contextlib.aclosing`) does so at
-    once.
+    Use it from one task at a time. No request is sent until iteration starts. If you stop early,
+    call `aclose` (or use `contextlib.aclosing`); otherwise its streams stay open until it is
+    garbage collected.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class Replay:
         cluster: Cluster,
         topics: Topics,
         next_stream: Callable[[], int],
-        terms: ReplayOptions,
+        options: ReplayOptions,
         *,
         follow: bool,
         speed: float | None,
@@ -44,27 +44,27 @@ class Replay:
         self._cluster = cluster
         self._topics = topics
         self._next_stream = next_stream
-        self._terms = terms
+        self._options = options
         self._follow = follow
         self._pace = None if speed is None else _Pace(speed)
-        #: How far each partition had come when the last event was taken from another one.
-        self._trail = places
+        #: Each partition's resume point as of the last switch between partitions.
+        self._places = places
         self._sources: list[Source] = []
-        #: One after the other; the last one follows, if that is wanted. None: not begun.
+        #: Merges to read in sequence; only the last can follow. None until iteration starts.
         self._stages: deque[Merge] | None = None
         self._current: Source | None = None
-        self._bell: Wakeup | None = None
+        self._wakeup: Wakeup | None = None
         self._closed = False
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> ReplayedEvent:
-        """The next event; one that is buffered is handed out without a pause.
+        """Return the next event, without yielding to the event loop if one is buffered.
 
         Raises:
-            NotFound: no such topic or partition, or retention has deleted what comes next.
-            ChronosError: the streams could not be opened again within the deadline.
+            NotFound: no such topic or partition, or retention deleted the next events.
+            ChronosError: the streams could not be reopened before the deadline.
         """
         try:
             source = None if self._closed else await self._next_source()
@@ -79,7 +79,7 @@ class Replay:
         return self._take(source)
 
     def take(self, limit: int) -> list[ReplayedEvent]:
-        """Further events that are here already, at most `limit`; with `speed`, none.
+        """Return up to `limit` buffered events without waiting; none if `speed` is set.
 
         Raises:
             InvalidArgument: `limit` is not a positive int.
@@ -88,18 +88,18 @@ class Replay:
         events: list[ReplayedEvent] = []
         if self._closed or self._pace is not None or not self._stages:
             return events
-        with suppress(ChronosError):  # whoever waits for the next event is told
+        with suppress(ChronosError):  # The next `__anext__` raises the error.
             while len(events) < limit and (source := self._stages[0].ready()) is not None:
                 events.append(self._take(source))
         return events
 
     async def aclose(self) -> None:
-        """End the streams. Harmless when they have ended."""
+        """Close the replay's streams. Calling this again has no effect."""
         self._close()
         await anyio.lowlevel.checkpoint()
 
     def __del__(self) -> None:
-        # Forgotten in the middle, perhaps when its event loop is gone already.
+        # The event loop may already be closed.
         with suppress(RuntimeError):
             self._close()
 
@@ -116,52 +116,52 @@ class Replay:
         return None
 
     async def _begin(self) -> deque[Merge]:
-        topic = await self._topics.describe(self._terms.topic)
-        partitions = self._terms.partitions(topic.partitions)
-        ordered_apart = self._terms.by == "offset"
-        if len(partitions) > MAX_REPLAYS and (self._follow or not ordered_apart):
+        topic = await self._topics.describe(self._options.topic)
+        partitions = self._options.partitions(topic.partitions)
+        sequential = self._options.by == "offset"
+        if len(partitions) > MAX_REPLAYS and (self._follow or not sequential):
             raise InvalidArgument(
                 f"a replay merges at most {MAX_REPLAYS} partitions, and this topic has"
                 f" {len(partitions)}: replay it by partition, or by='offset' without follow"
             )
-        self._bell = Wakeup()
-        ahead = ahead_bytes(1 if ordered_apart else len(partitions))
+        self._wakeup = Wakeup()
+        ahead = ahead_bytes(1 if sequential else len(partitions))
         self._sources = [self._source(partition, ahead) for partition in partitions]
         groups: Sequence[list[Source]] = [self._sources]
-        if ordered_apart and len(partitions) > 1:
-            await cut_all(self._cluster, self._sources)
+        if sequential and len(partitions) > 1:
+            await fix_end_points(self._cluster, self._sources)
             groups = [[source] for source in self._sources]
         self._stages = deque(
-            Merge(self._cluster, group, self._bell, patient=True) for group in groups
+            Merge(self._cluster, group, self._wakeup, strict=True) for group in groups
         )
         return self._stages
 
     def _source(self, partition: int, ahead: int) -> Source:
-        assert self._bell is not None
+        assert self._wakeup is not None
         return Source(
-            self._terms,
+            self._options,
             partition,
-            self._trail.get(partition),
+            self._places.get(partition),
             next_stream=self._next_stream,
-            bell=self._bell,
+            wakeup=self._wakeup,
             ahead_bytes=ahead,
         )
 
     def _following(self) -> Merge:
-        assert self._bell is not None
+        assert self._wakeup is not None
         for source in self._sources:
-            source.go_on()
-        return Merge(self._cluster, self._sources, self._bell, patient=False)
+            source.follow()
+        return Merge(self._cluster, self._sources, self._wakeup, strict=False)
 
     def _take(self, source: Source) -> ReplayedEvent:
         assert self._stages
         if source is not self._current:
-            # Events keep the trail that they were made with: it is replaced, never changed.
+            # Earlier events refer to the old mapping, so replace it instead of mutating it.
             places = ((other.partition, other.place) for other in self._sources)
-            self._trail = {partition: place for partition, place in places if place is not None}
+            self._places = {partition: place for partition, place in places if place is not None}
             self._current = source
         chunk, index = self._stages[0].take()
-        return ReplayedEvent(chunk, index, self._terms, source.first, self._trail)
+        return ReplayedEvent(chunk, index, self._options, source.first, self._places)
 
     def _close(self) -> None:
         if not self._closed:
@@ -171,7 +171,7 @@ class Replay:
 
 
 class _Pace:
-    """Hands events out at their original distances, `speed` times faster."""
+    """A pacer that reproduces the original intervals between events, divided by `speed`."""
 
     def __init__(self, speed: float) -> None:
         self._speed = speed
@@ -179,7 +179,7 @@ class _Pace:
         self._first: tuple[int, float] | None = None
 
     async def wait(self, time_ms: int) -> None:
-        """Wait until the event of `time_ms` has its turn."""
+        """Sleep until the event with timestamp `time_ms` should be returned."""
         now_s = anyio.current_time()
         first_ms, began_s = self._first = self._first or (time_ms, now_s)
         turn_s = began_s + (time_ms - first_ms) / 1000 / self._speed

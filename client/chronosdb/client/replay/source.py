@@ -1,4 +1,4 @@
-"""One partition's events: a stream that is opened again, behind the last event taken, when it breaks."""
+"""The replay stream of one partition, resumed automatically after a failure."""
 
 from __future__ import annotations
 
@@ -21,63 +21,63 @@ from chronosdb.wire.errors import ChronosError, NotFound, ProtocolError, error_f
 from chronosdb.wire.limits import MAX_REPLAYS
 from chronosdb.wire.messages.replay import NO_CUT
 
-#: Bytes that the streams of a replay may have sent ahead, together, and one of them at least.
+#: The read-ahead of a whole replay, and the minimum per stream.
 _AHEAD_BYTES: Final = 4 * 1024 * 1024
 _AHEAD_BYTES_MIN: Final = 64 * 1024
 
 
 class Wakeup:
-    """Rung when something has happened; heard by the one who waits, or will."""
+    """An auto-resetting event for a single waiter."""
 
     def __init__(self) -> None:
-        self._rung = anyio.Event()
+        self._event = anyio.Event()
 
-    def ring(self) -> None:
+    def set(self) -> None:
         """Wake the waiter."""
-        self._rung.set()
+        self._event.set()
 
     async def wait(self) -> None:
-        """Return at the next ring, or at once if there was one."""
-        await self._rung.wait()
-        self._rung = anyio.Event()
+        """Wait for `set`, or return immediately if it was called since the last wait."""
+        await self._event.wait()
+        self._event = anyio.Event()
 
 
 class Source:
-    """The events of one partition, in order, each once.
+    """A buffered, resumable stream of one partition's events.
 
-    Invariant: it is opened again only when its buffer is empty, so that the place behind the last event
-    taken is the place behind the last event received.
+    Invariant: it is reopened only when its buffer is empty, so the last event taken is also the
+    last event received.
     """
 
     def __init__(
         self,
-        terms: ReplayOptions,
+        options: ReplayOptions,
         partition: int,
         place: m.ReplayPlace | None,
         *,
         next_stream: Callable[[], int],
-        bell: Wakeup,
+        wakeup: Wakeup,
         ahead_bytes: int,
     ) -> None:
         self.partition = partition
-        #: Where it was opened last.
+        #: The point at which the stream was last opened.
         self.first = place or m.ReplayPlace(NO_CUT, 0, 0)
-        self._terms = terms
-        #: Where to open, unless something was taken since; None: at the start.
+        self._options = options
+        #: The resume point until an event is taken; None means the start.
         self._place = place
         #: The last event taken, as its chunk and its index there.
         self._last: tuple[ReplayChunk, int] | None = None
         self._next_stream = next_stream
-        self._bell = bell
+        self._wakeup = wakeup
         self._ahead_bytes = ahead_bytes
         self._follows = False
         self._chunks: deque[ReplayChunk] = deque()
-        #: Of the first chunk, the events before this are taken.
+        #: The index of the next event in the first chunk.
         self._next = 0
-        #: Where the stream is open or being opened, and its number there.
+        #: The connection and id of the stream while it is open or opening.
         self._connection: Connection | None = None
         self._stream = 0
-        #: Bytes that the node may still send, and that are taken but not given back.
+        #: Bytes the node may still send, and bytes consumed but not yet granted again.
         self._granted = 0
         self._owed = 0
         self._ended = False
@@ -85,76 +85,76 @@ class Source:
 
     @property
     def where(self) -> Partition:
-        """Whose events these are."""
-        return Partition(self._terms.topic, self.partition)
+        """The partition being read."""
+        return Partition(self._options.topic, self.partition)
 
     @property
     def has_head(self) -> bool:
-        """Whether the next event is here."""
+        """Whether an event is buffered."""
         return bool(self._chunks)
 
     @property
     def time_ms(self) -> int:
-        """The time of the next event, which is here: by this, sources are merged and paced."""
+        """The timestamp of the next buffered event, used for merging and pacing."""
         return self._chunks[0].times[self._next]
 
     @property
     def closed(self) -> bool:
-        """Whether it must be opened before there can be more."""
+        """Whether the stream must be opened to receive more events."""
         return self._connection is None and not self._ended
 
     @property
     def place(self) -> m.ReplayPlace | None:
-        """The place behind the last event taken; None: nothing was and it was never open."""
+        """The resume point after the last event taken, or None to start at the beginning."""
         if self._last is not None:
             chunk, index = self._last
             return chunk.place_after(index, self.first)
         return self._place
 
     def has_ended(self) -> bool:
-        """Whether no event is left; only without a head.
+        """Return whether the stream is exhausted. Call this only when the buffer is empty.
 
         Raises:
-            ChronosError: the node said that there is no more, and why.
+            ChronosError: the node ended the stream with an error.
         """
         if self._failure is not None:
             raise to_error(to_failed(self._failure))
         return self._ended
 
     def take(self) -> tuple[ReplayChunk, int]:
-        """The next event, as its chunk and its index there; it is then gone from here."""
+        """Remove the next event and return its chunk and index."""
         chunk, index = self._last = self._chunks[0], self._next
         self._next = index + 1
         if self._next == chunk.batch.count:
             self._chunks.popleft()
             self._next = 0
-            self._give_back(len(chunk.batch.blob))
+            self._grant(len(chunk.batch.blob))
         return self._last
 
-    def go_on(self) -> None:
-        """After the end: with what was committed since, and is committed from now on."""
+    def follow(self) -> None:
+        """Switch an exhausted source to following new commits."""
         assert self._ended
         self._ended = False
         self._follows = True
 
     def ask(self, connection: Connection, *, ahead: bool) -> ResponseFuture:
-        """Open a stream on `connection`; unless `ahead`, nothing is to be sent."""
+        """Open the stream on `connection`, granting credit only if `ahead` is set."""
         assert self.closed
         assert not self._chunks
         self._connection, self._stream = connection, self._next_stream()
         self._granted, self._owed = self._ahead_bytes if ahead else 0, 0
         connection.bind_replay(self._stream, self._receive)
-        terms = self._terms
+        options = self._options
         return connection.ask(
             lambda request: m.Replay(
                 request,
                 self._stream,
-                terms.topic,
+                options.topic,
                 self.partition,
-                terms.by,
-                terms.start,
-                terms.end,
-                terms.key,
+                options.by,
+                options.start,
+                options.end,
+                options.key,
                 self._follows,
                 self.place,
                 self._granted,
@@ -162,11 +162,11 @@ class Source:
         )
 
     def opened(self, place: m.ReplayPlace) -> None:
-        """The node has opened the stream, there."""
+        """Record that the node opened the stream at `place`."""
         self._place, self._last, self.first = place, None, place
 
     def close(self) -> None:
-        """Ask for no more. What is buffered stays, unless the stream was only being opened."""
+        """Close the stream, keeping its buffered events."""
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.unbind_replay(self._stream)
@@ -174,7 +174,7 @@ class Source:
             connection.tell(lambda: m.ReplayEnd(stream))
 
     def abandon(self) -> None:
-        """Opening failed: as if it had not been tried."""
+        """Reset the source after a failed attempt to open it."""
         self.close()
         self._chunks.clear()
         self._ended = False
@@ -185,10 +185,10 @@ class Source:
             self._chunks.append(self._checked(message))
         else:
             self._end(message)
-        self._bell.ring()
+        self._wakeup.set()
 
     def _checked(self, message: m.Replayed) -> ReplayChunk:
-        chunk = ReplayChunk(message, self._terms.by, self.partition)
+        chunk = ReplayChunk(message, self._options.by, self.partition)
         nbytes = len(chunk.batch.blob)
         if self._granted <= 0 or (nbytes > self._granted and chunk.batch.count > 1):
             raise ProtocolError(f"the node sent {nbytes} bytes; it had credit for {self._granted}")
@@ -206,8 +206,8 @@ class Source:
                 message.code, message.message, retryable=False, details=message.details
             )
 
-    def _give_back(self, nbytes: int) -> None:
-        """Let the node send more, by halves, so that it sends large frames."""
+    def _grant(self, nbytes: int) -> None:
+        """Grant consumed bytes again, half a window at a time to keep frames large."""
         self._owed += nbytes
         if self._connection is None or (2 * self._owed < self._ahead_bytes and self._chunks):
             return
@@ -218,12 +218,12 @@ class Source:
 
 
 def ahead_bytes(streams: int) -> int:
-    """How much each of so many streams may have sent ahead."""
+    """Return the read-ahead per stream when `streams` are open at once."""
     return max(_AHEAD_BYTES_MIN, _AHEAD_BYTES // streams)
 
 
-async def cut_all(cluster: Cluster, sources: Sequence[Source]) -> None:
-    """Let each source know where it ends, so that what is committed later is no part of it.
+async def fix_end_points(cluster: Cluster, sources: Sequence[Source]) -> None:
+    """Fix the end point of each source, excluding later commits from the replay.
 
     Raises:
         ChronosError: as `open_all`.
@@ -238,10 +238,10 @@ async def cut_all(cluster: Cluster, sources: Sequence[Source]) -> None:
 
 
 async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool = True) -> None:
-    """Open those of `sources` that are closed and have nothing left; unless `ahead`, without events for now.
+    """Open the sources that are closed and empty, granting credit only if `ahead` is set.
 
     Raises:
-        ChronosError: that did not succeed within the deadline, or cannot.
+        ChronosError: a stream was rejected or did not open before the deadline.
     """
 
     async def attempt() -> None:
@@ -255,7 +255,7 @@ async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool =
                 source.opened((await reply.wait(m.ReplayOpened)).place)
                 asked.popleft()
         except NotFound as error:
-            error.retryable = await cluster.may_come(where, error)
+            error.retryable = await cluster.exists_elsewhere(where, error)
             raise
         finally:
             for source, _ in asked:

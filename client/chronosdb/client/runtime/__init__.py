@@ -1,4 +1,1 @@
-"""What the library stands on: the event loop, clock, randomness, network, and what they raise.
-
-Nothing here speaks to a node.
-"""
+"""Event loop, clock, randomness and socket primitives for the client."""

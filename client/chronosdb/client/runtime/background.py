@@ -1,4 +1,4 @@
-"""Tasks that run beside a block of user code and end with it."""
+"""Background tasks whose lifetime is tied to an `async with` block."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from anyio.abc import TaskGroup
 
 @asynccontextmanager
 async def background_tasks() -> AsyncIterator[TaskGroup]:
-    """A task group that is cancelled when the block ends.
+    """Yield a task group that is cancelled when the block ends.
 
-    Unlike a plain task group it lets the block's own exception pass as it is: a user who raises
-    ValueError inside `async with connect(…)` must not catch an ExceptionGroup outside. On asyncio another
-    task may leave the block than entered it, as with fixtures of tests and hooks of web frameworks.
+    Unlike a plain task group, it does not wrap the block's exception in an ExceptionGroup. On
+    asyncio, one task may enter the block and another leave it, as test fixtures and web framework
+    hooks do.
     """
     owner = _task_on_asyncio()
-    async with _beside() if owner is None else _hosted(owner) as tasks:
+    async with _inline() if owner is None else _hosted(owner) as tasks:
         yield tasks
 
 
 @asynccontextmanager
-async def _beside() -> AsyncIterator[TaskGroup]:
-    """The group is closed as if the block had succeeded, while its exception is on its way."""
+async def _inline() -> AsyncIterator[TaskGroup]:
+    """Run a task group in the current task, letting the block's exception bypass the group."""
     tasks = anyio.create_task_group()
     await tasks.__aenter__()
     try:
@@ -37,19 +37,19 @@ async def _beside() -> AsyncIterator[TaskGroup]:
 
 @asynccontextmanager
 async def _hosted(owner: asyncio.Task[object]) -> AsyncIterator[TaskGroup]:
-    """Only who entered a task group can leave it: a task that does nothing else."""
+    """Run a task group in a dedicated task, since only the task that enters it can exit it."""
     begun, over = asyncio.Event(), asyncio.Event()
     groups: list[TaskGroup] = []
 
     async def host() -> None:
         try:
-            async with _beside() as tasks:
+            async with _inline() as tasks:
                 groups.append(tasks)
                 begun.set()
                 await over.wait()
         finally:
             if not over.is_set():
-                # One has failed, which none should: the block would wait for it in vain.
+                # A background task crashed. Cancel the block so that it does not hang.
                 owner.cancel()
 
     hosting = asyncio.create_task(host())
@@ -68,5 +68,5 @@ def _task_on_asyncio() -> asyncio.Task[object] | None:
         task = asyncio.current_task()
     except RuntimeError:  # This is trio.
         return None
-    # It may be trio inside a task of asyncio, as in a notebook.
+    # trio may be running inside an asyncio task, as in a notebook.
     return task if anyio.get_current_task().id == id(task) else None

@@ -1,4 +1,4 @@
-"""How long to wait before the next attempt: exponential, capped, with jitter."""
+"""Capped exponential backoff with jitter."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """Waits of `first_s`, then `multiplier` times more each, at most `cap_s`.
+    """Delays that start at `first_s` and grow by `multiplier` up to `cap_s`.
 
-    Each is shortened by a random share of up to one half, so that clients who failed together do
-    not return together.
+    Each delay is randomly shortened by up to half, so that clients do not retry in lockstep.
     """
 
     first_s: float = 0.05
@@ -23,7 +22,7 @@ class Backoff:
         assert self.multiplier >= 1, "waits must not shrink"
 
     def delays_s(self, unit: Callable[[], float]) -> Iterator[float]:
-        """The waits in seconds, without end. `unit` gives floats in [0, 1)."""
+        """Yield delays in seconds forever. `unit` returns random floats in [0, 1)."""
         whole = self.first_s
         while True:
             yield whole * (1 - unit() / 2)

@@ -1,7 +1,7 @@
-"""The border: what the event loop and the network raise becomes a `ChronosError` here.
+"""Conversion of network errors to `ChronosError`.
 
-Failures also travel as `Failed` messages inside the client, so that a lost connection answers every
-request in flight in the same way as the node would, and each waiter raises an exception of its own.
+The client stores failures as `Failed` messages, so a lost connection is handled like an error
+response, and each waiter raises its own exception object.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _STREAM_ERRORS: Final = (
 
 @contextmanager
 def stream_errors(doing: str) -> Iterator[None]:
-    """Turns every error of a stream into ConnectionLost; `doing` completes "… while"."""
+    """Convert stream errors to ConnectionLost. `doing` names the operation, e.g. "sending"."""
     try:
         yield
     except anyio.EndOfStream:
@@ -36,30 +36,30 @@ def stream_errors(doing: str) -> Iterator[None]:
 
 
 def to_failed(error: ChronosError, request: int = 0) -> Failed:
-    """`error` as the message that a node would have sent."""
+    """Convert an exception to a `Failed` message."""
     return Failed(request, error.code, error.message, error.retryable, error.details)
 
 
 def to_error(failed: Failed) -> ChronosError:
-    """A new exception for `failed`."""
+    """Convert a `Failed` message to a new exception."""
     return error_from_wire(
         failed.code, failed.message, retryable=failed.retryable, details=failed.details
     )
 
 
 def client_closed(what: str = "client") -> ConnectionLost:
-    """For whoever still waits when the client, or `what` is a part of it, is closed: trying again is no help."""
-    return _lost_for_good(f"the {what} is closed: use it inside its `async with`")
+    """Build the non-retryable error for using a closed client or publisher."""
+    return _permanent_loss(f"the {what} is closed: use it inside its `with` or `async with` block")
 
 
 def client_forked() -> ConnectionLost:
-    """For a process that was forked from the one that connected: its event loop did not come along."""
-    return _lost_for_good(
+    """Build the non-retryable error for using a client after a fork."""
+    return _permanent_loss(
         "this process was forked from the one that connected: connect after the fork"
     )
 
 
-def _lost_for_good(message: str) -> ConnectionLost:
+def _permanent_loss(message: str) -> ConnectionLost:
     error = ConnectionLost(message)
     error.retryable = False
     return error

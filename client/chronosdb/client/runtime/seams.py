@@ -1,7 +1,7 @@
-"""Where everything nondeterministic enters the client: clock, randomness, network.
+"""The client's sources of nondeterminism: clock, randomness and network.
 
-A test hands in its own `Seams` and stream factory; nothing else in the client knows the difference.
-Waits and deadlines use the event loop's clock, which a test can make virtual.
+Tests inject their own `Seams` and stream factory. Sleeps and deadlines use the event loop's clock,
+which tests can make virtual.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ StreamFactory: TypeAlias = Callable[[str, int], Awaitable[ByteStream]]
 #: Returns the IP addresses of a host; raises OSError when it cannot.
 Resolver: TypeAlias = Callable[[str], Awaitable[list[str]]]
 
-#: Which thread asks.
+#: Returns the id of the current thread.
 this_thread: Final[Callable[[], int]] = get_ident
 
 
@@ -39,7 +39,7 @@ def _system_now_ms() -> int:
 
 @dataclass(frozen=True, slots=True)
 class Seams:
-    """The client's sources of time and chance."""
+    """The client's clock and random sources, replaceable in tests."""
 
     #: The wall clock, epoch ms: for `after=` and for the time part of new message ids.
     now_ms: Callable[[], int] = _system_now_ms
@@ -59,17 +59,17 @@ async def resolve_host(host: str) -> list[str]:
 
 
 async def open_tcp(host: str, port: int) -> ByteStream:
-    """A TCP connection; tries every address of `host`, IPv6 and IPv4."""
+    """Open a TCP connection, trying every IPv6 and IPv4 address of `host`."""
     return await on_asyncio(await anyio.connect_tcp(host, port))
 
 
 def discard_unsent_on_close(stream: ByteStream) -> None:
-    """Let closing `stream` take back what it has sent and its peer has not got.
+    """Make closing `stream` discard data that the peer has not received.
 
-    Otherwise the system goes on sending it, for minutes: once a network is mended, a topic would be deleted
-    that was deleted by way of another node, and made anew, long ago.
+    Otherwise the kernel retransmits for minutes. After a network partition heals, a stale request
+    could then delete a topic that has since been recreated.
     """
-    held = stream.extra(SocketAttribute.raw_socket, None)  # noqa: S610 - this is not Django's
+    held = stream.extra(SocketAttribute.raw_socket, None)  # noqa: S610 - not Django's extra()
     if held is not None:
         with suppress(OSError):  # It is closed already.
             held.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -1,4 +1,4 @@
-"""Something that happens again and again."""
+"""A reusable broadcast notification."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ import anyio
 
 
 class Signal:
-    """Wakes all who wait, each time it fires. What fired before one began to wait is not heard."""
+    """A notification that wakes all current waiters. It is not remembered for later ones."""
 
     def __init__(self) -> None:
         self._next = anyio.Event()
 
     def fire(self) -> None:
-        """Wake all who wait."""
+        """Wake all waiters."""
         self._next.set()
         self._next = anyio.Event()
 
     async def wait(self) -> None:
-        """Return the next time it fires."""
+        """Wait for the next call to `fire`."""
         await self._next.wait()

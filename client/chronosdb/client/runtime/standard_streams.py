@@ -1,4 +1,4 @@
-"""Standard streams that are closed, as a script has it that wants to hear nothing: `chronos … 2>&-`."""
+"""Support for running with closed standard streams, as in `chronos … 2>&-`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from pathlib import Path
 
 
 def open_closed_streams() -> None:
-    """Let the null device stand in for them; to be called before anything else is opened.
+    """Open the null device for each closed standard stream, before any other file is opened.
 
-    A file or socket would get their numbers, and whatever writes to them by number would write to it.
+    Otherwise a file or socket would reuse the descriptor and receive stray output.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            stream = Path(os.devnull).open(mode)  # noqa: SIM115 - for as long as the process lives
+            stream = Path(os.devnull).open(mode)  # noqa: SIM115 - stays open until exit
             os.set_inheritable(stream.fileno(), True)
             setattr(sys, name, stream)

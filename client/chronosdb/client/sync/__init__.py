@@ -1,4 +1,4 @@
-"""The client without `await`: the same names, for programs that use threads.
+"""The blocking client, with the same API as the async client.
 
     from chronosdb.client.sync import connect
 
@@ -8,8 +8,8 @@
             for event in events:
                 event.ack()
 
-One background thread runs the real client, so heartbeats, reconnects and arriving events go on while
-your code blocks. Any number of threads may use one client, its subscriptions and its deliveries.
+A background thread runs the async client, so heartbeats, reconnects and deliveries continue while
+your code blocks. The client, its subscriptions and its deliveries are thread-safe.
 """
 
 from __future__ import annotations

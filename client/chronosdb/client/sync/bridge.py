@@ -1,4 +1,4 @@
-"""From a thread to the event loop and back: calls, context managers, and streams of items."""
+"""Blocking access to coroutines, async context managers and async iterators."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from chronosdb.client.runtime.errors import client_closed, client_forked
 
 T = TypeVar("T")
 
-#: Items read ahead of the loop that consumes them, and bytes of their payloads.
+#: Read-ahead limits of an iterator, in items and in payload bytes.
 _AHEAD: Final = 256
 _AHEAD_BYTES: Final = 4 * 1024 * 1024
 
 
 class Bridge:
-    """Runs things on the client's event loop for callers in other threads.
+    """A bridge that runs operations on the client's event loop for other threads.
 
-    Whatever is asked of it raises ConnectionLost when it is closed, or in a process that was forked.
+    Operations raise ConnectionLost after `close` and in a forked process.
     """
 
     def __init__(self, portal: BlockingPortal) -> None:
@@ -38,10 +38,10 @@ class Bridge:
         self._closed = False
 
     def close(self) -> None:
-        """End what still runs over there: a loop that was left half-way, say."""
+        """Stop the event loop, cancelling remaining tasks such as abandoned iterations."""
         self._closed = True
         if self._forked:
-            # There is no loop to end here: only let nobody wait for it.
+            # The loop's thread did not survive the fork, so only mark the portal as stopped.
             with suppress(StopIteration, RuntimeError):
                 self._portal.stop().send(None)
         else:
@@ -52,7 +52,7 @@ class Bridge:
         return self._process != os.getpid()
 
     @property
-    def _way(self) -> BlockingPortal:
+    def _live_portal(self) -> BlockingPortal:
         if self._forked:
             raise client_forked()
         if self._closed:
@@ -60,75 +60,74 @@ class Bridge:
         return self._portal
 
     def call(self, function: Callable[[], Awaitable[T]]) -> T:
-        """The result of `await function()` over there; raises what it raises."""
-        future = self._way.start_task_soon(function)
+        """Run `function` on the event loop, and return its result or raise its exception."""
+        future = self._live_portal.start_task_soon(function)
         try:
             return _result(future)
         finally:
-            # A caller who was interrupted, by a signal say, does not take what would come of it.
+            # Cancel the task if the caller was interrupted, for example by a signal.
             future.cancel()
 
     @contextmanager
     def enter(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
-        """`async with manager` over there as a `with` here."""
+        """Wrap an async context manager as a blocking one."""
         with ExitStack() as stack:
-            entered = stack.enter_context(self._way.wrap_async_context_manager(manager))
+            entered = stack.enter_context(self._live_portal.wrap_async_context_manager(manager))
             try:
                 yield entered
             finally:
                 if self._forked or self._closed:
-                    stack.pop_all()  # it is the other process's to leave, or was left with the client
+                    stack.pop_all()  # The parent process or `close` handles the exit.
 
     def iterate(self, items: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
-        """`async for` over there as a `for` here; leaving the loop early ends it over there too.
+        """Wrap an async iterator as a blocking one, closing it if the caller stops early.
 
-        One task over there walks the iterator from first to last, as its scopes demand.
+        A single task drives the iterator, as cancel scopes require.
         """
-        way = self._way  # before anything is open that a refusal would leave so
-        # Between two `yield`s of a generator nobody else uses it.
-        walk = _Walk(items)
-        pump = way.start_task_soon(walk.pump)
+        portal = self._live_portal  # May raise, so do this before opening anything.
+        reader = _ReadAhead(items)
+        pump = portal.start_task_soon(reader.pump)
         try:
-            while ready := self.call(walk.take):
+            while ready := self.call(reader.take):
                 yield from ready
         finally:
             if not self._forked:
                 if not self._closed:
-                    # Refused in the loop's own thread, where one that was forgotten in a cycle may be collected.
+                    # Raises if the garbage collector runs this in the event loop's thread.
                     with suppress(RuntimeError):
-                        self._portal.call(walk.receive.aclose)
-                walk.receive.close()
+                        self._portal.call(reader.receive.aclose)
+                reader.receive.close()
                 pump.cancel()
         _result(pump)
 
 
 def _result(future: Future[T]) -> T:
-    """What became of a task over there, which ends with the client."""
+    """Return a task's result, or raise ConnectionLost if closing the client cancelled it."""
     try:
         return future.result()
     except CancelledError:
         raise client_closed() from None
 
 
-class _Walk(Generic[T]):
-    """An iterator over there, walked by one task and somewhat ahead of the thread that takes its items."""
+class _ReadAhead(Generic[T]):
+    """A bounded read-ahead buffer between an async iterator and a consuming thread."""
 
     def __init__(self, items: Callable[[], AsyncIterator[T]]) -> None:
         self._items = items
         self._send, self.receive = anyio.create_memory_object_stream[T](_AHEAD)
-        #: Of the items that were not taken yet.
+        #: Payload bytes of the buffered items.
         self._nbytes = 0
-        #: Set when all of them are; None: nobody waited for that so far.
+        #: Set when the buffer is drained; created when `pump` has to wait.
         self._taken: anyio.Event | None = None
 
     async def pump(self) -> None:
-        """Walk from first to last."""
+        """Read the iterator into the buffer until it is exhausted."""
         async with self._send, AsyncExitStack() as ends:
-            walk = self._items()
-            if hasattr(walk, "aclose"):  # as generators have; other iterators keep nothing open
-                ends.push_async_callback(walk.aclose)
-            async for item in walk:
-                # Counted before it can be taken: else one might wait for what is gone already.
+            reader = self._items()
+            if hasattr(reader, "aclose"):  # Other iterators hold no resources.
+                ends.push_async_callback(reader.aclose)
+            async for item in reader:
+                # Count before sending, or `pump` could wait for an item already taken.
                 self._nbytes += len(getattr(item, "payload", b""))
                 await self._send.send(item)
                 if self._nbytes >= _AHEAD_BYTES:
@@ -136,7 +135,7 @@ class _Walk(Generic[T]):
                     await self._taken.wait()
 
     async def take(self) -> list[T]:
-        """All that is ready, one item at least; nothing after the last."""
+        """Wait for an item and return all buffered items, or an empty list at the end."""
         try:
             ready = [await self.receive.receive()]
         except anyio.EndOfStream:

@@ -1,4 +1,4 @@
-"""`connect` and the client, without `await`."""
+"""The blocking versions of `connect` and `Client`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ def connect(
     timeout: float = 10.0,
     client_name: str | None = None,
 ) -> Iterator[SyncClient]:
-    """A client of the node at `addresses`; see `chronosdb.client.connect` for arguments and errors."""
+    """Connect to a node or cluster, and yield a blocking client.
+
+    Use in a `with` statement. See `chronosdb.client.connect` for the arguments and errors.
+    """
     with start_blocking_portal("asyncio") as portal:
         bridge = Bridge(portal)
         client = connect_async(addresses, token=token, timeout=timeout, client_name=client_name)
@@ -42,7 +45,7 @@ def connect(
 
 
 class SyncDeadLetters(SyncWrapper[DeadLetters]):
-    """As `DeadLetters`."""
+    """The blocking version of `DeadLetters`."""
 
     list = streaming(DeadLetters.list)
     inspect = blocking(DeadLetters.inspect)
@@ -51,7 +54,7 @@ class SyncDeadLetters(SyncWrapper[DeadLetters]):
 
 
 class SyncSchedules(SyncWrapper[Schedules]):
-    """As `Schedules`."""
+    """The blocking version of `Schedules`."""
 
     put = blocking(Schedules.put)
     get = blocking(Schedules.get)
@@ -63,7 +66,7 @@ class SyncSchedules(SyncWrapper[Schedules]):
 
 
 class SyncClusterAdmin(SyncWrapper[ClusterAdmin]):
-    """As `ClusterAdmin`."""
+    """The blocking version of `ClusterAdmin`."""
 
     status = blocking(ClusterAdmin.status)
     topic = blocking(ClusterAdmin.topic)
@@ -78,23 +81,23 @@ class SyncClusterAdmin(SyncWrapper[ClusterAdmin]):
 
 
 class SyncSent(SyncWrapper[Sent]):
-    """As `Sent`; `result()` waits."""
+    """A handle to a buffered event. `result()` blocks until the publish completes."""
 
     result = blocking(Sent.result)
 
     @property
     def event(self) -> Event:
-        """What was sent."""
-        return self._twin.event
+        """The event being published."""
+        return self._wrapped.event
 
     @property
     def done(self) -> bool:
-        """Whether the result is there."""
-        return self._twin.done
+        """Whether the publish has succeeded or failed."""
+        return self._wrapped.done
 
 
 class SyncPublisher(SyncWrapper[BufferedPublisher]):
-    """As `BufferedPublisher`."""
+    """The blocking version of `BufferedPublisher`."""
 
     _send = blocking(BufferedPublisher.send)
     flush = blocking(BufferedPublisher.flush)
@@ -111,7 +114,7 @@ class SyncPublisher(SyncWrapper[BufferedPublisher]):
         expires_at: dt.datetime | int | None = None,
         expires_after: float | None = None,
     ) -> SyncSent:
-        """See `BufferedPublisher.send`."""
+        """Buffer an event and return a handle to its result; see `BufferedPublisher.send`."""
         sent = self._send(
             payload,
             message_id=message_id,
@@ -126,7 +129,7 @@ class SyncPublisher(SyncWrapper[BufferedPublisher]):
 
 
 class SyncClient(SyncWrapper[Client]):
-    """As `Client`, method for method. Any number of threads may use it at once."""
+    """The blocking, thread-safe version of `Client`, with the same methods."""
 
     ping = blocking(Client.ping)
     stats = blocking(Client.stats)
@@ -149,18 +152,18 @@ class SyncClient(SyncWrapper[Client]):
 
     @property
     def dlq(self) -> SyncDeadLetters:
-        """See `Client.dlq`."""
-        return SyncDeadLetters(self._bridge, self._twin.dlq)
+        """The API for listing, redriving and purging dead letters."""
+        return SyncDeadLetters(self._bridge, self._wrapped.dlq)
 
     @property
     def cluster(self) -> SyncClusterAdmin:
-        """See `Client.cluster`."""
-        return SyncClusterAdmin(self._bridge, self._twin.cluster)
+        """The API for managing nodes, replicas and upgrades."""
+        return SyncClusterAdmin(self._bridge, self._wrapped.cluster)
 
     @property
     def schedules(self) -> SyncSchedules:
-        """See `Client.schedules`."""
-        return SyncSchedules(self._bridge, self._twin.schedules)
+        """The API for managing recurring schedules."""
+        return SyncSchedules(self._bridge, self._wrapped.schedules)
 
     def create_topic(
         self,
@@ -173,10 +176,10 @@ class SyncClient(SyncWrapper[Client]):
         retention: float | None = None,
         **settings: int,
     ) -> TopicInfo:
-        """See `Client.create_topic`."""
-        # By hand: with settings of any name, `self` could be meant to be one of them.
+        """Create a topic unless an identical one exists; see `Client.create_topic`."""
+        # Not wrapped with `blocking`, because `**settings` could collide with `self`.
         create = partial(
-            self._twin.create_topic,
+            self._wrapped.create_topic,
             name,
             partitions,
             replication=replication,
@@ -196,9 +199,14 @@ class SyncClient(SyncWrapper[Client]):
         reset: Iterable[str] = (),
         **settings: int,
     ) -> TopicInfo:
-        """See `Client.update_topic`."""
+        """Change the settings of a live topic; see `Client.update_topic`."""
         update = partial(
-            self._twin.update_topic, name, acks=acks, retention=retention, reset=reset, **settings
+            self._wrapped.update_topic,
+            name,
+            acks=acks,
+            retention=retention,
+            reset=reset,
+            **settings,
         )
         return self._bridge.call(update)
 
@@ -212,8 +220,8 @@ class SyncClient(SyncWrapper[Client]):
         max_buffered: int = 10_000,
         acks: str | None = None,
     ) -> Iterator[SyncPublisher]:
-        """See `Client.publisher`."""
-        publisher = self._twin.publisher(
+        """Open a publisher that batches single events; see `Client.publisher`."""
+        publisher = self._wrapped.publisher(
             topic, linger=linger, max_batch=max_batch, max_buffered=max_buffered, acks=acks
         )
         with self._bridge.enter(publisher) as sends:
@@ -225,12 +233,12 @@ class SyncClient(SyncWrapper[Client]):
         topic: str,
         *,
         group: str,
-        credits: int = 256,  # noqa: A002 - the contract's name
+        credits: int = 256,  # noqa: A002 - public API name
         mode: str = "ordered",
         start: str | int | dt.datetime = "earliest",
     ) -> Iterator[SyncSubscription]:
-        """See `Client.consume`."""
-        subscription = self._twin.consume(
+        """Join a consumer group and yield an iterator of deliveries; see `Client.consume`."""
+        subscription = self._wrapped.consume(
             topic, group=group, credits=credits, mode=mode, start=start
         )
         with self._bridge.enter(subscription) as events:

@@ -1,4 +1,4 @@
-"""Subscriptions, deliveries and batches without `await`."""
+"""The blocking versions of subscriptions, deliveries and batches."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chronosdb.wire.event import MetaValue
 
 
 class SyncDelivery:
-    """As `Delivery`. `with event:` acks when the block succeeds, and nacks when it raises."""
+    """The blocking version of `Delivery`. `with event:` acks on success and nacks on error."""
 
     __slots__ = ("_bridge", "_delivery")
 
@@ -25,74 +25,74 @@ class SyncDelivery:
 
     @property
     def message_id(self) -> str:
-        """The id it was published under."""
+        """The id that the event was published with."""
         return self._delivery.message_id
 
     @property
     def payload(self) -> bytes:
-        """What was published."""
+        """The event's body."""
         return self._delivery.payload
 
     @property
     def meta(self) -> dict[str, MetaValue]:
-        """The headers."""
+        """The event's headers. Malformed headers appear as raw bytes under "undecodable"."""
         return self._delivery.meta
 
     @property
     def key(self) -> bytes | None:
-        """The key, None without one."""
+        """The routing key, or None."""
         return self._delivery.key
 
     @property
     def schedule_ts(self) -> int:
-        """When it was due, epoch ms."""
+        """The due time in epoch ms."""
         return self._delivery.schedule_ts
 
     @property
     def expires_ts(self) -> int | None:
-        """From when on it is not delivered any more, epoch ms; None: there is no such time."""
+        """The expiry time in epoch ms, or None if the event never expires."""
         return self._delivery.expires_ts
 
     @property
     def published_ts(self) -> int:
-        """When the leader stored it, epoch ms."""
+        """The time at which the leader stored the event, in epoch ms."""
         return self._delivery.published_ts
 
     @property
     def partition(self) -> int:
-        """Its partition."""
+        """The partition that stores the event."""
         return self._delivery.partition
 
     @property
     def offset(self) -> int:
-        """Its place in publish order."""
+        """The event's index in its partition's publish order."""
         return self._delivery.offset
 
     @property
     def position(self) -> int:
-        """Its place in delivery order."""
+        """The event's index in its partition's delivery order."""
         return self._delivery.position
 
     @property
     def attempt(self) -> int:
-        """Which delivery of it this is, from 1."""
+        """The number of this delivery attempt within the group, starting at 1."""
         return self._delivery.attempt
 
     @property
     def lateness_ms(self) -> int:
-        """How long after its due time the leader sent it."""
+        """Milliseconds from `schedule_ts` until the leader sent this delivery."""
         return self._delivery.lateness_ms
 
     def ack(self) -> None:
-        """See `Delivery.ack`."""
+        """Acknowledge the event and wait until the ack is durable; see `Delivery.ack`."""
         self._bridge.call(self._delivery.ack)
 
     def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """See `Delivery.nack`."""
+        """Request redelivery after `delay` seconds or the backoff; see `Delivery.nack`."""
         self._bridge.call(partial(self._delivery.nack, delay, reason))
 
     def extend(self, seconds: float) -> None:
-        """See `Delivery.extend`."""
+        """Extend the ack deadline to `seconds` from now; see `Delivery.extend`."""
         self._bridge.call(partial(self._delivery.extend, seconds))
 
     def __enter__(self) -> Self:
@@ -107,7 +107,7 @@ class SyncDelivery:
         try:
             self._bridge.call(partial(self._delivery.__aexit__, kind, error, traceback))
         except ConnectionLost:
-            # The client is closed, or another process's. What ended the block is the news, if anything did.
+            # The client was closed or forked. Do not mask the block's own exception.
             if error is None:
                 raise
 
@@ -116,7 +116,7 @@ class SyncDelivery:
 
 
 class SyncBatch:
-    """As `DeliveryBatch`: deliveries that are settled together."""
+    """The blocking version of `DeliveryBatch`: deliveries that can be settled together."""
 
     def __init__(self, bridge: Bridge, batch: DeliveryBatch) -> None:
         self._bridge = bridge
@@ -138,16 +138,16 @@ class SyncBatch:
         return SyncDelivery(self._bridge, self._batch[index])
 
     def ack(self) -> None:
-        """See `DeliveryBatch.ack`."""
+        """Acknowledge the whole batch; see `DeliveryBatch.ack`."""
         self._bridge.call(self._batch.ack)
 
     def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """See `DeliveryBatch.nack`."""
+        """Request redelivery of the whole batch; see `DeliveryBatch.nack`."""
         self._bridge.call(partial(self._batch.nack, delay, reason))
 
 
 class SyncSubscription:
-    """As `Subscription`. Several threads may iterate one: each delivery goes to one of them."""
+    """A blocking iterator of deliveries. Threads may share it; each event goes to one thread."""
 
     def __init__(self, bridge: Bridge, subscription: Subscription) -> None:
         self._bridge = bridge
@@ -157,15 +157,15 @@ class SyncSubscription:
         return self
 
     def __next__(self) -> SyncDelivery:
-        # A delivery at a time, so that a thread that leaves its loop takes none away with it; the
-        # events themselves arrive ahead, in the background.
+        # Take one at a time, so that a thread that stops iterating strands no deliveries. The async
+        # client still prefetches.
         delivery = self._bridge.call(self._next)
         if delivery is None:
             raise StopIteration
         return SyncDelivery(self._bridge, delivery)
 
     def batches(self, max_events: int = 500) -> Iterator[SyncBatch]:
-        """See `Subscription.batches`."""
+        """Iterate over batches of up to `max_events` deliveries, without waiting to fill one."""
         batches = self._subscription.batches(max_events)
 
         async def following() -> DeliveryBatch | None:

@@ -1,4 +1,4 @@
-"""Methods without `await`, made from those with it: same parameters, same docstring, same errors."""
+"""Blocking wrappers that keep an async method's signature, docstring and errors."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ T = TypeVar("T")
 
 
 class SyncWrapper(Generic[C]):
-    """An object of the async client, as other threads use it."""
+    """Base class for blocking wrappers of async client objects."""
 
-    def __init__(self, bridge: Bridge, twin: C) -> None:
+    def __init__(self, bridge: Bridge, wrapped: C) -> None:
         self._bridge = bridge
-        self._twin = twin
+        self._wrapped = wrapped
 
 
 def blocking(
     method: Callable[Concatenate[C, P], Awaitable[T]],
 ) -> Callable[Concatenate[SyncWrapper[C], P], T]:
-    """An `async def` as a method that blocks its caller until it is done."""
+    """Wrap an async method as a blocking method."""
 
     @wraps(method)
     def call(self: SyncWrapper[C], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._bridge.call(partial(method, self._twin, *args, **kwargs))
+        return self._bridge.call(partial(method, self._wrapped, *args, **kwargs))
 
     return call
 
@@ -36,10 +36,10 @@ def blocking(
 def streaming(
     method: Callable[Concatenate[C, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[SyncWrapper[C], P], Iterator[T]]:
-    """What is iterated with `async for` as what is iterated with `for`."""
+    """Wrap a method that returns an async iterator so that it returns a blocking one."""
 
     @wraps(method)
     def iterate(self: SyncWrapper[C], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        return self._bridge.iterate(partial(method, self._twin, *args, **kwargs))
+        return self._bridge.iterate(partial(method, self._wrapped, *args, **kwargs))
 
     return iterate

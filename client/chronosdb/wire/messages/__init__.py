@@ -1,8 +1,8 @@
-"""Every message of the protocol: one frozen struct each, its tag the first element on the wire.
+"""The protocol messages, one frozen struct each.
 
-A message is a msgpack array `[tag, field, …]` in the order of the fields here. Decoding is typed: a
-hostile frame can make the decoder build nothing but these. Columns travel as `bin`, little-endian.
-Requests carry `request`, a number the client chooses; exactly one reply carries it back.
+A message is a msgpack array `[tag, field, …]` in field order. Decoding is typed, so a malicious
+frame cannot create other objects. Columns are little-endian `bin` values. A request carries a
+client-chosen number, `request`, which exactly one response repeats.
 """
 
 from __future__ import annotations
@@ -224,8 +224,8 @@ ServerMessage: TypeAlias = (
     | LogPage
 )
 
-#: Tags of the messages that may be as large as a frame may be: those with columns, and the lists of topics,
-#: groups and members, which only a client decodes.
+#: Messages that may exceed MAX_CONTROL_FRAME_BYTES: those with columns, and listings that only
+#: clients decode.
 LARGE_TAGS: Final = frozenset(
     {13, 14, 20, 21, 23, 25, 33, 34, 36, 42, 46, 48, 51, 56, 57, 64, 71, 81, 101, 105}
 )

@@ -27,7 +27,7 @@ class LogPoint(Struct, frozen=True, array_like=True):
 
 
 class LogName(Struct, frozen=True, array_like=True):
-    """A partition of one topic, and not of a later topic with the same name."""
+    """The identity of a partition log. `topic_id` distinguishes topics that reuse a name."""
 
     topic: Name
     topic_id: Count
@@ -67,7 +67,7 @@ class LogRange(Answer, frozen=True, array_like=True, tag=103):
 
 
 class ReadLog(Message, frozen=True, array_like=True, tag=104):
-    """Request committed records from `start`: at least one, and at most `max_bytes` of several."""
+    """Request committed records from `start`, up to `max_bytes` but at least one record."""
 
     request: RequestId
     log: LogName
@@ -78,7 +78,7 @@ class ReadLog(Message, frozen=True, array_like=True, tag=104):
 
 
 class LogPage(Answer, frozen=True, array_like=True, tag=105):
-    """Part of `total` bytes of whole records."""
+    """One page of a sequence of log records that is `total` bytes long."""
 
     total: Count
     data: memoryview

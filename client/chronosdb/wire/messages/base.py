@@ -1,4 +1,4 @@
-"""The base of all messages, and the bounded types that their fields have."""
+"""Message base classes and bounded field types."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from chronosdb.wire.limits import (
 RequestId: TypeAlias = Annotated[int, Meta(ge=0, lt=2**32)]
 SubscriptionId: TypeAlias = Annotated[int, Meta(ge=0, lt=2**32)]
 PartitionId: TypeAlias = Annotated[int, Meta(ge=0, lt=MAX_PARTITIONS_PER_TOPIC)]
-#: Of how many partitions one was chosen; refused where the topic has another number. 0: not checked.
+#: The partition count the client routed with. The node rejects a mismatch; 0 skips the check.
 ChosenOf: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_PARTITIONS_PER_TOPIC)]
 Name: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=249)]
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -32,6 +32,6 @@ class Message(Struct, frozen=True, array_like=True):
 
 
 class Answer(Message, frozen=True, array_like=True):
-    """Base of the messages that answer a request: their first field is its number."""
+    """Base of all responses. `request` is the number of the request being answered."""
 
     request: RequestId

@@ -1,4 +1,4 @@
-"""The nodes of a cluster and where copies are: looked at, and changed. Any node may be asked."""
+"""Cluster administration messages. Any node accepts them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from chronosdb.wire.messages.base import Answer, Count, Message, Name, Partition
 
 
 class NodeState(Struct, frozen=True, array_like=True):
-    """One node. `state`: "alive", "fenced", "draining", "lost" (given up by force) or "left".
+    """The status of one node.
 
-    `silent_ms`: how long the controller has not heard of it; `ahead_ms`: by how much its clock is ahead
-    of the controller's; both nil if that is not known. `reached`: it answered when it was asked for this;
-    `version` and `copies` (partitions it holds) are nothing if it did not.
+    `state` is "alive", "fenced", "draining", "lost" (removed by force) or "left". `silent_ms` is
+    the age of its last heartbeat and `ahead_ms` its clock offset from the controller; both are None
+    if unknown. `version` and `copies` (its replica count) are set only if it was `reached`.
     """
 
     name: str
@@ -35,9 +35,10 @@ class NodeState(Struct, frozen=True, array_like=True):
 
 
 class CopyState(Struct, frozen=True, array_like=True):
-    """A partition's copy on a node.
+    """The status of one replica of a partition.
 
-    `lag_bytes`: of the log, behind its leader; nil if nobody knows. `leaving`: it is being moved away.
+    `lag_bytes` is its lag behind the leader, or None if unknown. `leaving` is true while it is
+    being reassigned.
     """
 
     node: str
@@ -47,7 +48,7 @@ class CopyState(Struct, frozen=True, array_like=True):
 
 
 class PartitionState(Struct, frozen=True, array_like=True):
-    """One partition of the topic that was asked for. `leader`: a node's name, empty if nobody leads."""
+    """The leader and replicas of a partition. `leader` is a node name, or empty if none."""
 
     partition: int
     leader: str
@@ -69,11 +70,11 @@ class Problem(Struct, frozen=True, array_like=True):
 
 
 class ClusterState(Struct, frozen=True, array_like=True):
-    """The whole cluster, as the node that answers knows it.
+    """The cluster status as seen by the responding node.
 
-    `leader`: the node that leads the metadata, empty if none is known. `partitions`: of all topics;
-    `leaderless` and `behind` (with fewer copies in sync than they should have) are some of them;
-    `moving`: copies that are not where they are to be yet.
+    `leader` is the Raft leader, or empty if unknown. `partitions` counts all partitions,
+    `leaderless` those without a leader, and `behind` the under-replicated ones. `moving` counts
+    unfinished replica reassignments.
     """
 
     cluster_id: str
@@ -89,21 +90,21 @@ class ClusterState(Struct, frozen=True, array_like=True):
 
 
 class DescribeCluster(Message, frozen=True, array_like=True, tag=80):
-    """Ask how the cluster is; with a topic, also how that is (else it is empty)."""
+    """Request the cluster status and, if `topic` is set, that topic's partitions."""
 
     request: RequestId
     topic: Name | None
 
 
 class ClusterReply(Answer, frozen=True, array_like=True, tag=81):
-    """How it is."""
+    """The response to `DescribeCluster`."""
 
     cluster: ClusterState
     topic: list[PartitionState]
 
 
 class AddNode(Message, frozen=True, array_like=True, tag=82):
-    """Admit a node, which may start then."""
+    """Register a new node so that it can join the cluster."""
 
     request: RequestId
     node: Name
@@ -112,7 +113,7 @@ class AddNode(Message, frozen=True, array_like=True, tag=82):
 
 
 class DrainNode(Message, frozen=True, array_like=True, tag=83):
-    """Move everything away from a node; or, `undo`, let it be given partitions again."""
+    """Reassign all replicas off a node. With `undo`, let it receive replicas again."""
 
     request: RequestId
     node: Name
@@ -120,9 +121,9 @@ class DrainNode(Message, frozen=True, array_like=True, tag=83):
 
 
 class RemoveNode(Message, frozen=True, array_like=True, tag=84):
-    """Take a node out of the cluster, for good, once nothing is on it: asked again until then.
+    """Drain a node and remove it permanently. Repeat the request until no moves are left.
 
-    `force`: it is dead and will not come back; what only it had is lost.
+    `force` removes a dead node, losing any data that only it held.
     """
 
     request: RequestId
@@ -131,7 +132,7 @@ class RemoveNode(Message, frozen=True, array_like=True, tag=84):
 
 
 class TransferLeader(Message, frozen=True, array_like=True, tag=85):
-    """Have node `to` lead a partition, or without one (nil, 0) the metadata."""
+    """Transfer a partition's leadership to node `to`, or Raft leadership if `topic` is None."""
 
     request: RequestId
     topic: Name | None
@@ -141,14 +142,14 @@ class TransferLeader(Message, frozen=True, array_like=True, tag=85):
 
 
 class Rebalance(Message, frozen=True, array_like=True, tag=86):
-    """Spread copies and leaders evenly over the nodes and racks; or, `cancel`, leave them as they are."""
+    """Balance replicas and leaders across nodes and racks, or `cancel` a rebalance."""
 
     request: RequestId
     cancel: bool
 
 
 class SetReplication(Message, frozen=True, array_like=True, tag=87):
-    """Let a topic have so many copies from now on."""
+    """Change the replication factor of a topic."""
 
     request: RequestId
     topic: Name
@@ -156,6 +157,6 @@ class SetReplication(Message, frozen=True, array_like=True, tag=87):
 
 
 class Moves(Answer, frozen=True, array_like=True, tag=88):
-    """It is under way. `left`: copies that still have to be made, moved or given up for it."""
+    """The response to a reassignment request. `left` counts the unfinished replica moves."""
 
     left: Count

@@ -1,4 +1,4 @@
-"""Greeting, liveness, farewell, and the two answers every request may get."""
+"""Handshake, keep-alive and close messages, and the generic responses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.wire.messages.base import Answer, Message, Millis, Reason, Reques
 
 
 class Hello(Message, frozen=True, array_like=True, tag=1):
-    """First frame of a client. `token` is the credential where one is asked for."""
+    """The client's handshake message. `token` is its credential, if the node requires one."""
 
     version: Annotated[int, Meta(ge=0, lt=2**16)]
     client: Annotated[str, Meta(max_length=MAX_CLIENT_NAME_CHARS)]
@@ -19,9 +19,9 @@ class Hello(Message, frozen=True, array_like=True, tag=1):
 
 
 class Welcome(Message, frozen=True, array_like=True, tag=2):
-    """First frame of a node: who it is, its wall clock, and the largest frame it takes.
+    """The node's handshake message: its identity, wall clock and frame size limit.
 
-    `address` is where clients reach it, as `TopicInfo.leaders` says it; empty: it is all there is.
+    `address` is the client address used in `TopicInfo.leaders`. It is empty on a standalone node.
     """
 
     version: int
@@ -30,34 +30,35 @@ class Welcome(Message, frozen=True, array_like=True, tag=2):
     server_ms: Millis
     max_frame_bytes: int
     address: str = ""
-    #: The highest feature level that the node supports. It closes the connection on a newer request.
+    #: The highest feature level that the node supports. It closes the connection on a newer
+    #: request.
     feature_level: int = 0
 
 
 class Ping(Message, frozen=True, array_like=True, tag=3):
-    """Either side may ask whether the other is alive."""
+    """A liveness probe, sent by either side."""
 
     request: RequestId
 
 
 class Pong(Answer, frozen=True, array_like=True, tag=4):
-    """Answer to Ping, with the answerer's wall clock."""
+    """The response to `Ping`, with the responder's wall clock."""
 
     server_ms: Millis
 
 
 class Closing(Message, frozen=True, array_like=True, tag=5):
-    """The sender will close the connection; the reason is for people."""
+    """Notice that the sender is closing the connection, with a human-readable reason."""
 
     reason: Reason
 
 
 class Done(Answer, frozen=True, array_like=True, tag=6):
-    """The request succeeded and there is nothing more to say."""
+    """A success response without a result."""
 
 
 class Failed(Answer, frozen=True, array_like=True, tag=7):
-    """The request failed; see `chronosdb.wire.errors` for the codes."""
+    """An error response. `chronosdb.wire.errors` defines the codes."""
 
     code: str
     message: str

@@ -1,4 +1,4 @@
-"""Groups: join, take deliveries, settle them."""
+"""Consumer messages: subscriptions, deliveries and acknowledgements."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from chronosdb.wire.messages.base import (
 
 
 class Subscribe(Message, frozen=True, array_like=True, tag=30):
-    """Join a group. `start` places a *new* group: "earliest", "latest", or epoch ms.
+    """Join a group. A new group begins at `start`: "earliest", "latest", or epoch ms.
 
-    `subscription` is chosen by the client, unique on its connection. `credits` is how many events
-    may be in flight to this member. Of a cluster, a member subscribes at several nodes: `member` is its
-    name, the same at each of them; empty: this subscription is all of it.
+    `subscription` is a client-chosen number, unique per connection. `credits` limits the events in
+    flight. `member` identifies one member across its subscriptions on several nodes; if it is
+    empty, this subscription is a member of its own.
     """
 
     request: RequestId
@@ -40,7 +40,7 @@ class Subscribe(Message, frozen=True, array_like=True, tag=30):
 
 
 class Unsubscribe(Message, frozen=True, array_like=True, tag=31):
-    """Leave; deliveries not yet acked go to other members at once."""
+    """Leave a group. Unacked events are redelivered to other members immediately."""
 
     request: RequestId
     subscription: SubscriptionId
@@ -54,7 +54,7 @@ class Credit(Message, frozen=True, array_like=True, tag=32):
 
 
 class Recall(Message, frozen=True, array_like=True, tag=53):
-    """Take back up to `credits` that were granted and not spent, to grant them to another node."""
+    """Reclaim up to `credits` unused credits, so they can be granted to another node."""
 
     request: RequestId
     subscription: SubscriptionId
@@ -62,18 +62,17 @@ class Recall(Message, frozen=True, array_like=True, tag=53):
 
 
 class Recalled(Answer, frozen=True, array_like=True, tag=54):
-    """So many were taken back. It comes behind all deliveries that were paid for before."""
+    """The number of credits reclaimed. It is sent after all deliveries that used credits."""
 
     credits: Credits
 
 
 class Deliver(Message, frozen=True, array_like=True, tag=33):
-    """Events of one partition, due and leased to this member.
+    """Due events of one partition, leased to a group member.
 
-    Columns, one entry per event: `positions` i64, `offsets` i64, `published` i64 (epoch ms),
-    `attempts` u16; `batch` holds the events in the same order. `sent_ms` is the leader's wall clock;
-    `lease_ms` later the leases run out, unless they are extended. `since_ms` is when the group began
-    in this partition: a reset is another beginning.
+    Columns, one entry per event of `batch`: `positions` i64, `offsets` i64, `published` i64 (epoch
+    ms), `attempts` u16. `sent_ms` is the leader's wall clock; the leases expire `lease_ms` later
+    unless extended. `since_ms` is when the group was created or last reset in this partition.
     """
 
     subscription: SubscriptionId
@@ -89,9 +88,10 @@ class Deliver(Message, frozen=True, array_like=True, tag=33):
 
 
 class Ack(Message, frozen=True, array_like=True, tag=34):
-    """Settle deliveries. `runs`: i64 pairs (first position, position after the last).
+    """Acknowledge deliveries. `runs` holds half-open position ranges as i64 pairs.
 
-    `since_ms` is that of the deliveries: what was sent before the group was reset settles nothing. 0: unknown.
+    `since_ms` repeats `Deliver.since_ms`, or is 0 if unknown. Acks of deliveries from before a
+    group reset are ignored.
     """
 
     request: RequestId
@@ -102,7 +102,7 @@ class Ack(Message, frozen=True, array_like=True, tag=34):
 
 
 class Nack(Message, frozen=True, array_like=True, tag=35):
-    """Give one delivery back. `delay_ms` None: the group's back-off."""
+    """Request redelivery of an event after `delay_ms`, or the group's backoff if None."""
 
     request: RequestId
     subscription: SubscriptionId

@@ -1,6 +1,6 @@
-"""Dead letters that nobody has dealt with yet: listed, and settled.
+"""Messages that list and settle dead letters.
 
-They are the events of a dead-letter topic that the group REDRIVE_GROUP has not settled.
+A dead letter is outstanding until the group REDRIVE_GROUP settles it.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from msgspec import Meta
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.base import Answer, Count, Message, Name, PartitionId, RequestId
 
-#: Its cursor says which dead letters were redriven or purged.
+#: The group whose cursor records which dead letters were redriven or purged.
 REDRIVE_GROUP: Final = "chronos.redrive"
 
 
 class ListDeadLetters(Message, frozen=True, array_like=True, tag=55):
-    """Ask for dead letters at `position` and above, in position order, at most `limit`."""
+    """Request up to `limit` dead letters in order, starting at `position`."""
 
     request: RequestId
     topic: Name
@@ -27,11 +27,11 @@ class ListDeadLetters(Message, frozen=True, array_like=True, tag=55):
 
 
 class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
-    """Some dead letters. `next`: the position at which to ask for more; None: there are no more.
+    """A page of dead letters. `next` is the position of the next page, or None at the end.
 
-    Columns, one entry per event: `positions` i64, `offsets` i64, `published` i64 (epoch ms); `batch`
-    holds the events in the same order, and is empty when there are none. `since_ms`: when the redrive
-    group began here, or began again; None: it has not.
+    Columns, one entry per event of `batch`: `positions` i64, `offsets` i64, `published` i64 (epoch
+    ms). `batch` may be empty. `since_ms` is when the redrive group was created or last reset in
+    this partition, or None if it does not exist.
     """
 
     positions: memoryview
@@ -43,7 +43,7 @@ class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
 
 
 class SettleDeadLetters(Message, frozen=True, array_like=True, tag=57):
-    """These were dealt with. `runs`: i64 pairs (first position, position after the last)."""
+    """Mark dead letters as redriven or purged. `runs` is encoded as in `Ack`."""
 
     request: RequestId
     topic: Name

@@ -1,4 +1,4 @@
-"""Publishing events, and asking for one."""
+"""Messages that publish events and look them up by id."""
 
 from __future__ import annotations
 
@@ -18,16 +18,12 @@ from chronosdb.wire.messages.base import (
     RequestId,
 )
 
-#: Whose disks: 0 the leader's, 1 a quorum's, 2 those of all replicas in sync.
+#: The replicas that must store a write: 0 the leader, 1 a quorum, 2 all in-sync replicas.
 Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
 
 
 class Publish(Message, frozen=True, array_like=True, tag=20):
-    """Store a batch in one partition: all of it, or nothing and an error.
-
-    `acks` says whose disks it is to be on before the answer: the leader's, those of a quorum of the
-    replicas in sync, or of all of them. None: as the topic says.
-    """
+    """Store a batch atomically in one partition. `acks=None` uses the topic's setting."""
 
     request: RequestId
     topic: Name
@@ -38,10 +34,10 @@ class Publish(Message, frozen=True, array_like=True, tag=20):
 
 
 class Published(Answer, frozen=True, array_like=True, tag=21):
-    """The batch is on disk.
+    """Confirmation that a published batch is durable.
 
-    `offsets` empty: event i has offset `first_offset` + i and none was a duplicate. Otherwise
-    `offsets` is i64 per event and `duplicates` one byte (0 or 1) per event.
+    If `offsets` is empty, there were no duplicates and event i has offset `first_offset` + i.
+    Otherwise `offsets` holds an i64 and `duplicates` a byte (0 or 1) per event.
     """
 
     first_offset: Count
@@ -50,7 +46,7 @@ class Published(Answer, frozen=True, array_like=True, tag=21):
 
 
 class Get(Message, frozen=True, array_like=True, tag=22):
-    """Ask for one event by id."""
+    """Request an event by message id."""
 
     request: RequestId
     topic: Name
@@ -60,7 +56,7 @@ class Get(Message, frozen=True, array_like=True, tag=22):
 
 
 class GetReply(Answer, frozen=True, array_like=True, tag=23):
-    """The event (a batch of one) and where it stands; `state` empty: no such id."""
+    """The requested event as a batch of one. `state` is empty if the id is unknown."""
 
     state: str
     offset: Count = 0

@@ -1,4 +1,4 @@
-"""Groups as an operator sees them: listed, described, reset, deleted."""
+"""Messages that list, describe, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from chronosdb.wire.messages.base import Answer, Message, Millis, Name, RequestI
 
 
 class GroupSummary(Struct, frozen=True, array_like=True):
-    """A group in a list. `lag`: events that have fired and are not settled, in all partitions.
+    """A summary of a consumer group.
 
-    All but those of which nobody could say it now: how many these are is `unknown`.
+    `lag` counts fired events that are not settled. `unknown` counts the unavailable partitions,
+    which `lag` excludes.
     """
 
     name: str
@@ -24,11 +25,14 @@ class GroupSummary(Struct, frozen=True, array_like=True):
 
 
 class GroupPartition(Struct, frozen=True, array_like=True):
-    """A group's progress in one partition; `position` and `end` are positions of its delivery order.
+    """A consumer group's progress in one partition.
 
-    Everything below `position` is settled, `end` is the end of what has fired, `lag` how many events
-    of that are not settled. `lag_ms`: how long ago the first of them was due. `since_ms`: when the
-    group began here, or began again.
+    Attributes:
+        position: All events below this delivery position are settled.
+        end: The position after the last fired event.
+        lag: The number of fired events that are not settled.
+        lag_ms: The time since the first unsettled event was due.
+        since_ms: When the group was created or last reset, in epoch ms.
     """
 
     partition: int
@@ -42,9 +46,10 @@ class GroupPartition(Struct, frozen=True, array_like=True):
 
 
 class GroupMember(Struct, frozen=True, array_like=True):
-    """A member. `credits`: how many more events it may be sent; `leased`: how many it holds.
+    """A member of a consumer group.
 
-    `member` is the name under which it subscribed at several nodes; empty: it did so at one.
+    It holds `leased` events and may be sent `credits` more. `member` identifies it across nodes,
+    and may be empty if it subscribed on only one.
     """
 
     id: int
@@ -56,10 +61,11 @@ class GroupMember(Struct, frozen=True, array_like=True):
 
 
 class GroupInfo(Struct, frozen=True, array_like=True):
-    """A group. `generation` grows with each change of the members; 0: there are none.
+    """A consumer group with its members and its progress per partition.
 
-    A partition in which the group has not begun, because making it was cut short, is not listed; nor is
-    one of which nobody could say anything now: these are `unknown`.
+    `generation` increases with each membership change, and is 0 without members. `partitions` omits
+    unavailable partitions, which are listed in `unknown`, and any that an interrupted group
+    creation did not reach.
     """
 
     topic: str
@@ -73,17 +79,17 @@ class GroupInfo(Struct, frozen=True, array_like=True):
 
     @property
     def lag(self) -> int:
-        """Events that have fired and are not settled."""
+        """The number of fired events that are not settled."""
         return sum(row.lag for row in self.partitions)
 
     @property
     def lag_ms(self) -> int:
-        """How long ago the first of them was due."""
+        """The time since the oldest unsettled event was due."""
         return max((row.lag_ms for row in self.partitions), default=0)
 
 
 class GroupMove(Struct, frozen=True, array_like=True):
-    """What a reset does in one partition: where the group was, where it is then, and its lag there."""
+    """The effect of a group reset on one partition: old and new position, and the new lag."""
 
     partition: int
     old_position: int
@@ -92,20 +98,20 @@ class GroupMove(Struct, frozen=True, array_like=True):
 
 
 class ListGroups(Message, frozen=True, array_like=True, tag=45):
-    """Ask for the groups of a topic."""
+    """Request the groups of a topic."""
 
     request: RequestId
     topic: Name
 
 
 class GroupsReply(Answer, frozen=True, array_like=True, tag=46):
-    """The groups, by name."""
+    """The groups of a topic, sorted by name."""
 
     groups: list[GroupSummary]
 
 
 class DescribeGroup(Message, frozen=True, array_like=True, tag=47):
-    """Ask for one group."""
+    """Request the details of a group."""
 
     request: RequestId
     topic: Name
@@ -113,15 +119,16 @@ class DescribeGroup(Message, frozen=True, array_like=True, tag=47):
 
 
 class GroupReply(Answer, frozen=True, array_like=True, tag=48):
-    """One group."""
+    """The response to `DescribeGroup`."""
 
     group: GroupInfo
 
 
 class ResetGroup(Message, frozen=True, array_like=True, tag=49):
-    """Let a group begin again: at "earliest", "latest", or with what fired at epoch ms or later.
+    """Reset a group to "earliest", "latest", or the first event fired at or after an epoch ms.
 
-    Refused with `conflict` while it has members, unless `force`. `dry_run`: only say what it would do.
+    Fails with `conflict` if the group has members, unless `force` is set. `dry_run` only reports
+    the effect.
     """
 
     request: RequestId
@@ -133,7 +140,7 @@ class ResetGroup(Message, frozen=True, array_like=True, tag=49):
 
 
 class DeleteGroup(Message, frozen=True, array_like=True, tag=50):
-    """Forget a group. Refused with `conflict` while it has members."""
+    """Delete a group. Fails with `conflict` if it has members."""
 
     request: RequestId
     topic: Name
@@ -141,6 +148,6 @@ class DeleteGroup(Message, frozen=True, array_like=True, tag=50):
 
 
 class GroupMoved(Answer, frozen=True, array_like=True, tag=51):
-    """What the reset did, or would do."""
+    """The effect of `ResetGroup` on each partition."""
 
     moves: list[GroupMove]

@@ -1,7 +1,7 @@
-"""Pending events as rows: list, count, cancel, reschedule.
+"""Messages that list, count, cancel and reschedule pending events.
 
-Times are half-open, [start_ms, end_ms). Rows come in (schedule_ts, offset) order; `after` is the last
-row of the page before, and the next page begins behind it.
+Time ranges are half-open: [start_ms, end_ms). Rows are ordered by (schedule_ts, offset). `after` is
+the last row of the previous page.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ PageRows: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)]
 
 
 class ListPending(Message, frozen=True, array_like=True, tag=24):
-    """Ask for pending events of one partition.
+    """Request a page of one partition's pending events.
 
-    `page_bytes`: the page is to end with the event that reaches this size; 0: as the node likes.
+    The page ends with the event that reaches `page_bytes`; 0 uses the node's default.
     """
 
     request: RequestId
@@ -46,9 +46,9 @@ class ListPending(Message, frozen=True, array_like=True, tag=24):
 
 
 class PendingPage(Answer, frozen=True, array_like=True, tag=25):
-    """Some rows; `next` is the `after` of the next page, None when there is none.
+    """A page of pending events. Pass `next` as `after` to continue; it is None at the end.
 
-    Columns: `offsets` and `published` i64; `batch` holds the events, empty when there is no row.
+    `offsets` and `published` are i64 columns. `batch` holds the events and may be empty.
     """
 
     offsets: memoryview
@@ -58,7 +58,7 @@ class PendingPage(Answer, frozen=True, array_like=True, tag=25):
 
 
 class CountPending(Message, frozen=True, array_like=True, tag=26):
-    """Ask how many pending events one partition has in a range."""
+    """Count one partition's pending events in a time range."""
 
     request: RequestId
     topic: Name
@@ -69,13 +69,13 @@ class CountPending(Message, frozen=True, array_like=True, tag=26):
 
 
 class Counted(Answer, frozen=True, array_like=True, tag=27):
-    """How many."""
+    """The response to `CountPending`."""
 
     count: Count
 
 
 class Change(Message, frozen=True, array_like=True, tag=28):
-    """Cancel an event (`due_ms` None), or let it be due at another time (the smallest i64: now)."""
+    """Reschedule an event to `due_ms` (NOW for immediately), or cancel it if None."""
 
     request: RequestId
     topic: Name
@@ -86,9 +86,9 @@ class Change(Message, frozen=True, array_like=True, tag=28):
 
 
 class Changed(Answer, frozen=True, array_like=True, tag=29):
-    """How it ended: "cancelled", "rescheduled", "already_fired" or "not_found".
+    """The durable outcome of `Change`.
 
-    The answer is on disk. A change that lost the race against firing is an answer, not an error.
+    It is "cancelled", "rescheduled", "already_fired" or "not_found".
     """
 
     outcome: str
@@ -109,7 +109,7 @@ class CancelWhere(Message, frozen=True, array_like=True, tag=37):
 
 
 class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):
-    """How many were cancelled; `next` is the `after` of the next page, None when there is none."""
+    """The number of events cancelled in a page. `next` is as in `PendingPage`."""
 
     count: Count
     next: Place | None

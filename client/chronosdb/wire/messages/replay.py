@@ -1,14 +1,14 @@
-"""Replay: the stored events of one partition as a stream, in one of four orders, touching no group.
+"""Messages that stream a partition's stored events without affecting any group.
 
     client                          node
     Replay ─────────────────────▶
            ◀─────────────────────  ReplayOpened (or Failed)
            ◀─────────────────────  Replayed …        as long as there is credit, in bytes
     ReplayCredit ───────────────▶
-           ◀─────────────────────  ReplayEnd         that was all, or why there is no more
-    ReplayEnd ──────────────────▶                    instead: the client has enough; no answer
+           ◀─────────────────────  ReplayEnd         end of the stream, or an error
+    ReplayEnd ──────────────────▶                    closes the stream early; no response
 
-A stream's number is chosen by the client and not used again on its connection.
+The client chooses stream numbers and never reuses one on a connection.
 """
 
 from __future__ import annotations
@@ -33,23 +33,20 @@ StreamId: TypeAlias = Annotated[int, Meta(ge=0, lt=2**32)]
 ReplayBytes: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_REPLAY_BYTES)]
 ReplayBy: TypeAlias = Literal["offset", "published", "fired", "scheduled"]
 
-#: In the place of a cut: the stream goes on with what is committed later.
+#: The `ReplayPlace.until` of a stream that follows new commits.
 NO_CUT: Final = -1
 
 
 class ReplayPlace(Struct, frozen=True, array_like=True):
-    """A place in the stream of one partition, between two events; what is behind it never changes.
+    """A stable resume point between two events in the replay of one partition.
 
-    ========================= ===================================== ========= ==================
-    by                        `at`                                  `offset`  `until`
-    ========================= ===================================== ========= ==================
-    "offset", "published"     offset of the next event              0         an offset
-    "fired"                   position of the next event            0         a position
-    "scheduled"               schedule_ts of the event before ...   its offset  a place in the log
-    ========================= ===================================== ========= ==================
+    by                     `at`                          `offset`    `until`
+    "offset", "published"  next event's offset           0           an offset
+    "fired"                next event's position         0           a position
+    "scheduled"            previous event's schedule_ts  its offset  a location in the log
 
-    `until` is the cut: what was committed when the replay began. NO_CUT: there is none. `topic` tells
-    topics of one name apart: in one that was made anew the place means nothing. 0: nobody knows.
+    `until` is the committed end of the partition when the replay began, or NO_CUT. `topic`
+    distinguishes topics that reuse a name, and is 0 if unknown.
     """
 
     until: Millis
@@ -59,11 +56,11 @@ class ReplayPlace(Struct, frozen=True, array_like=True):
 
 
 class Replay(Message, frozen=True, array_like=True, tag=40):
-    """Open a stream of the events in [start, end), None: from the oldest, up to the cut.
+    """Open a stream of the events in [start, end). None leaves a bound open.
 
-    `start` and `end` are times in ms; by "offset", offsets. With `place` the stream goes on there,
-    if that is not before `start`, and up to the cut of that place if it has one. `credit` is how many bytes
-    of batches the client has room for.
+    The bounds are epoch ms, or offsets when `by` is "offset". With `place`, the stream resumes
+    there (but not before `start`) and ends at `place.until`, if set. `credit` is the number of
+    batch bytes that the client can buffer.
     """
 
     request: RequestId
@@ -80,17 +77,16 @@ class Replay(Message, frozen=True, array_like=True, tag=40):
 
 
 class ReplayOpened(Answer, frozen=True, array_like=True, tag=41):
-    """The stream begins at `place`."""
+    """Confirmation that a replay stream is open and starts at `place`."""
 
     place: ReplayPlace
 
 
 class Replayed(Message, frozen=True, array_like=True, tag=42):
-    """Events, in order. Costs as much credit as `batch` has bytes.
+    """Replayed events, in order. The message uses one credit per byte of `batch`.
 
-    Columns i64, one entry per event: `offsets`, `published`; by "fired" also `positions` and `fired`
-    (epoch ms), else these are empty. `batch` holds the events, with due times as published; by
-    "scheduled" and "fired", as they are now or were when the event fired.
+    `offsets` and `published` are i64 columns. `positions` and `fired` (epoch ms) are filled only in
+    "fired" order. Due times reflect rescheduling only in "scheduled" and "fired" order.
     """
 
     stream: StreamId
@@ -102,14 +98,14 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
 
 
 class ReplayCredit(Message, frozen=True, array_like=True, tag=43):
-    """The client has room for `credit` more bytes. No reply."""
+    """Grant a replay stream `credit` more bytes. There is no response."""
 
     stream: StreamId
     credit: ReplayBytes
 
 
 class ReplayEnd(Message, frozen=True, array_like=True, tag=44):
-    """The stream has ended, from either side. `code` empty: no error; else as in Failed."""
+    """The end of a replay stream, sent by either side. A non-empty `code` reports an error."""
 
     stream: StreamId
     code: str = ""

@@ -1,7 +1,7 @@
-"""Recurring schedules: put, get, list, pause, resume, delete, preview.
+"""Messages that manage recurring schedules.
 
-A `Timetable` says when, a `ScheduleSpec` also what is published then. A node keeps the bytes of the spec
-as they are here: fields may be added at the end, with defaults, and never changed.
+Nodes store `ScheduleSpec` in its wire encoding. Never change its fields; only append fields with
+defaults.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ Word: TypeAlias = Annotated[str, Meta(max_length=64)]
 
 
 class Timetable(Struct, frozen=True, array_like=True):
-    """When a schedule recurs: `cron` in the zone `tz`, or every `every_ms`; the other one is None.
+    """A recurrence rule: either `cron` in time zone `tz`, or the interval `every_ms`.
 
-    `gap` is "skip" or "shift"; `fold` "first", "last" or "both". In [start_ms, end_ms), None: from the
-    time it is put, and for ever.
+    `gap` is "skip" or "shift"; `fold` is "first", "last" or "both". Occurrences lie in [start_ms,
+    end_ms). By default a schedule starts when it is stored and never ends.
     """
 
     cron: Annotated[str, Meta(max_length=MAX_CRON_CHARS)] | None
@@ -40,27 +40,27 @@ class Timetable(Struct, frozen=True, array_like=True):
     fold: Word
     start_ms: Millis | None
     end_ms: Millis | None
-    #: Each event is later than its occurrence by up to this.
+    #: The maximum delay added to each occurrence.
     jitter_ms: Count
 
 
 class ScheduleSpec(Struct, frozen=True, array_like=True):
-    """A schedule as its owner states it. `meta` is a msgpack map, empty for no headers."""
+    """The definition of a schedule. `meta` is a msgpack map, or empty for no headers."""
 
     topic: Name
     payload: Annotated[bytes, Meta(max_length=MAX_SCHEDULE_PAYLOAD_BYTES)]
     key: Key | None
     meta: Annotated[bytes, Meta(max_length=MAX_SCHEDULE_META_BYTES)]
     timetable: Timetable
-    #: "all", "latest", "none", or ms: which missed occurrences are made up.
+    #: The missed occurrences to publish: "all", "latest", "none", or a maximum age in ms.
     catch_up: Word | Count
 
 
 class Schedule(Struct, frozen=True, array_like=True):
-    """A schedule as the node has it.
+    """A stored schedule.
 
-    An event's id is "name/generation/occurrence". `next_ms` is the next occurrence from now; None: it
-    is paused, or there is none.
+    Its events have the id "name/generation/occurrence". `next_ms` is the next occurrence, or None
+    if the schedule is paused or has ended.
     """
 
     name: ScheduleName
@@ -81,35 +81,35 @@ class PutSchedule(Message, frozen=True, array_like=True, tag=60):
 
 
 class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):
-    """One schedule; `created` says whether this request made it."""
+    """A schedule, and whether the request `created` it."""
 
     schedule: Schedule
     created: bool = False
 
 
 class GetSchedule(Message, frozen=True, array_like=True, tag=62):
-    """Ask for one schedule."""
+    """Request a schedule by name."""
 
     request: RequestId
     name: ScheduleName
 
 
 class ListSchedules(Message, frozen=True, array_like=True, tag=63):
-    """Ask for schedules by name, behind `after` (empty: from the first)."""
+    """Request a page of the schedules whose names sort after `after`."""
 
     request: RequestId
     after: Annotated[str, Meta(max_length=MAX_SCHEDULE_NAME_CHARS)]
 
 
 class SchedulesPage(Answer, frozen=True, array_like=True, tag=64):
-    """Some schedules, by name; `more` says whether others follow the last."""
+    """A page of schedules sorted by name. `more` is true if another page follows."""
 
     schedules: list[Schedule]
     more: bool
 
 
 class PauseSchedule(Message, frozen=True, array_like=True, tag=65):
-    """Stop a schedule for now (`paused`), or let it go on."""
+    """Pause or resume a schedule."""
 
     request: RequestId
     name: ScheduleName
@@ -117,23 +117,23 @@ class PauseSchedule(Message, frozen=True, array_like=True, tag=65):
 
 
 class DeleteSchedule(Message, frozen=True, array_like=True, tag=66):
-    """Remove a schedule; what it had made and has not fired is cancelled. The reply is Done."""
+    """Delete a schedule and cancel its pending events. The response is `Done`."""
 
     request: RequestId
     name: ScheduleName
 
 
 class PreviewSchedule(Message, frozen=True, array_like=True, tag=67):
-    """Ask when a schedule will recur: one that exists, or a timetable that need not."""
+    """Request the next occurrences of a stored schedule or of a `Timetable`."""
 
     request: RequestId
     what: ScheduleName | Timetable
-    #: None: now.
+    #: None means now.
     after_ms: Millis | None
     count: Annotated[int, Meta(ge=1, le=MAX_PREVIEW)]
 
 
 class Preview(Answer, frozen=True, array_like=True, tag=68):
-    """The occurrences, in order; fewer than asked for if there are no more."""
+    """A schedule's next occurrences in order; fewer than requested if the schedule ends."""
 
     occurrences: list[Millis]

@@ -1,4 +1,4 @@
-"""How a node and its topics do."""
+"""Node and topic statistics."""
 
 from __future__ import annotations
 
@@ -8,13 +8,17 @@ from chronosdb.wire.messages.base import Answer, Message, RequestId
 
 
 class TopicStats(Struct, frozen=True, array_like=True):
-    """A topic's partitions on this node, together.
+    """Statistics of a topic, summed over its partitions on one node.
 
-    `published` to `settled` count since the node started: two readings give a rate. `overdue_ms`: for
-    how long the first due timer has waited to fire. `lag`: events fired and not settled, of the
-    group that is furthest behind. `lateness`: how many first deliveries were within each of the node's
-    `lateness_bounds_ms`, and last, beyond all. `upcoming`: how many events are due in each of the next
-    minutes; one that was cancelled or moved is still counted where it was.
+    `published`, `fired`, `delivered` and `settled` count events since the node started.
+
+    Attributes:
+        overdue_ms: How long the earliest due event has been waiting to fire.
+        lag: Fired but unsettled events of the slowest group.
+        lateness: A histogram of first deliveries over `NodeStats.lateness_bounds_ms`, plus an
+            overflow bucket.
+        upcoming: Events due in each of the next minutes. Cancelled and rescheduled events still
+            count at their original time.
     """
 
     name: str
@@ -33,7 +37,7 @@ class TopicStats(Struct, frozen=True, array_like=True):
 
 
 class NodeStats(Struct, frozen=True, array_like=True):
-    """A node. `log_bytes`: of all partitions; `free_bytes`: what it may still write."""
+    """Statistics of a node. `log_bytes` covers all partitions; `free_bytes` is usable space."""
 
     node_id: str
     cluster_id: str
@@ -49,12 +53,12 @@ class NodeStats(Struct, frozen=True, array_like=True):
 
 
 class Stats(Message, frozen=True, array_like=True, tag=70):
-    """Ask how the node does."""
+    """Request the node's statistics."""
 
     request: RequestId
 
 
 class StatsReply(Answer, frozen=True, array_like=True, tag=71):
-    """How it does."""
+    """The response to `Stats`."""
 
     node: NodeStats

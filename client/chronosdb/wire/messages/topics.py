@@ -1,4 +1,4 @@
-"""Topics: create, describe, list, and who leads them."""
+"""Messages that manage topics and report their leaders."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from chronosdb.wire.messages.base import Answer, Count, Message, Name, RequestId
 
 
 class TopicInfo(Struct, frozen=True, array_like=True):
-    """A topic as clients see it. `leaders[p]` is partition p's "host:port".
+    """A topic with its settings and partition leaders.
 
-    Empty: of a cluster, nobody leads it now; else this node does.
+    `leaders[p]` is the "host:port" of partition p's leader. It is empty on a standalone node, and
+    while the partition has no leader.
     """
 
     name: str
@@ -42,23 +43,23 @@ class UpdateTopic(Message, frozen=True, array_like=True, tag=16):
 
 
 class DescribeTopic(Message, frozen=True, array_like=True, tag=11):
-    """Ask for one topic."""
+    """Request a topic's settings and leaders."""
 
     request: RequestId
     name: Name
 
 
 class ListTopics(Message, frozen=True, array_like=True, tag=12):
-    """Ask for all topics."""
+    """Request all topics."""
 
     request: RequestId
 
 
 class TopicReply(Answer, frozen=True, array_like=True, tag=13):
-    """One topic; `created` says whether this request made it.
+    """A topic, and whether the request `created` it.
 
-    Of a cluster: `nodes` are the addresses of all its nodes, and of two answers the one with the larger
-    `version` is the later one, whichever nodes gave them.
+    In a cluster, `nodes` lists all node addresses, and the response with the higher `version` is
+    newer, even across nodes.
     """
 
     topic: TopicInfo
@@ -68,19 +69,22 @@ class TopicReply(Answer, frozen=True, array_like=True, tag=13):
 
 
 class LeadersChanged(Message, frozen=True, array_like=True, tag=15):
-    """Other nodes lead partitions of this topic now: ask for it again. Not asked for, not answered."""
+    """An unsolicited notice that a topic's leaders changed. There is no response."""
 
     topic: Name
 
 
 class TopicsReply(Answer, frozen=True, array_like=True, tag=14):
-    """All topics, by name."""
+    """All topics, sorted by name."""
 
     topics: list[TopicInfo]
 
 
 class DeleteTopic(Message, frozen=True, array_like=True, tag=52):
-    """Delete a topic with its groups, schedules and events. Refused with `conflict` while it has consumers."""
+    """Delete a topic with its groups, schedules and events.
+
+    Fails with `conflict` if it has consumers.
+    """
 
     request: RequestId
     name: Name

@@ -42,6 +42,6 @@ class FinalizeUpgrade(Message, frozen=True, array_like=True, tag=111):
 
 
 class UpgradeReply(Answer, frozen=True, array_like=True, tag=112):
-    """The response to both requests."""
+    """The response to `DescribeUpgrade` and `FinalizeUpgrade`."""
 
     status: UpgradeStatus
