@@ -171,8 +171,8 @@ async def test_handshake_times_out() -> None:
     ("greeting", "error", "text"),
     [
         (fails_with(AuthError("wrong token")), AuthError, "wrong token"),
-        (welcome(version=99), ProtocolError, "speaks protocol 99, this client "),
-        (welcome(max_frame_bytes=4096), ProtocolError, "frames of 4096 bytes"),
+        (welcome(version=99), ProtocolError, "speaks protocol 99, but this client"),
+        (welcome(max_frame_bytes=4096), ProtocolError, "frames to 4096 bytes"),
         (lambda peer, _: peer.send(m.Closing("full")), ConnectionLost, "full"),
         (lambda peer, _: peer.cut(), ConnectionLost, "closed the connection"),
         (lambda peer, _: peer.send_bytes(b"HTTP/1.1 400 Bad Request\r\n"), ProtocolError, "frame"),

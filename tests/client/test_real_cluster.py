@@ -112,17 +112,19 @@ async def test_publish_succeeds_at_each_acks_level(clock: MockClock, acks: str) 
         assert not (await db.publish("t", b"", acks=acks)).duplicate
 
 
-@pytest.mark.parametrize("anew", [False, True])
-async def test_consumer_handles_the_deletion_of_its_topic(clock: MockClock, *, anew: bool) -> None:
+@pytest.mark.parametrize("recreated", [False, True])
+async def test_consumer_handles_the_deletion_of_its_topic(
+    clock: MockClock, *, recreated: bool
+) -> None:
     """The consumer gets NotFound, or events from a recreated topic with the same name."""
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         raft_leader = await nodes.raft_leader()
         await raft_leader.mode.metadata.change(DeleteTopic("t", raft_leader.view.topics["t"].id))
-        if anew:
+        if recreated:
             async with nodes.library("other") as other:
                 await other.create_topic("t", PARTITIONS, replication=3)
                 await other.publish("t", b"", message_id="e")
-        with trio.fail_after(20), nullcontext() if anew else pytest.raises(NotFound):
+        with trio.fail_after(20), nullcontext() if recreated else pytest.raises(NotFound):
             assert (await anext(deliveries)).message_id == "e"
 
 

@@ -101,7 +101,7 @@ async def test_a_preview_of_a_rule_needs_no_schedule(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize(
-    "facts",
+    "overrides",
     [
         {"name": "x" * 81},
         {"name": "no/slash"},

@@ -122,7 +122,7 @@ async def test_only_the_chosen_letters_are_redriven(clock: MockClock) -> None:
         assert await ids(db) == ["b"]
         assert await db.dlq.redrive("t", group="other") == 0
         assert await db.dlq.redrive("t", group="g") == 1
-        with pytest.raises(TypeError, match="several ids"):
+        with pytest.raises(TypeError, match="must be a collection"):
             await db.dlq.redrive("t", ids="abc")
 
 
