@@ -80,9 +80,8 @@ class Leases:
         """Return the renewals to send now."""
         due: dict[tuple[Attachment, int, int, float], Renewal] = {}
         for chunk, lease in self._by_chunk.items():
-            if now_s < lease.since_s + chunk.lease_s / CHECKS_PER_LEASE or not chunk.is_open(
-                lease.begun
-            ):
+            renew_at_s = lease.since_s + chunk.lease_s / CHECKS_PER_LEASE
+            if now_s < renew_at_s or not chunk.is_open(lease.begun):
                 continue
             for attempt, runs in chunk.leases(lease.begun).items():
                 key = chunk.attachment, chunk.partition, attempt, chunk.lease_s
