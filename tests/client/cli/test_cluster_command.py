@@ -328,7 +328,10 @@ def test_transfer_rejects_non_voters_and_unknown_nodes(
         (["init", "n1=a:9001,n1=b:9001", "--out", "x"], 'node "n1" is given twice'),
         (["init", "n1=a:9001,n2=a:9001", "--out", "x"], "two nodes have the same address"),
         (["init", "n1=a:9001,n2=a:9002", "--out", "x"], "is another node's peer port"),
-        (["init", "n1=a:9001", "--out", "x", "--name", "my cluster"], "'my cluster' is not a valid name"),
+        (
+            ["init", "n1=a:9001", "--out", "x", "--name", "my cluster"],
+            "'my cluster' is not a valid name",
+        ),
         (["init", ",", "--out", "x"], "give the nodes, such as"),
         (
             ["init", ",".join(f"n{n}=a:{n}" for n in range(2, 10)), "--out", "x"],

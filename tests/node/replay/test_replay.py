@@ -307,12 +307,12 @@ async def test_mismatched_and_malformed_tokens_are_rejected(clock: MockClock) ->
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 3, partitions=2)
         [first, *_] = [e async for e in db.replay("t", by="published", end=START_MS * 2)]
-        with pytest.raises(InvalidArgument, match=r"'published'.*give the same"):
+        with pytest.raises(InvalidArgument, match=r"'published'.*pass the same"):
             db.replay("t", by="fired", end=START_MS * 2, token=first.token)
-        with pytest.raises(InvalidArgument, match="give the same"):
+        with pytest.raises(InvalidArgument, match="pass the same"):
             db.replay("t", by="published", token=first.token)
         for wrong in (b"", b"\x90", b"\xff" * 20, first.token[:-1]):
-            with pytest.raises(InvalidArgument, match="no token"):
+            with pytest.raises(InvalidArgument, match="invalid replay token"):
                 db.replay("t", token=wrong)
         with pytest.raises(InvalidArgument, match="bytes"):
             db.replay("t", token="text")  # type: ignore[arg-type]
