@@ -1,7 +1,10 @@
-"""What the tests of the log share: small limits, drafts that tell where they belong, open and list."""
+"""Shared options and helpers for log tests."""
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from chronosdb.wal import Draft, Log, LogOptions
@@ -21,6 +24,16 @@ SMALL = LogOptions(
     scan_bytes=256,
     open_files_max=2,
 )
+TINY = LogOptions(
+    segment_bytes=1200,
+    max_record_bytes=300,
+    index_interval_bytes=128,
+    disk_reserve_bytes=0,
+    allocate_min_bytes=100,
+    allocate_max_bytes=800,
+    scan_bytes=100,
+    open_files_max=1,
+)
 
 
 def open_log(
@@ -37,7 +50,7 @@ def open_log(
 
 
 def draft(n: int, size: int = 20) -> Draft:
-    """The n-th draft of a test: every field depends on n, and so does the body."""
+    """Return a draft whose fields and body all depend on `n`."""
     return Draft(
         kind=n % 7 + 1,
         ts_ms=1000 * n,
@@ -62,7 +75,7 @@ def drafts(first: int, count: int, size: int = 20) -> list[Draft]:
 
 
 def grow(log: Log, groups: int, per_group: int = 3, size: int = 20) -> list[Record]:
-    """Appends and syncs groups that go on where the log ends; returns all their records."""
+    """Append and sync write groups; return their records."""
     records: list[Record] = []
     first = log.end_lsn // 64
     for group in range(groups):
@@ -71,6 +84,26 @@ def grow(log: Log, groups: int, per_group: int = 3, size: int = 20) -> list[Reco
         records += log.append(group_drafts)
         log.sync()
     return records
+
+
+@contextmanager
+def concurrent_readers(read):
+    """Call `read` repeatedly in two threads during the block, and once more after it."""
+    done = threading.Event()
+
+    def loop():
+        while not done.is_set():
+            read()
+        read()
+
+    with ThreadPoolExecutor(2) as pool:
+        readers = [pool.submit(loop) for _ in range(2)]
+        try:
+            yield
+        finally:
+            done.set()
+    for reader in readers:
+        reader.result()
 
 
 def records_of(log: Log) -> list[Record]:

@@ -1,4 +1,4 @@
-"""Bad sectors: found by the scrub and at open, repaired a whole block at a time, never cut off."""
+"""Bad sectors are detected, repaired in whole blocks, and never truncated as a torn tail."""
 
 import errno
 from dataclasses import replace

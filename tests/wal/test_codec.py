@@ -39,7 +39,7 @@ def read_back(data: bytes, lsn: int) -> Record:
 
 @settings(max_examples=60)
 @given(st.lists(drafts, max_size=4), points)
-def test_a_group_reads_back_as_it_was_written(group: list[Draft], start: Point) -> None:
+def test_a_group_reads_back_as_it_was_written(group, start):
     buffers, records, end = encode_group(group, start, start.lsn)
     data = b"".join(buffers)
     assert len(data) == sum(draft.nbytes for draft in group) == end.lsn - start.lsn
@@ -56,14 +56,14 @@ def test_a_group_reads_back_as_it_was_written(group: list[Draft], start: Point) 
     assert point == end
 
 
-def test_one_buffer_of_bytes_is_written_without_a_copy() -> None:
+def test_one_buffer_of_bytes_is_written_without_a_copy():
     payload = b"x" * 1000
     buffers, records, _ = encode_group([Draft(1, 0, [payload])], POINT, 0)
     assert buffers[-1] is payload
     assert records[0].body.obj is payload
 
 
-def test_any_flipped_bit_is_found() -> None:
+def test_any_flipped_bit_is_found():
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"], 2, 1, 9)], POINT, 100)
     good = b"".join(buffers)
     for bit in range(8 * len(good)):
@@ -73,13 +73,13 @@ def test_any_flipped_bit_is_found() -> None:
             read_back(bytes(bad), POINT.lsn)
 
 
-def test_a_record_is_valid_only_in_its_own_place() -> None:
+def test_a_record_is_valid_only_at_its_own_lsn():
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, 100)
-    with pytest.raises(CorruptRecord, match="say they are of lsn 4096"):
+    with pytest.raises(CorruptRecord, match="belongs to lsn 4096"):
         read_back(b"".join(buffers), 8192)
 
 
-def test_a_record_cut_anywhere_is_damaged() -> None:
+def test_a_truncated_record_is_corrupt():
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, 100)
     data = b"".join(buffers)
     for size in range(len(data)):
@@ -87,28 +87,28 @@ def test_a_record_cut_anywhere_is_damaged() -> None:
             read_back(data[:size], POINT.lsn)
 
 
-def test_zeros_are_not_a_record() -> None:
-    with pytest.raises(CorruptRecord, match="nothing is written here"):
+def test_zeros_are_not_a_record():
+    with pytest.raises(CorruptRecord, match="header is empty"):
         body_bytes(bytes(HEADER_BYTES), 0, 1000)
 
 
-def test_a_length_beyond_the_format_is_refused_before_anything_is_read() -> None:
+def test_a_length_beyond_the_format_is_refused_before_anything_is_read():
     header = bytearray(HEADER_BYTES)
     header[4:8] = (HEADER_BYTES + BODY_BYTES_MAX + 1).to_bytes(4, "little")
-    with pytest.raises(CorruptRecord, match="impossible"):
+    with pytest.raises(CorruptRecord, match="invalid record length"):
         body_bytes(bytes(header), 0, 1 << 40)
 
 
-def test_a_short_body_is_damage() -> None:
+def test_a_short_body_is_corrupt():
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, 100)
     data = b"".join(buffers)
-    with pytest.raises(CorruptRecord, match="ends inside its body"):
+    with pytest.raises(CorruptRecord, match="ends inside the record body"):
         decode(data[:HEADER_BYTES], data[HEADER_BYTES:-1], POINT.lsn)
 
 
-def test_a_record_that_claims_to_know_its_own_future_is_refused() -> None:
+def test_synced_lsn_above_the_record_lsn_is_rejected():
     buffers, _, _ = encode_group([Draft(3, 6000, [b"payload"])], POINT, POINT.lsn + 1)
-    with pytest.raises(CorruptRecord, match="not of this format"):
+    with pytest.raises(CorruptRecord, match="invalid header fields"):
         read_back(b"".join(buffers), POINT.lsn)
 
 
@@ -124,7 +124,7 @@ def test_a_record_that_claims_to_know_its_own_future_is_refused() -> None:
         {"epoch": -1},
     ],
 )
-def test_a_number_that_does_not_fit_its_field_is_refused(change: dict[str, int]) -> None:
+def test_a_number_that_does_not_fit_its_field_is_refused(change):
     fields: dict[str, int] = {"kind": 1, "ts_ms": 0, **change}
     with pytest.raises(ValueError, match="must"):
         Draft(body=[b""], **fields)
@@ -133,13 +133,13 @@ def test_a_number_that_does_not_fit_its_field_is_refused(change: dict[str, int])
 @pytest.mark.parametrize(
     ("point", "message"),
     [
-        (Point(0, 70, 30, 5000), "expected the record of lsn 0"),
-        (Point(4096, 71, 30, 5000), "its offset is 70"),
-        (Point(4096, 70, 29, 5000), "its position is 30"),
-        (Point(4096, 70, 30, 5001), "its time 5000 is before 5001"),
+        (Point(0, 70, 30, 5000), "expected a record with lsn 0"),
+        (Point(4096, 71, 30, 5000), "offset is 70"),
+        (Point(4096, 70, 29, 5000), "position is 30"),
+        (Point(4096, 70, 30, 5001), "time 5000 is before the previous record's, 5001"),
     ],
 )
-def test_a_record_that_does_not_continue_the_log_says_why(point: Point, message: str) -> None:
+def test_a_discontinuity_names_the_mismatched_field(point, message):
     _, [record], _ = encode_group([Draft(1, 0, [])], POINT, 0)
     assert POINT.misfit(record) is None
     assert message in (point.misfit(record) or "")

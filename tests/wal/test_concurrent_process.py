@@ -1,4 +1,4 @@
-"""Another process looks at a log while its node writes: it may see less than there is, never damage."""
+"""A reader in another process may miss concurrent appends, but never reports corruption."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.wal.logs import DIRECTORY, SMALL, grow, open_log, records_of
 if TYPE_CHECKING:
     from chronosdb.wal import Log
 
-# Much space is allocated ahead, as it is in a busy log.
+# Large preallocations, as in a busy log.
 AHEAD = replace(SMALL, segment_bytes=4096, allocate_min_bytes=2048, allocate_max_bytes=2048)
 
 
 class BusyWriter:
-    """Writes and syncs a group just before each read of somebody else, while it has any left."""
+    """Appends and syncs a group before each of the next `groups` disk reads."""
 
     def __init__(self, disk: MemoryDisk, log: Log, groups: int) -> None:
         self._log = log
         self._left = groups
         self._writing = False
-        disk.overheard = self._overhear
+        disk.overheard = self._on_disk_call
 
-    def _overhear(self, call: str, _details: tuple[object, ...]) -> None:
+    def _on_disk_call(self, call: str, _details: tuple[object, ...]) -> None:
         if call == "pread" and self._left and not self._writing:
             self._writing = True
             grow(self._log, groups=1)
@@ -37,14 +37,13 @@ class BusyWriter:
 
 @pytest.mark.parametrize("before", [0, 2, 6, 20])
 @pytest.mark.parametrize("meanwhile", range(1, 12))
-def test_records_that_come_while_it_looks_are_no_damage(before: int, meanwhile: int) -> None:
-    """Also when the log goes on in a new segment just then."""
-    for look in ("verify", "open"):
+def test_concurrent_appends_and_rolls_are_not_corruption(before, meanwhile):
+    for operation in ("verify", "open"):
         disk = MemoryDisk()
         log = open_log(disk, AHEAD)
         grow(log, groups=before)
         BusyWriter(disk, log, groups=meanwhile)
-        if look == "verify":
+        if operation == "verify":
             report = verify(disk, DIRECTORY)
             assert report.ok, str(report)
             assert report.records >= 3 * before

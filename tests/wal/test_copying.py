@@ -1,4 +1,4 @@
-"""Records go from one log to another as bytes, and are the same records there."""
+"""Replicating raw records between logs."""
 
 from __future__ import annotations
 
@@ -39,13 +39,8 @@ def leader() -> Log:
     return log
 
 
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
-
-
-def whole(log: Log) -> bytes:
-    """All its records, as bytes."""
+def raw_bytes(log: Log) -> bytes:
+    """Return all of a log's records as bytes."""
     raw = b""
     while chunk := log.raw(log.start_lsn + len(raw), 1 << 20):
         raw += chunk
@@ -57,10 +52,7 @@ def group(drafts_: list[Draft], point: Point, synced_lsn: int) -> tuple[bytes, P
     return b"".join(buffers), end
 
 
-# What a log gives.
-
-
-def test_all_of_a_log_comes_out_piece_by_piece(leader: Log) -> None:
+def test_raw_returns_the_whole_log_in_chunks(leader):
     for max_bytes in (1, RECORD_BYTES, 200, 700, 1 << 20):
         pieces, lsn = list[bytes](), 0
         while piece := leader.raw(lsn, max_bytes):
@@ -68,34 +60,31 @@ def test_all_of_a_log_comes_out_piece_by_piece(leader: Log) -> None:
             pieces.append(piece)
             lsn += len(piece)
         assert lsn == leader.end_lsn
-        assert b"".join(pieces) == whole(leader)
+        assert b"".join(pieces) == raw_bytes(leader)
 
 
-def test_at_least_one_record_comes_however_large(disk: MemoryDisk) -> None:
+def test_raw_returns_at_least_one_record(disk):
     log = open_log(disk)
     (large,) = log.append([draft(1, 512)])
     grow(log, groups=1)
     assert len(log.raw(0, 10)) == large.next_lsn
 
 
-def test_nothing_comes_from_where_the_asked_range_ends(leader: Log) -> None:
+def test_raw_ends_at_the_stop_lsn(leader):
     stop = records_of(leader)[5].lsn
     assert leader.raw(stop, 1000, stop) == b""
-    assert leader.raw(0, 1 << 20, stop) == whole(leader)[:stop]
+    assert leader.raw(0, 1 << 20, stop) == raw_bytes(leader)[:stop]
     assert leader.raw(leader.end_lsn, 1000) == b""
     assert open_log(MemoryDisk()).raw(0, 1000) == b""
 
 
 @pytest.mark.parametrize(("lsn", "stop"), [(-84, None), (10**6, None), (84, 0), (0, 10**6)])
-def test_what_the_log_does_not_hold_is_out_of_range(
-    leader: Log, lsn: int, stop: int | None
-) -> None:
+def test_raw_outside_the_log_is_out_of_range(leader, lsn, stop):
     with pytest.raises(OutOfRange):
         leader.raw(lsn, 1000, stop)
 
 
-def test_damage_is_never_given_away(disk: MemoryDisk) -> None:
-    """Records before it are; from the damaged one on, and from inside of a record, there is an error."""
+def test_raw_never_returns_corrupt_records(disk):
     log = open_log(disk)
     records = grow(log, groups=3)
     bad = records[4].lsn
@@ -108,7 +97,7 @@ def test_damage_is_never_given_away(disk: MemoryDisk) -> None:
     assert len(log.raw(records[5].lsn, 1 << 20)) == log.end_lsn - records[5].lsn
 
 
-def test_records_that_do_not_continue_each_other_are_not_given_away(disk: MemoryDisk) -> None:
+def test_raw_stops_at_a_discontinuity(disk):
     log = open_log(disk)
     first, second, *_ = grow(log, groups=1)
     wrong = replace(first.end, offset=77)
@@ -117,7 +106,7 @@ def test_records_that_do_not_continue_each_other_are_not_given_away(disk: Memory
     assert len(log.raw(0, 1 << 20)) == second.lsn
 
 
-def test_a_point_is_known_before_every_record_and_at_the_end(leader: Log) -> None:
+def test_a_point_is_known_before_every_record_and_at_the_end(leader):
     point = Point(0, 0, 0, 0)
     for record in records_of(leader):
         assert leader.point(record.lsn) == point
@@ -127,7 +116,7 @@ def test_a_point_is_known_before_every_record_and_at_the_end(leader: Log) -> Non
         assert leader.point(segment.start.lsn) == segment.start
 
 
-def test_there_is_no_point_inside_a_record_or_outside_the_log(leader: Log) -> None:
+def test_there_is_no_point_inside_a_record_or_outside_the_log(leader):
     for record in records_of(leader):
         for lsn in (record.lsn + 1, record.next_lsn - 1):
             with pytest.raises(CorruptRecord):
@@ -137,17 +126,12 @@ def test_there_is_no_point_inside_a_record_or_outside_the_log(leader: Log) -> No
             leader.point(lsn)
 
 
-# What a log takes.
-
-
 @pytest.mark.parametrize("max_bytes", [1, 500, 3000, 1 << 20])
-def test_a_copy_has_the_same_bytes_whatever_the_sizes_of_its_segments(
-    leader: Log, disk: MemoryDisk, max_bytes: int
-) -> None:
+def test_replicas_match_despite_different_segment_sizes(leader, disk, max_bytes):
     copy = open_log(disk, NARROW)
     while raw := leader.raw(copy.end_lsn, max_bytes):
         assert [record.lsn for record in copy.copy(raw)][-1] < copy.end_lsn
-    assert whole(copy) == whole(leader)
+    assert raw_bytes(copy) == raw_bytes(leader)
     assert len(copy.segments()) > len(leader.segments())
     assert (copy.next_offset, copy.next_position) == (leader.next_offset, leader.next_position)
     assert copy.last_ts_ms == leader.last_ts_ms
@@ -160,19 +144,17 @@ def test_a_copy_has_the_same_bytes_whatever_the_sizes_of_its_segments(
             assert again.at_offset(record.offset) == record
 
 
-def test_a_batch_longer_than_several_segments_goes_in_at_once(
-    leader: Log, disk: MemoryDisk
-) -> None:
+def test_one_batch_may_span_several_segments(leader, disk):
     copy = open_log(disk, NARROW)
-    raw = whole(leader)
+    raw = raw_bytes(leader)
     assert len(raw) > 2 * NARROW.segment_bytes
     assert copy.copy(raw) == records_of(leader)
     assert records_of(copy) == records_of(leader)
 
 
-def test_a_copy_goes_on_as_a_log_of_its_own(leader: Log, disk: MemoryDisk) -> None:
+def test_a_replica_accepts_its_own_appends(leader, disk):
     copy = open_log(disk)
-    copy.copy(whole(leader))
+    copy.copy(raw_bytes(leader))
     copy.sync()
     assert copy.synced_lsn == copy.end_lsn
     more = copy.append([draft(500)])
@@ -181,7 +163,7 @@ def test_a_copy_goes_on_as_a_log_of_its_own(leader: Log, disk: MemoryDisk) -> No
     assert records_of(open_log(disk)) == records_of(leader) + more
 
 
-def test_one_group_is_one_write_and_no_sync(disk: MemoryDisk) -> None:
+def test_one_group_is_one_write_and_no_sync(disk):
     raw, _ = group(drafts(0, 10), Point(0, 0, 0, 0), 0)
     copy = open_log(disk)
     disk.calls.clear()
@@ -190,8 +172,7 @@ def test_one_group_is_one_write_and_no_sync(disk: MemoryDisk) -> None:
     assert copy.synced_lsn == 0
 
 
-def test_nothing_is_written_before_what_a_record_says_was_durable(disk: MemoryDisk) -> None:
-    """Two groups in one batch: the second was written when the first was durable, so it is here too."""
+def test_copy_syncs_up_to_a_records_synced_lsn_before_writing_it(disk):
     first, point = group(drafts(0, 3), Point(0, 0, 0, 0), 0)
     second, _ = group(drafts(3, 3), point, point.lsn)
     copy = open_log(disk)
@@ -201,15 +182,14 @@ def test_nothing_is_written_before_what_a_record_says_was_durable(disk: MemoryDi
     assert copy.synced_lsn == point.lsn
 
 
-def test_a_power_cut_leaves_a_copy_torn_and_never_damaged(leader: Log, disk: MemoryDisk) -> None:
-    """Whatever comes through of it, names and writes in any order, is the front of it."""
-    raw = whole(leader)[: 35 * RECORD_BYTES]
+def test_a_power_cut_leaves_a_replica_torn_but_never_corrupt(leader, disk):
+    raw = raw_bytes(leader)[: 35 * RECORD_BYTES]
     copy = open_log(disk, NARROW)
 
     def check(survivor: MemoryDisk) -> None:
         again = open_log(survivor, NARROW)
         assert again.end_lsn >= copy.synced_lsn
-        assert whole(again) == raw[: again.end_lsn]
+        assert raw_bytes(again) == raw[: again.end_lsn]
 
     tally = Tally()
     with Watch(disk, Random(1), tally, check, None):
@@ -229,14 +209,12 @@ def test_a_power_cut_leaves_a_copy_torn_and_never_damaged(leader: Log, disk: Mem
         lambda raw: bytes(len(raw)),
     ],
 )
-def test_bytes_that_are_not_the_next_records_are_refused_and_nothing_is_written(
-    disk: MemoryDisk, change: object
-) -> None:
+def test_invalid_bytes_are_rejected_without_a_write(disk, change):
     assert callable(change)
     raw, _ = group(drafts(0, 4), Point(0, 0, 0, 0), 0)
     copy = open_log(disk)
     disk.calls.clear()
-    with pytest.raises(BadCopy, match="cannot continue the log at lsn 0"):
+    with pytest.raises(BadCopy, match="cannot append replicated records at lsn 0"):
         copy.copy(change(raw))
     assert "pwrite" not in disk.calls
     assert copy.copy(raw) == records_of(copy)
@@ -247,11 +225,11 @@ def test_bytes_that_are_not_the_next_records_are_refused_and_nothing_is_written(
     [
         {"offset": 9},
         {"position": 9},
-        # Its records are of later times than what they would follow here.
+        # The local log ends at a later time than the incoming records.
         {"ts_ms": 10**6},
     ],
 )
-def test_records_of_another_history_are_refused(disk: MemoryDisk, other: dict[str, int]) -> None:
+def test_records_of_another_history_are_refused(disk, other):
     copy = open_log(disk)
     grow(copy, groups=1)
     mine = copy.point(copy.end_lsn)
@@ -266,11 +244,11 @@ def test_records_of_another_history_are_refused(disk: MemoryDisk, other: dict[st
 
 
 @pytest.mark.parametrize("reopened", [False, True])
-def test_an_epoch_never_falls(disk: MemoryDisk, reopened: bool) -> None:
+def test_epochs_never_decrease(disk, reopened):
     copy = open_log(disk)
     copy.append([Draft(1, 0, [b"x"], epoch=4)])
     if reopened:
-        # The last record is then found in the segment before.
+        # Roll, so that the last record is in the previous segment.
         copy.reserve(SMALL.group_bytes_max)
         copy.close()
         copy = open_log(disk)
@@ -278,25 +256,25 @@ def test_an_epoch_never_falls(disk: MemoryDisk, reopened: bool) -> None:
     assert copy.last_epoch() == 4
     here = copy.point(copy.end_lsn)
     older, _ = group([Draft(1, 0, [b"y"], epoch=3)], here, 0)
-    with pytest.raises(BadCopy, match="is of epoch 3, but follows 4"):
+    with pytest.raises(BadCopy, match="has epoch 3, but follows epoch 4"):
         copy.copy(older)
     newer, point = group([Draft(1, 0, [b"y"], epoch=4), Draft(1, 0, [], epoch=6)], here, 0)
     falling, _ = group([Draft(1, 0, [b"y"], epoch=5)], point, 0)
-    with pytest.raises(BadCopy, match="is of epoch 5, but follows 6"):
+    with pytest.raises(BadCopy, match="has epoch 5, but follows epoch 6"):
         copy.copy(newer + falling)
     assert len(copy.copy(newer)) == 2
     assert copy.last_epoch() == 6
 
 
-def test_an_empty_log_has_epoch_zero_and_an_empty_copy_changes_nothing(disk: MemoryDisk) -> None:
+def test_an_empty_log_has_epoch_zero_and_an_empty_copy_changes_nothing(disk):
     copy = open_log(disk)
     assert copy.last_epoch() == 0
     assert copy.copy(b"") == []
     assert copy.end_lsn == 0
 
 
-def test_a_record_that_is_larger_than_segments_here_has_one_of_its_own(disk: MemoryDisk) -> None:
-    """Whoever wrote it had larger ones, and a replica that refused it would never follow again."""
+def test_an_oversized_record_gets_its_own_segment(disk):
+    """The leader may use larger segments; rejecting its record would stall the follower."""
     copy = open_log(disk)
     raw, point = group([Draft(1, 10**6, [bytes(SMALL.segment_bytes)])], Point(0, 0, 0, 0), 0)
     first, point = group([draft(1)], point, 0)
@@ -317,7 +295,7 @@ def test_a_record_that_is_larger_than_segments_here_has_one_of_its_own(disk: Mem
     ]
 
 
-def test_a_closed_or_read_only_log_takes_nothing(disk: MemoryDisk) -> None:
+def test_a_closed_or_read_only_log_rejects_copy(disk):
     copy = open_log(disk)
     copy.close()
     for log in (copy, open_log(disk, writable=False)):
@@ -325,12 +303,8 @@ def test_a_closed_or_read_only_log_takes_nothing(disk: MemoryDisk) -> None:
             log.copy(b"")
 
 
-# A full disk, and a broken one.
-
-
-def test_a_full_disk_refuses_the_first_and_ends_a_batch_in_the_middle(leader: Log) -> None:
-    """Whatever was written is whole records, and the copy goes on when there is space again."""
-    raw, results = whole(leader), set()
+def test_a_full_disk_copies_a_prefix_and_can_resume(leader):
+    raw, results = raw_bytes(leader), set()
     for capacity in range(300, 14_000, 300):
         disk = MemoryDisk(capacity)
         copy = open_log(disk, NARROW)
@@ -346,11 +320,11 @@ def test_a_full_disk_refuses_the_first_and_ends_a_batch_in_the_middle(leader: Lo
                 copy.copy(raw[copy.end_lsn :])
         disk.capacity = 1 << 30
         copy.copy(raw[copy.end_lsn :])
-        assert whole(copy) == raw
+        assert raw_bytes(copy) == raw
     assert results == {"none", "some", "all"}
 
 
-def test_a_copy_may_use_the_space_kept_for_emergencies(leader: Log) -> None:
+def test_a_copy_may_use_the_space_kept_for_emergencies(leader):
     raw = leader.raw(0, 500)
     copy = open_log(MemoryDisk(SMALL.disk_reserve_bytes))
     assert not copy.has_space()
@@ -361,10 +335,8 @@ def test_a_copy_may_use_the_space_kept_for_emergencies(leader: Log) -> None:
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("power_cut", [False, True])
-def test_an_error_at_any_call_ends_the_log_and_leaves_the_front_of_the_copy(
-    leader: Log, code: int, power_cut: bool
-) -> None:
-    raw = whole(leader)[: 35 * RECORD_BYTES]
+def test_an_error_at_any_call_leaves_a_prefix(leader, code, power_cut):
+    raw = raw_bytes(leader)[: 35 * RECORD_BYTES]
     for n in range(1, 1000):
         disk = MemoryDisk()
         copy = open_log(disk, NARROW)
@@ -382,5 +354,5 @@ def test_an_error_at_any_call_ends_the_log_and_leaves_the_front_of_the_copy(
             disk.crash()
         again = open_log(disk, NARROW)
         assert again.end_lsn >= synced
-        assert whole(again) == raw[: again.end_lsn]
+        assert raw_bytes(again) == raw[: again.end_lsn]
     raise AssertionError("copying never ends")

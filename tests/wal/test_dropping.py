@@ -1,11 +1,10 @@
-"""A log that loses its oldest segments: what is left, who may still read what, and every crash in between."""
+"""Deleting old segments, with concurrent readers and crashes."""
 
 from __future__ import annotations
 
 import errno
-import threading
+from contextlib import suppress
 from itertools import combinations, pairwise
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -21,15 +20,7 @@ from chronosdb.wal import (
     verify,
 )
 from tests.support.memory_disk import MemoryDisk
-from tests.wal.logs import DIRECTORY, draft, grow, open_log, records_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
+from tests.wal.logs import DIRECTORY, concurrent_readers, draft, grow, open_log, records_of
 
 
 @pytest.fixture
@@ -49,7 +40,7 @@ def above(records: list[Record], lsn: int) -> list[Record]:
     return [record for record in records if record.lsn >= lsn]
 
 
-def test_segments_meet_at_the_points_where_one_ends_and_the_next_begins(log: Log) -> None:
+def test_segments_are_contiguous(log):
     segments = log.segments()
     records = records_of(log)
     assert segments[0].start.lsn == log.start_lsn == 0
@@ -61,9 +52,7 @@ def test_segments_meet_at_the_points_where_one_ends_and_the_next_begins(log: Log
     assert sum(segment.nbytes for segment in segments) == log.end_lsn
 
 
-def test_whole_segments_below_go_with_their_sidecars_and_the_others_stay(
-    disk: MemoryDisk, log: Log
-) -> None:
+def test_drop_removes_whole_segments_and_their_sidecars(disk, log):
     before, records = log.segments(), records_of(log)
     log.drop_before(before[3].start.lsn)
     assert log.segments() == before[3:]
@@ -76,7 +65,7 @@ def test_whole_segments_below_go_with_their_sidecars_and_the_others_stay(
     assert verify(disk, DIRECTORY).ok
 
 
-def test_a_segment_of_which_a_part_lies_above_stays(log: Log) -> None:
+def test_a_partly_covered_segment_is_kept(log):
     before = log.segments()
     log.drop_before(before[3].start.lsn - 1)
     assert log.segments() == before[2:]
@@ -85,7 +74,7 @@ def test_a_segment_of_which_a_part_lies_above_stays(log: Log) -> None:
     assert log.segments() == before[2:]
 
 
-def test_the_last_segment_is_never_dropped(disk: MemoryDisk, log: Log) -> None:
+def test_the_last_segment_is_never_dropped(disk, log):
     before = log.segments()
     log.drop_before(log.end_lsn + 10**6)
     assert log.segments() == before[-1:]
@@ -94,7 +83,7 @@ def test_the_last_segment_is_never_dropped(disk: MemoryDisk, log: Log) -> None:
     assert records_of(open_log(disk)) == records_of(log)
 
 
-def test_what_lies_below_is_out_of_range(disk: MemoryDisk, log: Log) -> None:
+def test_dropped_records_are_out_of_range(disk, log):
     records = records_of(log)
     log.drop_before(log.segments()[3].start.lsn)
     start = log.segments()[0].start
@@ -113,7 +102,7 @@ def test_what_lies_below_is_out_of_range(disk: MemoryDisk, log: Log) -> None:
         assert reader.at_offset(start.offset).offset <= start.offset
 
 
-def test_a_log_may_lose_its_oldest_again_and_again_and_keeps_one_mark(disk: MemoryDisk) -> None:
+def test_repeated_drops_keep_one_start_mark(disk):
     log = open_log(disk)
     written: list[Record] = []
     for round_ in range(12):
@@ -127,21 +116,17 @@ def test_a_log_may_lose_its_oldest_again_and_again_and_keeps_one_mark(disk: Memo
         assert len(log.segments()) <= 8
 
 
-def test_only_a_log_that_is_open_for_writing_can_drop(disk: MemoryDisk, log: Log) -> None:
+def test_only_a_log_that_is_open_for_writing_can_drop(disk, log):
     lsn = log.end_lsn
     log.close()
     before = disk.listdir(DIRECTORY)
     for reader in (log, open_log(disk, writable=False)):
-        with pytest.raises(Exception, match="closed, or open for reading only"):
+        with pytest.raises(Exception, match="closed or read-only"):
             reader.drop_before(lsn)
     assert disk.listdir(DIRECTORY) == before
 
 
-# Readers whom a drop overtakes.
-
-
-def test_a_scan_inside_a_dropped_segment_ends_with_out_of_range(log: Log) -> None:
-    """The records it gave before are right; the open file of a dropped segment is not kept."""
+def test_a_scan_inside_a_dropped_segment_ends_with_out_of_range(log):
     records = records_of(log)
     scan = log.scan()
     seen = [next(scan) for _ in range(3)]
@@ -151,16 +136,13 @@ def test_a_scan_inside_a_dropped_segment_ends_with_out_of_range(log: Log) -> Non
     assert seen == records[: len(seen)]
 
 
-def test_a_file_that_vanished_by_itself_is_no_drop(disk: MemoryDisk, log: Log) -> None:
+def test_an_unexpectedly_missing_segment_is_a_read_error(disk, log):
     disk.unlink(f"{DIRECTORY}/{log.segments()[1].start.lsn:020d}.log")
     with pytest.raises(UnreadableRecord, match="the disk cannot be read"):
         records_of(log)
 
 
-def test_an_index_that_was_rebuilt_before_its_segment_was_dropped_is_not_stored(
-    disk: MemoryDisk, log: Log
-) -> None:
-    """A reader built two indexes anew; the writer, when it stores them, has one of the segments left."""
+def test_the_rebuilt_index_of_a_dropped_segment_is_not_stored(disk, log):
     records = records_of(log)
     first, kept = log.segments()[0].start, log.segments()[3].start
     for start in (first, kept):
@@ -172,7 +154,7 @@ def test_an_index_that_was_rebuilt_before_its_segment_was_dropped_is_not_stored(
     assert records_of(open_log(disk)) == above(records, kept.lsn)
 
 
-def test_a_sidecar_that_a_crash_left_below_the_start_is_rubbish(disk: MemoryDisk, log: Log) -> None:
+def test_a_leftover_sidecar_below_the_start_is_removed(disk, log):
     records = records_of(log)
     sidecar = disk.read_file(f"{DIRECTORY}/{0:020d}.idx")
     log.drop_before(log.segments()[3].start.lsn)
@@ -184,59 +166,38 @@ def test_a_sidecar_that_a_crash_left_below_the_start_is_rubbish(disk: MemoryDisk
     assert 0 not in names(disk, ".idx")
 
 
-def read_until(
-    log: Log, written: dict[int, Record], done: threading.Event, errors: list[BaseException]
-) -> None:
-    while not done.is_set():
-        try:
+@pytest.mark.slow
+def test_concurrent_readers_get_correct_records_or_out_of_range(tmp_path):
+    log = open_log(OsDisk(), directory=str(tmp_path))
+    written: dict[int, Record] = {}
+
+    def read():
+        with suppress(OutOfRange):
             for record in log.scan(stop_lsn=log.synced_lsn):
                 assert written[record.lsn] == record
                 if record.offsets:
                     assert log.at_offset(record.offset) == record
-        except OutOfRange:
-            continue
-        except BaseException as error:  # noqa: BLE001 - handed to the test
-            errors.append(error)
-            return
 
-
-@pytest.mark.slow
-def test_two_readers_beside_a_writer_that_drops_all_the_time(tmp_path: Path) -> None:
-    """Whatever they get is right; all else is OutOfRange."""
-    log = open_log(OsDisk(), directory=str(tmp_path))
-    written: dict[int, Record] = {}
-    done, errors = threading.Event(), list[BaseException]()
-    readers = [
-        threading.Thread(target=read_until, args=(log, written, done, errors)) for _ in range(2)
-    ]
-    for reader in readers:
-        reader.start()
-    for n in range(500):
-        log.reserve(3 * 84)
-        group = log.append([draft(3 * n + i) for i in range(3)])
-        written.update((record.lsn, record) for record in group)
-        log.sync()
-        if n % 5 == 0:
-            log.drop_before(log.end_lsn - 3000)
-    done.set()
-    for reader in readers:
-        reader.join()
-    assert not errors, errors[0]
+    with concurrent_readers(read):
+        for n in range(500):
+            log.reserve(3 * 84)
+            group = log.append([draft(3 * n + i) for i in range(3)])
+            written.update((record.lsn, record) for record in group)
+            log.sync()
+            if n % 5 == 0:
+                log.drop_before(log.end_lsn - 3000)
     assert records_of(log) == above(list(written.values()), log.start_lsn)
     log.close()
-
-
-# Trouble in between.
 
 
 def drop_three(log: Log) -> None:
     log.drop_before(log.segments()[3].start.lsn)
 
 
-def test_a_full_disk_refuses_the_mark_and_nothing_has_changed(disk: MemoryDisk, log: Log) -> None:
+def test_drop_on_a_full_disk_changes_nothing(disk, log):
     before, listing = log.segments(), disk.listdir(DIRECTORY)
     disk.fail_at(1, errno.ENOSPC)
-    with pytest.raises(DiskFull, match="note where the log begins"):
+    with pytest.raises(DiskFull, match="start mark"):
         drop_three(log)
     assert (log.segments(), disk.listdir(DIRECTORY)) == (before, listing)
     drop_three(log)
@@ -244,8 +205,7 @@ def test_a_full_disk_refuses_the_mark_and_nothing_has_changed(disk: MemoryDisk, 
 
 
 @pytest.mark.parametrize("power_cut", [False, True])
-def test_an_error_at_any_call_ends_the_log_and_leaves_a_whole_one(power_cut: bool) -> None:
-    """Nothing above the mark is lost, whether the process dies or the power goes with it."""
+def test_an_error_at_any_call_stops_writes_and_leaves_a_valid_log(power_cut):
     for n in range(1, 100):
         disk = MemoryDisk()
         log = open_log(disk)
@@ -268,8 +228,7 @@ def test_an_error_at_any_call_ends_the_log_and_leaves_a_whole_one(power_cut: boo
     raise AssertionError("dropping never ends")
 
 
-def test_after_a_power_cut_any_of_the_removed_files_may_be_back(disk: MemoryDisk, log: Log) -> None:
-    """In any combination, as a file system that reorders would leave them."""
+def test_any_subset_of_dropped_files_may_reappear_after_a_power_cut(disk, log):
     written = records_of(log)
     before = {name: disk.read_file(f"{DIRECTORY}/{name}") for name in disk.listdir(DIRECTORY)}
     drop_three(log)
@@ -287,10 +246,7 @@ def test_after_a_power_cut_any_of_the_removed_files_may_be_back(disk: MemoryDisk
             assert not set(state.listdir(DIRECTORY)) & set(removed)
 
 
-def test_a_mark_that_only_the_cache_holds_is_made_durable_before_anything_is_removed(
-    disk: MemoryDisk, log: Log
-) -> None:
-    """A process dies between marking and syncing; its successor loses power while it cleans up."""
+def test_recovery_syncs_the_start_mark_before_removing_files(disk, log):
     written = records_of(log)
     disk.fail_at(2)
     with pytest.raises(LogFailed):
@@ -312,41 +268,36 @@ def test_a_mark_that_only_the_cache_holds_is_made_durable_before_anything_is_rem
     raise AssertionError("opening never ends")
 
 
-def test_a_log_that_lost_its_first_segment_by_accident_is_damaged(
-    disk: MemoryDisk, log: Log
-) -> None:
-    """The mark says where the log begins: a later beginning is a loss, whoever dropped before."""
+def test_a_missing_first_segment_is_corruption(disk, log):
     drop_three(log)
     log.close()
     first = log.start_lsn
     for suffix in ("log", "idx"):
         disk.unlink(f"{DIRECTORY}/{first:020d}.{suffix}")
-    why = "the log begins here, but its first segment is missing"
+    why = "first segment is missing"
     with pytest.raises(LogCorrupt, match=why):
         open_log(disk)
     assert why in str(verify(disk, DIRECTORY))
 
 
 @pytest.mark.parametrize("what", ["the mark", "segment 0"])
-def test_what_testifies_for_the_beginning_is_missed(disk: MemoryDisk, log: Log, what: str) -> None:
-    if what == "the mark":
+def test_an_unexplained_log_start_is_corruption(disk, log, missing):
+    if missing == "the mark":
         drop_three(log)
         disk.unlink(f"{DIRECTORY}/{log.start_lsn:020d}.start")
     else:
         disk.unlink(f"{DIRECTORY}/{0:020d}.log")
         disk.unlink(f"{DIRECTORY}/{0:020d}.idx")
-    with pytest.raises(LogCorrupt, match=f"{0:020d}.log: the log begins here"):
+    with pytest.raises(LogCorrupt, match=f"{0:020d}.log: the log's first segment"):
         open_log(disk)
 
 
-def test_a_log_of_which_only_the_mark_is_left_is_not_taken_for_a_new_one(
-    disk: MemoryDisk, log: Log
-) -> None:
+def test_a_lone_start_mark_is_not_a_new_log(disk, log):
     drop_three(log)
     log.close()
     for suffix in (".log", ".idx"):
         for lsn in names(disk, suffix):
             disk.unlink(f"{DIRECTORY}/{lsn:020d}{suffix}")
-    with pytest.raises(LogCorrupt, match="the log begins here"):
+    with pytest.raises(LogCorrupt, match="first segment is missing"):
         open_log(disk)
     assert not verify(disk, DIRECTORY).ok

@@ -1,4 +1,4 @@
-"""Every call to the disk fails once, or is the last before a power cut (I1, I15)."""
+"""An I/O error or power cut at every disk call loses no acknowledged record (I1, I15)."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 
-class Story:
-    """One life of a log: groups, rolls, a clean stop, a restart; and what was acknowledged in it."""
+class Workload:
+    """Appends, rolls, restarts and drops segments, tracking the acknowledged records."""
 
     def __init__(self, disk: MemoryDisk) -> None:
         self.disk = disk
         self.log: Log | None = None
         self.written: list[Record] = []
-        """Appended, whether synced or not."""
+        """All appended records, synced or not."""
         self.acked = 0
-        """How many of these were synced: a caller may have been told."""
+        """The number of synced records."""
         self.kept_from = 0
-        """What lies below was to be dropped, and may be gone or not."""
+        """The LSN below which records may have been dropped."""
 
     def run(self) -> None:
         self.log = open_log(self.disk)
@@ -52,7 +52,7 @@ class Story:
             self.acked = len(self.written)
 
     def check_recovered(self, disk: MemoryDisk) -> None:
-        """Nothing acknowledged is lost, nothing is invented, and the log goes on."""
+        """Check that no acknowledged record is lost, none is invented, and appends work."""
         log = open_log(disk)
         assert log.start_lsn in {0, self.kept_from}
         found = [r for r in self.written if r.lsn < log.start_lsn] + records_of(log)
@@ -61,68 +61,68 @@ class Story:
         grow(log, groups=1)
         stored = records_of(log)
         assert stored[:-3] == [r for r in found if r.lsn >= log.start_lsn]
-        # What the successor showed or acknowledged is durable now, whatever a sync before it hid.
+        # Everything visible after recovery must be durable, despite an earlier failed sync.
         disk.crash()
         assert records_of(open_log(disk)) == stored
 
 
 def every_call(
     arm: Callable[[MemoryDisk, int], None],
-) -> Iterator[tuple[int, Story, BaseException]]:
-    """Runs the story with trouble at the first call, the second, ... until it ends without."""
+) -> Iterator[tuple[int, Workload, BaseException]]:
+    """Run the workload with a fault at each disk call in turn."""
     for n in range(1, 10_000):
-        story = Story(MemoryDisk())
-        arm(story.disk, n)
+        workload = Workload(MemoryDisk())
+        arm(workload.disk, n)
         try:
-            story.run()
+            workload.run()
         except (LogFailed, DiskFull, OSError) as error:
-            yield n, story, error
-        if story.disk.armed:
+            yield n, workload, error
+        if workload.disk.armed:
             return
-    raise AssertionError("the story never ends")
+    raise AssertionError("the workload never ends")
 
 
-def test_the_story_has_many_places_to_fail() -> None:
-    story = Story(MemoryDisk())
-    story.run()
-    assert len(story.disk.calls) > 60
-    assert story.disk.calls.count("fdatasync") >= 10
-    assert 0 < story.acked <= len(story.written)
+def test_the_workload_has_many_fault_points():
+    workload = Workload(MemoryDisk())
+    workload.run()
+    assert len(workload.disk.calls) > 60
+    assert workload.disk.calls.count("fdatasync") >= 10
+    assert 0 < workload.acked <= len(workload.written)
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EINTR])
 @pytest.mark.parametrize("power_cut", [False, True])
-def test_an_error_at_any_call_loses_nothing_acknowledged(code: int, power_cut: bool) -> None:
-    for n, story, _ in every_call(lambda disk, n: disk.fail_at(n, code)):
+def test_an_error_at_any_call_loses_nothing_acknowledged(code, power_cut):
+    for n, workload, _ in every_call(lambda disk, n: disk.fail_at(n, code)):
         if power_cut:
-            story.disk.crash(Random(n))
-        story.check_recovered(story.disk)
+            workload.disk.crash(Random(n))
+        workload.check_recovered(workload.disk)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_power_cut_at_any_call_loses_nothing_acknowledged(seed: int) -> None:
-    for n, story, _ in every_call(lambda disk, n: disk.cut_power_at(n)):
-        story.disk.crash(Random(1000 * seed + n) if seed else None)
-        story.check_recovered(story.disk)
+def test_a_power_cut_at_any_call_loses_nothing_acknowledged(seed):
+    for n, workload, _ in every_call(lambda disk, n: disk.cut_power_at(n)):
+        workload.disk.crash(Random(1000 * seed + n) if seed else None)
+        workload.check_recovered(workload.disk)
 
 
-def test_a_second_power_cut_at_any_call_of_recovery_loses_nothing_either() -> None:
+def test_a_second_power_cut_at_any_call_of_recovery_loses_nothing_either():
     for first in range(10, 60, 7):
-        story = Story(MemoryDisk())
-        story.disk.cut_power_at(first)
+        workload = Workload(MemoryDisk())
+        workload.disk.cut_power_at(first)
         with pytest.raises((OSError, LogFailed)):
-            story.run()
-        story.disk.crash(Random(first))
+            workload.run()
+        workload.disk.crash(Random(first))
         n, armed = 0, False
         while not armed:
-            disk = story.disk.copy()
+            disk = workload.disk.copy()
             n += 1
             disk.cut_power_at(n)
             with suppress(LogFailed, OSError):
                 open_log(disk)
             armed = disk.armed
             disk.crash(Random(n))
-            story.check_recovered(disk)
+            workload.check_recovered(disk)
 
 
 def append_and_sync(log: Log) -> None:
@@ -132,7 +132,7 @@ def append_and_sync(log: Log) -> None:
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EINTR])
-def test_after_the_first_failed_write_or_sync_nothing_is_accepted(call: str, code: int) -> None:
+def test_after_the_first_failed_write_or_sync_nothing_is_accepted(call, code):
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=2)
@@ -148,15 +148,15 @@ def test_after_the_first_failed_write_or_sync_nothing_is_accepted(call: str, cod
         with pytest.raises(LogFailed) as again:
             attempt()
         assert again.value.__cause__ is log.failed
-    assert disk.calls == [], "the disk was asked again"
+    assert disk.calls == [], "the failed log accessed the disk"
     assert log.synced_lsn == records[-1].next_lsn
     assert list(log.scan(stop_lsn=log.synced_lsn)) == records
     log.close()
     assert "fdatasync" not in disk.calls
 
 
-def test_a_failed_sync_that_a_second_one_would_hide_is_not_hidden() -> None:
-    """The disk model forgets unwritten bytes on a failed fsync, as Linux does; the log must not."""
+def test_a_failed_sync_is_not_retried():
+    """Like Linux, the disk model drops dirty pages after a failed fsync."""
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=2)
@@ -171,8 +171,8 @@ def test_a_failed_sync_that_a_second_one_would_hide_is_not_hidden() -> None:
     assert records_of(open_log(disk)) == records
 
 
-def test_a_process_that_dies_just_after_rolling_loses_nothing_to_a_later_power_cut() -> None:
-    """Its successor must make the new segment's name durable before it acknowledges anything."""
+def test_a_process_that_dies_just_after_rolling_loses_nothing_to_a_later_power_cut():
+    """Recovery must sync the new segment's directory entry before acknowledging writes."""
     for n in range(1, 40):
         disk = MemoryDisk()
         log = open_log(disk)
@@ -192,7 +192,7 @@ def test_a_process_that_dies_just_after_rolling_loses_nothing_to_a_later_power_c
     raise AssertionError("rolling never ends")
 
 
-def test_a_read_error_is_not_a_torn_tail() -> None:
+def test_a_read_error_is_not_a_torn_tail():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=3)

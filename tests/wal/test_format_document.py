@@ -1,4 +1,4 @@
-"""The worked example of FORMAT.md is what the code writes, byte by byte."""
+"""The worked example in FORMAT.md matches the bytes that the code writes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROW = re.compile(r"^[0-9]+ +((?:[0-9a-f]{2} )+) ", re.MULTILINE)
 
 
 def documented(title: str) -> bytes:
-    """The bytes in the block under a title, all rows of it."""
+    """Return the bytes of the hex dump under `title`."""
     _, _, rest = DOCUMENT.read_text().partition(f"`{title}`:\n\n```\n")
     block, _, _ = rest.partition("```")
     return b"".join(bytes.fromhex(row) for row in ROW.findall(block))
@@ -29,11 +29,11 @@ def written() -> MemoryDisk:
     return disk
 
 
-def test_the_segment_in_the_document_is_what_is_written() -> None:
+def test_the_documented_segment_matches():
     name = "00000000000000000000.log"
     assert documented(name) == written().read_file(f"/log/{name}")
 
 
-def test_the_sidecar_in_the_document_is_what_is_written() -> None:
+def test_the_documented_sidecar_matches():
     name = "00000000000000000000.idx"
     assert documented(name) == written().read_file(f"/log/{name}")

@@ -1,4 +1,4 @@
-"""Both views against a dict, and what LevelDB does when its files are damaged."""
+"""The KeyValue contract for both stores, and LevelDB's handling of corrupt files."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ if TYPE_CHECKING:
 
 @pytest.fixture(params=["memory", "memory part", "level", "level part"])
 def kv(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[KeyValue]:
-    """A whole view, or a namespace of one with neighbours on both sides."""
-    whole: KeyValue
+    """A store, or a namespace with other keys on both sides."""
+    store: KeyValue
     if request.param.startswith("memory"):
-        whole = MemoryKV()
+        store = MemoryKV()
     else:
-        whole = LevelKV.open_or_rebuild(str(tmp_path / "views"))
+        store = LevelKV.open_or_rebuild(str(tmp_path / "views"))
     if request.param.endswith("part"):
         outside = [(b"o", b"1"), (b"ns", b"2"), (b"nt/a", b"3"), (b"z", b"4")]
-        whole.write(outside)
-        yield whole.namespaced(b"ns/")
-        assert [pair for pair in whole.scan() if not pair[0].startswith(b"ns/")] == sorted(outside)
+        store.write(outside)
+        yield store.namespaced(b"ns/")
+        assert [pair for pair in store.scan() if not pair[0].startswith(b"ns/")] == sorted(outside)
     else:
-        yield whole
-    whole.close()
+        yield store
+    store.close()
 
 
-def test_what_was_put_is_got(kv: KeyValue) -> None:
+def test_get_returns_written_values(kv):
     kv.write([(b"a", b"1"), (b"b", b""), (b"\x00", b"\xff")])
     assert kv.get(b"a") == b"1"
     assert kv.get(b"b") == b""
@@ -49,13 +49,13 @@ def test_what_was_put_is_got(kv: KeyValue) -> None:
     assert kv.get_many([b"a", b"b"]) == [b"2", None]
 
 
-def test_a_key_put_and_deleted_in_one_batch_is_gone(kv: KeyValue) -> None:
+def test_a_key_put_and_deleted_in_one_batch_is_gone(kv):
     kv.write([(b"a", b"1")], [b"a", b"never there"])
     assert kv.get(b"a") is None
     assert list(kv.scan()) == []
 
 
-def test_a_batch_that_fails_half_way_changes_nothing(kv: KeyValue) -> None:
+def test_a_batch_that_fails_half_way_changes_nothing(kv):
     def broken() -> Iterator[tuple[bytes, bytes]]:
         yield b"a", b"1"
         raise RuntimeError("half way")
@@ -65,7 +65,7 @@ def test_a_batch_that_fails_half_way_changes_nothing(kv: KeyValue) -> None:
     assert list(kv.scan()) == []
 
 
-def test_a_scan_is_in_key_order_and_half_open(kv: KeyValue) -> None:
+def test_a_scan_is_in_key_order_and_half_open(kv):
     keys = [b"", b"a", b"a\x00", b"b", b"\xff", b"\xff\xff"]
     kv.write((key, key) for key in reversed(keys))
     assert [key for key, _ in kv.scan()] == keys
@@ -74,7 +74,7 @@ def test_a_scan_is_in_key_order_and_half_open(kv: KeyValue) -> None:
     assert list(kv.scan(b"b", b"a")) == []
 
 
-def test_a_scan_does_not_see_what_is_written_after_it_began(kv: KeyValue) -> None:
+def test_a_scan_does_not_see_later_writes(kv):
     kv.write([(b"a", b"1"), (b"c", b"1")])
     scan = kv.scan()
     first = next(scan)
@@ -82,7 +82,7 @@ def test_a_scan_does_not_see_what_is_written_after_it_began(kv: KeyValue) -> Non
     assert [first, *scan] == [(b"a", b"1"), (b"c", b"1")]
 
 
-def test_the_last_key_is_the_highest_there_is_inside_the_view(kv: KeyValue) -> None:
+def test_last_returns_the_highest_key(kv):
     assert kv.last() is None
     kv.write([(b"b", b"1"), (b"a\xff", b"2"), (b"", b"3")])
     assert kv.last() == b"b"
@@ -90,7 +90,7 @@ def test_the_last_key_is_the_highest_there_is_inside_the_view(kv: KeyValue) -> N
     assert kv.last() == b"a\xff"
 
 
-def test_a_range_is_deleted_and_nothing_else(kv: KeyValue) -> None:
+def test_a_range_is_deleted_and_nothing_else(kv):
     kv.write((b"%05d" % n, b"") for n in range(25_000))
     kv.delete_range(b"00010", b"24990")
     assert len(list(kv.scan())) == 20
@@ -98,7 +98,7 @@ def test_a_range_is_deleted_and_nothing_else(kv: KeyValue) -> None:
     assert len(list(kv.scan())) == 15
 
 
-def test_a_namespace_of_a_namespace_has_both_prefixes(kv: KeyValue) -> None:
+def test_a_namespace_of_a_namespace_has_both_prefixes(kv):
     part = kv.namespaced(b"x").namespaced(b"y")
     part.write([(b"1", b"one")])
     part.close()
@@ -110,7 +110,7 @@ def test_a_namespace_of_a_namespace_has_both_prefixes(kv: KeyValue) -> None:
 
 
 @given(st.binary(max_size=3), st.binary(max_size=5))
-def test_after_prefix_is_the_first_key_behind(prefix: bytes, key: bytes) -> None:
+def test_after_prefix_bounds_all_keys_with_the_prefix(prefix, key):
     stop = after_prefix(prefix)
     assert (prefix <= key and (stop is None or key < stop)) == key.startswith(prefix)
 
@@ -126,9 +126,7 @@ batches = st.lists(
 
 @settings(max_examples=60)
 @given(batches, keys, keys)
-def test_a_memory_view_is_a_sorted_dict(
-    batches: list[tuple[list[tuple[bytes, bytes]], list[bytes]]], start: bytes, stop: bytes
-) -> None:
+def test_a_memory_view_is_a_sorted_dict(batches, start, stop):
     kv, model = MemoryKV(), dict[bytes, bytes]()
     for puts, deletes in batches:
         kv.write(puts, deletes)
@@ -140,7 +138,7 @@ def test_a_memory_view_is_a_sorted_dict(
         )
 
 
-def test_a_level_view_survives_a_restart(tmp_path: Path) -> None:
+def test_a_level_view_survives_a_restart(tmp_path):
     path = str(tmp_path / "views")
     kv = LevelKV.open_or_rebuild(path)
     assert not kv.rebuilt
@@ -160,7 +158,7 @@ def filled(path: Path) -> None:
 
 
 @pytest.mark.parametrize("victim", ["MANIFEST-*", "CURRENT"])
-def test_a_view_that_cannot_be_opened_is_emptied_and_says_so(tmp_path: Path, victim: str) -> None:
+def test_a_store_with_corrupt_metadata_is_emptied(tmp_path, victim):
     path = tmp_path / "views"
     filled(path)
     for file in path.glob(victim):
@@ -174,7 +172,7 @@ def test_a_view_that_cannot_be_opened_is_emptied_and_says_so(tmp_path: Path, vic
     kv.close()
 
 
-def test_a_view_that_lost_a_table_is_emptied_and_says_so(tmp_path: Path) -> None:
+def test_a_store_with_a_missing_table_is_emptied(tmp_path):
     path = tmp_path / "views"
     filled(path)
     next(path.glob("*.ldb")).unlink()
@@ -183,7 +181,7 @@ def test_a_view_that_lost_a_table_is_emptied_and_says_so(tmp_path: Path) -> None
     kv.close()
 
 
-def test_damage_inside_a_table_is_an_error_and_never_wrong_bytes(tmp_path: Path) -> None:
+def test_a_corrupt_table_raises_instead_of_returning_wrong_data(tmp_path):
     path = tmp_path / "views"
     filled(path)
     for table in path.glob("*.ldb"):
@@ -243,7 +241,7 @@ def test_a_deleted_namespace_is_compacted(tmp_path):
     assert sum(file.stat().st_size for file in tmp_path.glob("0*")) < 1000
 
 
-def test_a_view_in_use_is_not_destroyed(tmp_path: Path) -> None:
+def test_a_view_in_use_is_not_destroyed(tmp_path):
     path = str(tmp_path / "views")
     kv = LevelKV.open_or_rebuild(path)
     kv.write([(b"a", b"1")])
@@ -259,7 +257,7 @@ def test_a_view_in_use_is_not_destroyed(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_view_that_cannot_be_opened_for_want_of_files_is_kept(tmp_path: Path) -> None:
+def test_running_out_of_descriptors_at_open_keeps_the_store(tmp_path):
     path = tmp_path / "views"
     filled(path)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -271,7 +269,7 @@ def test_a_view_that_cannot_be_opened_for_want_of_files_is_kept(tmp_path: Path) 
         try:
             kv = LevelKV.open_or_rebuild(str(path))
         except ViewsUnavailable as error:
-            assert "Too many open files" in str(error)  # noqa: PT017 - whether it is raised depends
+            assert "Too many open files" in str(error)  # noqa: PT017 - not always raised
             refused += 1
         else:
             break
@@ -283,8 +281,7 @@ def test_a_view_that_cannot_be_opened_for_want_of_files_is_kept(tmp_path: Path) 
     kv.close()
 
 
-def test_a_view_that_runs_out_of_files_is_not_called_damaged(tmp_path: Path) -> None:
-    """Its tables are opened when they are needed: while there are none to be had, it cannot be read."""
+def test_running_out_of_descriptors_in_a_scan_is_not_corruption(tmp_path):
     path = tmp_path / "views"
     filled(path)
     kv = LevelKV.open_or_rebuild(str(path))
@@ -298,7 +295,7 @@ def test_a_view_that_runs_out_of_files_is_not_called_damaged(tmp_path: Path) -> 
     kv.close()
 
 
-def test_a_destroyed_view_is_empty(tmp_path: Path) -> None:
+def test_a_destroyed_view_is_empty(tmp_path):
     path = str(tmp_path / "views")
     kv = LevelKV.open_or_rebuild(path)
     kv.write([(b"a", b"1")])
@@ -310,16 +307,13 @@ def test_a_destroyed_view_is_empty(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_place_where_no_view_can_be_is_a_clear_error(tmp_path: Path) -> None:
+def test_an_unusable_path_raises_a_clear_error(tmp_path):
     (tmp_path / "views").write_bytes(b"a file")
     with pytest.raises(ViewsUnavailable, match="cannot open"):
         LevelKV.open_or_rebuild(str(tmp_path / "views"))
 
 
-def test_every_batch_is_synced_so_that_none_is_lost_before_another(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """LevelDB itself would sync the file of the last one only."""
+def test_every_batch_is_synced(tmp_path, monkeypatch):
     kv = LevelKV.open_or_rebuild(str(tmp_path / "views"))
     begin, synced = kv._db.write_batch, list[bool]()
 
@@ -335,7 +329,7 @@ def test_every_batch_is_synced_so_that_none_is_lost_before_another(
     assert synced == [True, True]
 
 
-def test_no_error_of_plyvel_leaves_the_adapter() -> None:
+def test_plyvel_errors_are_translated():
     class Broken:
         def get(self, _: bytes, **_options: bool) -> bytes:
             raise plyvel.IOError("gone")

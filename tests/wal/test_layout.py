@@ -8,7 +8,7 @@ from chronosdb.wal import DataDir, layout
 
 
 @given(st.integers(min_value=0, max_value=2**64 - 1))
-def test_names_parse_back_and_sort_like_their_lsn(base: int) -> None:
+def test_names_parse_back_and_sort_like_their_lsn(base):
     name = layout.segment_path("/d", base).rpartition("/")[2]
     assert layout.segment_base(name) == base
     assert layout.sidecar_base(name) is None
@@ -21,17 +21,17 @@ def test_names_parse_back_and_sort_like_their_lsn(base: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "1.log", "0" * 20 + ".log.tmp", "x" * 20 + ".log", "lock"])
-def test_other_names_are_not_segments(name: str) -> None:
+def test_other_names_are_not_segments(name):
     assert layout.segment_base(name) is None
     assert layout.sidecar_base(name) is None
 
 
-def test_paths_are_joined_and_taken_apart() -> None:
+def test_join_and_parent():
     assert layout.join("/d/", "x") == layout.join("/d", "x") == "/d/x"
     assert [layout.parent(path) for path in ("/d/x", "/d", "x", "d/x")] == ["/d", "/", ".", "d"]
 
 
-def test_the_data_directory_has_one_place_for_everything() -> None:
+def test_data_directory_paths():
     data = DataDir("/var/lib/chronos")
     assert (data.lock, data.identity) == ("/var/lib/chronos/lock", "/var/lib/chronos/identity")
     assert (data.raft, data.views) == ("/var/lib/chronos/raft", "/var/lib/chronos/views")
@@ -39,6 +39,6 @@ def test_the_data_directory_has_one_place_for_everything() -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "../x"])
-def test_no_partition_leaves_the_data_directory(name: str) -> None:
+def test_a_partition_name_cannot_escape_the_data_directory(name):
     with pytest.raises(AssertionError):
         DataDir("/d").partition(name)

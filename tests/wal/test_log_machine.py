@@ -1,4 +1,4 @@
-"""A log against a list, over any sequence of appends, syncs, drops, kills, power cuts and restarts."""
+"""Model-based test of a log under appends, syncs, drops, crashes and restarts."""
 
 from __future__ import annotations
 
@@ -9,20 +9,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from chronosdb.wal import Draft, Log, LogOptions, OutOfRange, Record, verify
+from chronosdb.wal import Draft, Log, OutOfRange, Record, verify
 from tests.support.memory_disk import MemoryDisk
-from tests.wal.logs import DIRECTORY, open_log
-
-OPTIONS = LogOptions(
-    segment_bytes=1200,
-    max_record_bytes=300,
-    index_interval_bytes=128,
-    disk_reserve_bytes=0,
-    allocate_min_bytes=100,
-    allocate_max_bytes=800,
-    scan_bytes=100,
-    open_files_max=1,
-)
+from tests.wal.logs import DIRECTORY, TINY, open_log
 
 drafts = st.builds(
     Draft,
@@ -40,10 +29,10 @@ class LogMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.disk = MemoryDisk()
-        self.log: Log | None = open_log(self.disk, OPTIONS)
+        self.log: Log | None = open_log(self.disk, TINY)
         self.written: list[Record] = []
         self.dropped = 0
-        """So many of these are below the start."""
+        """The number of written records below the start of the log."""
         self.synced = 0
 
     @precondition(lambda self: self.log)
@@ -83,7 +72,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule()
     def kill(self) -> None:
-        """The process dies; what it wrote stays in the page cache."""
+        """Kill the process, keeping its writes in the page cache."""
         self.log = None
 
     @rule(seed=st.none() | st.integers(0, 2**32))
@@ -96,7 +85,7 @@ class LogMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.log)
     @rule()
     def restart(self) -> None:
-        self.log = open_log(self.disk, OPTIONS)
+        self.log = open_log(self.disk, TINY)
         found = self.written[: self.dropped] + list(self.log.scan())
         assert found == self.written[: len(found)]
         assert len(found) >= self.synced

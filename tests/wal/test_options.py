@@ -5,7 +5,7 @@ import pytest
 from chronosdb.wal import LogOptions
 
 
-def test_the_defaults_are_those_promised() -> None:
+def test_defaults():
     options = LogOptions()
     assert options.segment_bytes == 512 * 1024 * 1024
     assert options.max_record_bytes == 64 * 1024 * 1024
@@ -27,12 +27,12 @@ def test_the_defaults_are_those_promised() -> None:
         ({"open_files_max": 0}, "open_files_max"),
     ],
 )
-def test_an_impossible_setting_is_named(change: dict[str, int], message: str) -> None:
+def test_an_invalid_setting_is_named_in_the_error(change, message):
     with pytest.raises(ValueError, match=message):
         LogOptions(**change)
 
 
-def test_the_largest_record_fits_exactly_into_the_smallest_segment() -> None:
+def test_the_largest_record_fits_exactly_into_the_smallest_segment():
     assert LogOptions(segment_bytes=64 + 64 + 100, max_record_bytes=100).group_bytes_max == 164
     with pytest.raises(ValueError, match="segment_bytes"):
         LogOptions(segment_bytes=64 + 64 + 99, max_record_bytes=100)

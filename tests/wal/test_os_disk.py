@@ -1,4 +1,4 @@
-"""The real disk: the same promises as the one in memory, and a log on it."""
+"""OsDisk, and logs on a real file system."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from tests.wal.logs import SMALL, draft, grow, open_log, records_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
 
 
 @pytest.fixture
@@ -31,7 +30,7 @@ def failing(code: int) -> Callable[..., None]:
     return fail
 
 
-def test_a_log_lives_through_restarts_on_a_real_disk(disk: OsDisk, tmp_path: Path) -> None:
+def test_a_log_survives_restarts_on_a_real_disk(disk, tmp_path):
     directory = str(tmp_path / "a" / "log")
     options = LogOptions(
         segment_bytes=20_000,
@@ -54,7 +53,7 @@ def test_a_log_lives_through_restarts_on_a_real_disk(disk: OsDisk, tmp_path: Pat
     assert verify(disk, directory).ok
 
 
-def test_files_and_directories_are_private(disk: OsDisk, tmp_path: Path) -> None:
+def test_files_and_directories_are_private(disk, tmp_path):
     log = open_log(disk, directory=str(tmp_path / "a" / "log"))
     log.close()
     assert (tmp_path / "a").stat().st_mode & 0o777 == 0o700
@@ -63,8 +62,7 @@ def test_files_and_directories_are_private(disk: OsDisk, tmp_path: Path) -> None
         assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_many_buffers_are_written_back_to_back(disk: OsDisk, tmp_path: Path) -> None:
-    """More buffers than one system call takes."""
+def test_pwrite_accepts_more_buffers_than_one_system_call(disk, tmp_path):
     file = disk.open(str(tmp_path / "f"), create=True)
     buffers = [b"%d," % n for n in range(5000)]
     file.pwrite(buffers, 10)
@@ -76,9 +74,7 @@ def test_many_buffers_are_written_back_to_back(disk: OsDisk, tmp_path: Path) -> 
     file.close()
 
 
-def test_a_short_write_is_continued(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_short_write_is_continued(disk, tmp_path, monkeypatch):
     writev, write = os.pwritev, os.pwrite
 
     def short_writev(fd: int, buffers: Sequence[bytes], pos: int) -> int:
@@ -94,9 +90,7 @@ def test_a_short_write_is_continued(
     assert file.pread(100, 5) == b"abcdefghijk"
 
 
-def test_a_short_read_is_continued(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_short_read_is_continued(disk, tmp_path, monkeypatch):
     read = os.pread
     monkeypatch.setattr(os, "pread", lambda fd, n, pos: read(fd, min(n, 3), pos))
     (tmp_path / "f").write_bytes(b"0123456789")
@@ -106,18 +100,14 @@ def test_a_short_read_is_continued(
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
-def test_no_space_to_allocate_is_disk_full(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
-) -> None:
+def test_no_space_to_allocate_is_disk_full(disk, tmp_path, monkeypatch, code):
     file = disk.open(str(tmp_path / "f"), create=True)
     monkeypatch.setattr(os, "posix_fallocate", failing(code))
     with pytest.raises(DiskFull, match="reserve 100 bytes"):
         file.allocate(0, 100)
 
 
-def test_a_file_system_that_cannot_allocate_is_fine(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_file_system_that_cannot_allocate_is_fine(disk, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "posix_fallocate", failing(errno.EOPNOTSUPP))
     log = open_log(disk, SMALL, directory=str(tmp_path))
     records = grow(log, groups=30)
@@ -125,18 +115,14 @@ def test_a_file_system_that_cannot_allocate_is_fine(
     assert records_of(open_log(disk, SMALL, directory=str(tmp_path))) == records
 
 
-def test_any_other_failure_to_allocate_is_an_error(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_any_other_failure_to_allocate_is_an_error(disk, tmp_path, monkeypatch):
     file = disk.open(str(tmp_path / "f"), create=True)
     monkeypatch.setattr(os, "posix_fallocate", failing(errno.EIO))
     with pytest.raises(OSError, match="Input/output"):
         file.allocate(0, 100)
 
 
-def test_an_atomic_write_leaves_the_new_content_or_the_old(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_atomic_write_leaves_the_new_content_or_the_old(disk, tmp_path, monkeypatch):
     path = str(tmp_path / "f")
     disk.write_file_atomic(path, b"old")
     disk.write_file_atomic(path, b"new content")
@@ -150,7 +136,7 @@ def test_an_atomic_write_leaves_the_new_content_or_the_old(
     assert disk.listdir(str(tmp_path)) == ["f"]
 
 
-def test_names_are_moved_removed_and_listed(disk: OsDisk, tmp_path: Path) -> None:
+def test_names_are_moved_removed_and_listed(disk, tmp_path):
     for name in "ba":
         disk.write_file_atomic(str(tmp_path / name), name.encode())
     assert disk.listdir(str(tmp_path)) == ["a", "b"]
@@ -161,27 +147,25 @@ def test_names_are_moved_removed_and_listed(disk: OsDisk, tmp_path: Path) -> Non
     assert disk.free_bytes(str(tmp_path)) > 0
 
 
-def test_a_missing_file_is_not_made_unless_asked(disk: OsDisk, tmp_path: Path) -> None:
+def test_open_does_not_create_a_file_unless_asked(disk, tmp_path):
     with pytest.raises(FileNotFoundError):
         disk.open(str(tmp_path / "f"), create=False)
 
 
-def test_a_symbolic_link_is_not_followed(disk: OsDisk, tmp_path: Path) -> None:
+def test_a_symbolic_link_is_not_followed(disk, tmp_path):
     (tmp_path / "link").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(OSError, match="symbolic link"):
         disk.open(str(tmp_path / "link"), create=True)
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_making_a_directory_twice_is_fine(disk: OsDisk, tmp_path: Path) -> None:
+def test_making_a_directory_twice_is_fine(disk, tmp_path):
     for _ in range(2):
         disk.mkdir(str(tmp_path / "x" / "y"))
     assert disk.exists(str(tmp_path / "x" / "y"))
 
 
-def test_a_new_directory_is_durable_in_its_parent(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_directory_is_durable_in_its_parent(disk, tmp_path, monkeypatch):
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     disk.mkdir(str(tmp_path / "x" / "y"))
@@ -190,9 +174,7 @@ def test_a_new_directory_is_durable_in_its_parent(
     assert synced[2:] == [(tmp_path / "x").stat().st_ino]
 
 
-def test_a_lock_keeps_another_process_out_and_names_the_holder(
-    disk: OsDisk, tmp_path: Path
-) -> None:
+def test_a_lock_keeps_another_process_out_and_names_the_holder(disk, tmp_path):
     path = str(tmp_path / "lock")
     lock = disk.lock(path)
     code = (
@@ -210,14 +192,14 @@ def test_a_lock_keeps_another_process_out_and_names_the_holder(
     disk.lock(path).release()
 
 
-def test_a_second_lock_in_the_same_process_is_refused_too(disk: OsDisk, tmp_path: Path) -> None:
+def test_a_second_lock_in_the_same_process_is_refused_too(disk, tmp_path):
     lock = disk.lock(str(tmp_path / "lock"))
     with pytest.raises(Locked):
         disk.lock(str(tmp_path / "lock"))
     lock.release()
 
 
-def test_a_file_nobody_refers_to_closes_itself(disk: OsDisk, tmp_path: Path) -> None:
+def test_an_unreferenced_file_is_closed(disk, tmp_path):
     file = disk.open(str(tmp_path / "f"), create=True)
     fd = file._fd
     del file
@@ -225,17 +207,16 @@ def test_a_file_nobody_refers_to_closes_itself(disk: OsDisk, tmp_path: Path) -> 
         fcntl.fcntl(fd, fcntl.F_GETFD)
 
 
-def test_a_record_behind_the_file_s_end_is_never_acknowledged(disk: OsDisk, tmp_path: Path) -> None:
-    """Somebody cut the file of a running node: the next seal notices and stops."""
+def test_an_externally_truncated_segment_fails_the_log(disk, tmp_path):
     log = open_log(disk, directory=str(tmp_path))
     log.append([draft(1)])
     log.sync()
     os.truncate(tmp_path / f"{0:020d}.log", 70)
-    with pytest.raises(Exception, match="accepts nothing more"):
+    with pytest.raises(Exception, match="rejects all writes"):
         log.close()
 
 
-def test_only_an_empty_directory_is_removed(disk: OsDisk, tmp_path: Path) -> None:
+def test_only_an_empty_directory_is_removed(disk, tmp_path):
     directory = str(tmp_path / "x")
     disk.mkdir(directory)
     disk.write_file_atomic(f"{directory}/f", b"")

@@ -1,4 +1,4 @@
-"""A disk that fails to read: an error that says which record, and no other record is lost to it."""
+"""A read error names the affected record and leaves the other records readable."""
 
 from __future__ import annotations
 
@@ -20,11 +20,6 @@ RECORD_BYTES = 84
 
 
 @pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
-
-
-@pytest.fixture
 def log(disk: MemoryDisk) -> Log:
     log = open_log(disk)
     grow(log, groups=30)
@@ -32,7 +27,7 @@ def log(disk: MemoryDisk) -> Log:
 
 
 def break_sector(monkeypatch: pytest.MonkeyPatch, path: str, first: int, stop: int) -> None:
-    """Lets every read of these bytes of a file fail."""
+    """Make every read of a byte range in a file fail."""
     pread = MemoryFile.pread
 
     def failing(file: MemoryFile, n: int, pos: int) -> bytes:
@@ -50,8 +45,8 @@ def break_record(monkeypatch: pytest.MonkeyPatch, log: Log, record: Record) -> N
     break_sector(monkeypatch, f"{DIRECTORY}/{base:020d}.log", first, first + 2)
 
 
-def every_way(log: Log, record: Record) -> list[Callable[[], object]]:
-    """Everything that must read this record."""
+def reads_of(log: Log, record: Record) -> list[Callable[[], object]]:
+    """Return every kind of read that touches `record`."""
     return [
         lambda: log.read(record.lsn),
         lambda: list(log.scan()),
@@ -63,25 +58,22 @@ def every_way(log: Log, record: Record) -> list[Callable[[], object]]:
     ]
 
 
-def test_a_failed_read_names_the_record_and_its_cause(
-    monkeypatch: pytest.MonkeyPatch, log: Log
-) -> None:
+def test_a_failed_read_names_the_record_and_its_cause(monkeypatch, log):
     record = next(r for r in records_of(log)[10:] if r.offsets)
     break_record(monkeypatch, log, record)
-    for look in every_way(log, record):
+    for read in reads_of(log, record):
         with pytest.raises(UnreadableRecord, match="the disk cannot be read") as caught:
-            look()
+            read()
         assert caught.value.lsn == record.lsn
         assert isinstance(caught.value.__cause__, OSError)
         assert caught.value.__cause__.errno == errno.EIO
 
 
-def test_who_handles_damage_handles_this_too() -> None:
+def test_unreadable_record_is_a_corrupt_record():
     assert issubclass(UnreadableRecord, CorruptRecord)
 
 
-def test_all_other_records_can_still_be_read(monkeypatch: pytest.MonkeyPatch, log: Log) -> None:
-    """Also those that one large read would bring together with the bad place."""
+def test_all_other_records_can_still_be_read(monkeypatch, log):
     records = records_of(log)
     broken = records[10]
     break_record(monkeypatch, log, broken)
@@ -97,8 +89,7 @@ def test_all_other_records_can_still_be_read(monkeypatch: pytest.MonkeyPatch, lo
     assert log.raw(0, 1 << 20) == log.raw(0, RECORD_BYTES)
 
 
-def test_failed_reads_do_not_end_the_log(monkeypatch: pytest.MonkeyPatch, log: Log) -> None:
-    """They may have been the last of their kind; writing is not in question."""
+def test_a_read_error_does_not_fail_the_log(monkeypatch, log):
     records = records_of(log)
     break_record(monkeypatch, log, records[0])
     with pytest.raises(UnreadableRecord):
@@ -110,9 +101,7 @@ def test_failed_reads_do_not_end_the_log(monkeypatch: pytest.MonkeyPatch, log: L
     assert records_of(log) == records + more
 
 
-def test_a_file_that_cannot_be_opened_is_an_error_of_the_same_kind(
-    disk: MemoryDisk, log: Log
-) -> None:
+def test_a_segment_that_cannot_be_opened_is_unreadable(disk, log):
     sealed = log.segments()[2].start.lsn
     disk.unlink(f"{DIRECTORY}/{sealed:020d}.log")
     with pytest.raises(UnreadableRecord, match=r"no valid record at lsn .*: the disk cannot"):
@@ -121,9 +110,7 @@ def test_a_file_that_cannot_be_opened_is_an_error_of_the_same_kind(
         log.read(log.end_lsn)
 
 
-def test_a_sidecar_that_cannot_be_read_costs_only_a_scan(
-    monkeypatch: pytest.MonkeyPatch, disk: MemoryDisk, log: Log
-) -> None:
+def test_a_sidecar_that_cannot_be_read_costs_only_a_scan(monkeypatch, disk, log):
     def failing(path: str) -> bytes:
         raise OSError(errno.EIO, os.strerror(errno.EIO), path)
 
@@ -133,8 +120,7 @@ def test_a_sidecar_that_cannot_be_read_costs_only_a_scan(
             assert log.at_offset(record.offset) == record
 
 
-def test_a_survey_does_not_take_a_failed_read_for_the_end_of_the_log(disk: MemoryDisk) -> None:
-    """What walks over damage passes other errors on: a log is not cut because a disk hiccups."""
+def test_walk_propagates_read_errors_instead_of_ending_the_log(disk):
 
     def failing(n: int, pos: int) -> bytes:
         raise OSError(errno.EIO, f"{n} bytes at {pos}")

@@ -1,4 +1,4 @@
-"""The decision about the end of a log: every row of the table, and real logs that lead to them."""
+"""Torn tail or corruption: the decision table, and real logs for its rows."""
 
 from __future__ import annotations
 
@@ -14,52 +14,45 @@ from tests.wal.logs import DIRECTORY, grow, one_event, open_log, records_of
 PATH = f"{DIRECTORY}/{0:020d}.log"
 
 
-def test_the_table_has_exactly_one_row_for_every_case() -> None:
+def test_the_table_has_exactly_one_row_for_every_case():
     assert set(VERDICTS) == set(product((False, True), TailContent))
 
 
 @pytest.mark.parametrize("behind", list(TailContent))
-def test_what_is_known_to_have_been_durable_is_never_cut(behind: TailContent) -> None:
-    assert VERDICTS[True, behind] is Verdict.DAMAGED
+def test_known_durable_data_is_never_truncated(content):
+    assert VERDICTS[True, content] is Verdict.DAMAGED
 
 
 @pytest.mark.parametrize(
     ("behind", "verdict"),
     [
         (TailContent.NOTHING, Verdict.CLEAN),
-        (TailContent.RUBBISH, Verdict.TORN),
+        (TailContent.GARBAGE, Verdict.TORN),
         (TailContent.UNSYNCED, Verdict.TORN),
         (TailContent.WITNESS, Verdict.DAMAGED),
         (TailContent.MISFIT, Verdict.DAMAGED),
     ],
 )
-def test_without_that_knowledge_what_lies_behind_decides(
-    behind: TailContent, verdict: Verdict
-) -> None:
-    assert VERDICTS[False, behind] is verdict
+def test_tail_content_decides_when_durability_is_unknown(content, verdict):
+    assert VERDICTS[False, content] is verdict
 
 
-def test_durable_up_to_the_end_is_not_durable_beyond_it() -> None:
+def test_a_log_may_end_exactly_at_its_durable_lsn():
     ending = Ending(100, TailContent.NOTHING, 100, "the file ends")
     assert ending.verdict(100) is Verdict.CLEAN
     assert ending.damage(100) is None
     assert ending.verdict(101) is Verdict.DAMAGED
     assert ending.damage(101) == (
-        "at lsn 100: the file ends; behind it: nothing: the file ends, or only zeros follow; "
-        "it was durable up to lsn 101"
+        "at lsn 100: the file ends; followed by nothing: the file ends, or only zeros follow; "
+        "the log was durable up to lsn 101"
     )
 
 
-def test_a_report_reads_as_a_sentence() -> None:
+def test_recovery_report_text():
     clean = Recovery("/log", 2, 0, 500, 17, ())
     assert str(clean) == "log /log: 2 segments, lsn 0 to 500, 17 torn bytes at its end"
     damaged = str(Recovery("/log", 2, 0, 500, 0, ("at lsn 500: bad",)))
     assert "DAMAGED, nothing was changed:\n  at lsn 500: bad\n" in damaged
-
-
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
 
 
 @pytest.fixture
@@ -70,8 +63,7 @@ def log(disk: MemoryDisk) -> Log:
     return log
 
 
-def test_clean(disk: MemoryDisk, log: Log) -> None:
-    """Only zeros of allocated space follow the last record."""
+def test_preallocated_zeros_are_a_clean_end(disk, log):
     records = records_of(log)
     disk.crash()
     again = open_log(disk)
@@ -80,8 +72,7 @@ def test_clean(disk: MemoryDisk, log: Log) -> None:
     assert again.synced_lsn == again.end_lsn
 
 
-def test_torn_because_rubbish_follows(disk: MemoryDisk, log: Log) -> None:
-    """Bytes that are no record were never acknowledged: they are cut, and counted."""
+def test_trailing_garbage_is_a_torn_tail(disk, log):
     end = log.end_lsn
     disk.crash()
     disk.resize(PATH, 64 + end + 100)
@@ -94,8 +85,8 @@ def test_torn_because_rubbish_follows(disk: MemoryDisk, log: Log) -> None:
     assert open_log(disk).recovery.torn_bytes == 0
 
 
-def test_torn_although_later_records_of_the_group_survived(disk: MemoryDisk, log: Log) -> None:
-    """Sectors reach the disk in any order: a later record that was never synced proves nothing."""
+def test_torn_although_later_records_of_the_group_survived(disk, log):
+    """Sectors persist in any order, so a later record of the same group proves nothing."""
     grow(log, groups=1, per_group=3)
     first = records_of(log)[3]
     disk.crash()
@@ -105,8 +96,7 @@ def test_torn_although_later_records_of_the_group_survived(disk: MemoryDisk, log
     assert again.recovery.torn_bytes == 3 * 84
 
 
-def test_torn_when_two_groups_were_written_between_two_syncs(disk: MemoryDisk, log: Log) -> None:
-    """With periodic sync the second group must not testify for the first."""
+def test_torn_when_two_groups_were_written_between_two_syncs(disk, log):
     end = log.end_lsn
     first = log.append([one_event()])
     log.append([one_event()])
@@ -116,29 +106,26 @@ def test_torn_when_two_groups_were_written_between_two_syncs(disk: MemoryDisk, l
     assert open_log(disk).end_lsn == end
 
 
-def test_damaged_because_a_later_group_testifies(disk: MemoryDisk, log: Log) -> None:
-    """The third group was written after the second was synced: the second was durable."""
+def test_corrupt_if_a_later_group_proves_durability(disk, log):
     records = records_of(log)
     disk.crash()
     disk.damage(PATH, 64 + records[1].lsn + 70, b"\xff")
     before = disk.read_file(PATH)
-    with pytest.raises(LogCorrupt, match="at lsn 84: its checksum does not match") as caught:
+    with pytest.raises(LogCorrupt, match="at lsn 84: the checksum does not match") as caught:
         open_log(disk)
     assert TailContent.WITNESS.value in caught.value.recovery.damage[0]
     assert disk.read_file(PATH) == before
 
 
-def test_damaged_even_if_the_bad_record_reads_as_empty_space(disk: MemoryDisk, log: Log) -> None:
-    """A lost page full of zeros looks like the end of the log, but is not."""
+def test_corrupt_even_if_the_record_is_zeroed(disk, log):
     records = records_of(log)
     disk.crash()
     disk.damage(PATH, 64 + records[1].lsn, bytes(84))
-    with pytest.raises(LogCorrupt, match="nothing is written here"):
+    with pytest.raises(LogCorrupt, match="header is empty"):
         open_log(disk)
 
 
-def test_damaged_because_the_caller_knows(disk: MemoryDisk, log: Log) -> None:
-    """The last group has no witness in the log; the views may know that it was durable."""
+def test_corrupt_if_the_caller_knows_the_record_was_durable(disk, log):
     last = records_of(log)[-1]
     disk.crash()
     disk.damage(PATH, 64 + last.lsn + 70, b"\xff")
@@ -147,8 +134,7 @@ def test_damaged_because_the_caller_knows(disk: MemoryDisk, log: Log) -> None:
     assert open_log(disk).end_lsn == last.lsn
 
 
-def test_damaged_because_the_last_close_said_so(disk: MemoryDisk, log: Log) -> None:
-    """A clean close notes how far the log is durable: then even the last record has a witness."""
+def test_corrupt_if_a_clean_close_proves_durability(disk, log):
     last = records_of(log)[-1]
     log.close()
     disk.damage(PATH, 64 + last.lsn + 70, b"\xff")
@@ -156,7 +142,7 @@ def test_damaged_because_the_last_close_said_so(disk: MemoryDisk, log: Log) -> N
         open_log(disk)
 
 
-def test_damaged_because_the_file_became_shorter(disk: MemoryDisk, log: Log) -> None:
+def test_corrupt_if_the_file_shrank(disk, log):
     end = log.end_lsn
     log.close()
     disk.resize(PATH, 64 + end - 1)
@@ -164,10 +150,7 @@ def test_damaged_because_the_file_became_shorter(disk: MemoryDisk, log: Log) -> 
         open_log(disk)
 
 
-def test_damaged_because_a_whole_record_does_not_continue_the_log(
-    disk: MemoryDisk, log: Log
-) -> None:
-    """Valid bytes in the right place with the wrong numbers: no crash does that."""
+def test_corrupt_if_a_valid_record_does_not_continue_the_log(disk, log):
     records = records_of(log)
     image = disk.read_file(PATH)
     other = MemoryDisk()
@@ -179,11 +162,11 @@ def test_damaged_because_a_whole_record_does_not_continue_the_log(
     assert len(wrong) == records[1].next_lsn - records[1].lsn
     assert wrong != image[64 + 84 : 64 + 168]
     disk.damage(PATH, 64 + 84, wrong)
-    with pytest.raises(LogCorrupt, match="its offset is 5, but the record before ends at"):
+    with pytest.raises(LogCorrupt, match="offset is 5, expected"):
         open_log(disk)
 
 
-def test_a_damaged_log_opens_read_only_and_shows_what_is_left(disk: MemoryDisk, log: Log) -> None:
+def test_a_corrupt_log_opens_read_only_with_its_valid_prefix(disk, log):
     records = records_of(log)
     disk.crash()
     disk.damage(PATH, 64 + records[1].lsn + 70, b"\xff")

@@ -1,7 +1,6 @@
-"""A log that is a copy of others, against a list: it takes records, loses them again, begins elsewhere.
+"""Model-based test of a follower's log under copies, truncations, resets and power cuts.
 
-Power is cut in the middle of any of it. What is there afterwards is what was there before, or what was
-being done, and all that was durable.
+An interrupted operation must leave the old or the new state, including all durable records.
 """
 
 from __future__ import annotations
@@ -14,24 +13,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from chronosdb.wal import CorruptRecord, Draft, Log, LogFailed, LogOptions, Point, Record, verify
+from chronosdb.wal import CorruptRecord, Draft, Log, LogFailed, Point, Record, verify
 from chronosdb.wal.codec import encode_group
 from tests.support.memory_disk import MemoryDisk
-from tests.wal.logs import DIRECTORY, open_log
+from tests.wal.logs import DIRECTORY, TINY, open_log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-OPTIONS = LogOptions(
-    segment_bytes=1200,
-    max_record_bytes=300,
-    index_interval_bytes=128,
-    disk_reserve_bytes=0,
-    allocate_min_bytes=100,
-    allocate_max_bytes=800,
-    scan_bytes=100,
-    open_files_max=1,
-)
 
 batches = st.lists(
     st.lists(
@@ -56,13 +45,13 @@ points = st.builds(
     position=st.integers(0, 99),
     ts_ms=st.integers(0, 10_000),
 )
-# After so many calls of the disk the power is cut; None: it is not.
+# The disk call at which power is cut, or None for no cut.
 cuts = st.none() | st.integers(1, 30)
 NEVER = 10**9
 
 
 class Model:
-    """What the log holds, and up to which LSN no power cut may take it."""
+    """The expected records and durable LSN."""
 
     def __init__(self, start: Point, records: list[Record], durable_lsn: int) -> None:
         self.start = start
@@ -92,12 +81,12 @@ class ReplicaMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.disk = MemoryDisk()
-        self.log = open_log(self.disk, OPTIONS)
+        self.log = open_log(self.disk, TINY)
         self.model = Model(Point(0, 0, 0, 0), [], 0)
         self.epoch = 0
 
     def attempt(self, act: Callable[[], object], coming: Model, after: int | None) -> None:
-        """Does it; or power is cut on the way, which leaves what was there or what was to come."""
+        """Run `act`, cutting the power at disk call `after`."""
         if after is not None:
             self.disk.cut_power_at(after)
         try:
@@ -110,17 +99,17 @@ class ReplicaMachine(RuleBasedStateMachine):
             self.model.durable_lsn = max(coming.durable_lsn, self.log.synced_lsn)
 
     def recover(self, *models: Model, seed: int | None) -> None:
-        """Cuts the power; what the next start finds is what one of these allows."""
+        """Cut the power, and check that the recovered log matches one of `models`."""
         self.disk.crash(None if seed is None else Random(seed))
         report = verify(self.disk, DIRECTORY)
         assert report.ok, str(report)
-        self.log = open_log(self.disk, OPTIONS)
+        self.log = open_log(self.disk, TINY)
         model = next(model for model in reversed(models) if model.allows(self.log))
         self.model = model.cut(self.log.end_lsn)
 
     @rule(groups=batches, after=cuts, newer=st.booleans())
     def copy(self, groups: list[list[Draft]], after: int | None, newer: bool) -> None:
-        """Groups of a leader, each of which was written when all before it was durable there."""
+        """Copy groups that the leader synced one by one."""
         self.epoch += newer
         raw, records, point = b"", list[Record](), self.model.end
         for group in groups:
@@ -132,7 +121,7 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @rule(groups=batches)
     def lead(self, groups: list[list[Draft]]) -> None:
-        """Whoever copied may have to write by itself."""
+        """Append as the leader of a new epoch."""
         self.epoch += 1
         for group in groups:
             self.model = self.model.plus(
@@ -164,10 +153,10 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @rule(clean=st.booleans())
     def restart(self, clean: bool) -> None:
-        """In good order, or after a kill: then everything written is in the page cache."""
+        """Reopen after a clean close, or after a kill that keeps the page cache."""
         if clean:
             self.log.close()
-        self.log = open_log(self.disk, OPTIONS)
+        self.log = open_log(self.disk, TINY)
         assert list(self.log.scan()) == self.model.records
         self.model = self.model.cut(self.log.end_lsn)
 
@@ -191,8 +180,8 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @rule(max_bytes=st.integers(1, 3000))
     def can_be_copied(self, max_bytes: int) -> None:
-        """Another log that begins where this one does takes all of it."""
-        other = open_log(MemoryDisk(), OPTIONS)
+        """Replicate the whole log into an empty one."""
+        other = open_log(MemoryDisk(), TINY)
         other.reset(self.model.start)
         while raw := self.log.raw(other.end_lsn, max_bytes):
             other.copy(raw)

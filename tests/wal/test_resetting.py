@@ -1,4 +1,4 @@
-"""A log that forgets everything and begins somewhere else: after any crash it is the old one or the new."""
+"""Resetting a log is atomic across crashes."""
 
 from __future__ import annotations
 
@@ -25,16 +25,11 @@ from tests.support.memory_disk import MemoryDisk
 from tests.wal.logs import DIRECTORY, SMALL, draft, grow, open_log, records_of
 
 OLD_START = 84 * 21
-"""Where the old log begins, after it lost its oldest records."""
-
-
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
+"""The start of the log that `old_log` builds."""
 
 
 def old_log(disk: MemoryDisk) -> Log:
-    """Some segments, the oldest of them dropped, and a tail that nobody synced."""
+    """Build a log with a dropped first segment and an unsynced tail."""
     log = open_log(disk)
     grow(log, groups=30)
     log.drop_before(log.segments()[1].start.lsn)
@@ -52,7 +47,7 @@ STARTS = [
     Point(84 * 92, 5, 6, 10**6),
     Point(10**9, 10**6, 10**5, 10**6),
 ]
-"""Below what was there, where it began, inside, at what was synced, at its end, and far above."""
+"""Start points below, inside and above the old log, including its boundaries."""
 
 
 def is_empty_at(log: Log, start: Point) -> bool:
@@ -60,9 +55,7 @@ def is_empty_at(log: Log, start: Point) -> bool:
 
 
 @pytest.mark.parametrize("start", STARTS)
-def test_a_log_begins_anew_below_inside_or_above_what_was_there(
-    disk: MemoryDisk, start: Point
-) -> None:
+def test_reset_to_any_start_point(disk, start):
     log = old_log(disk)
     log.reset(start)
     assert is_empty_at(log, start)
@@ -81,7 +74,7 @@ def test_a_log_begins_anew_below_inside_or_above_what_was_there(
     assert records_of(open_log(disk)) == records
 
 
-def test_what_was_there_can_be_copied_again(disk: MemoryDisk) -> None:
+def test_replication_resumes_after_a_reset(disk):
     source = open_log(MemoryDisk())
     records = grow(source, groups=30)
     copy = old_log(disk)
@@ -92,24 +85,24 @@ def test_what_was_there_can_be_copied_again(disk: MemoryDisk) -> None:
     assert records_of(copy) == records[50:]
 
 
-def test_the_past_is_out_of_range(disk: MemoryDisk) -> None:
+def test_old_records_are_out_of_range(disk):
     log = old_log(disk)
     scan = log.scan()
     next(scan)
     log.reset(Point(10**6, 500, 600, 700))
-    for look in (lambda: log.read(OLD_START), lambda: log.at_offset(60), lambda: list(scan)):
+    for read in (lambda: log.read(OLD_START), lambda: log.at_offset(60), lambda: list(scan)):
         with pytest.raises(OutOfRange):
-            look()
+            read()
 
 
 @pytest.mark.parametrize("start", STARTS)
 @pytest.mark.parametrize("trouble", ["dies", "power", "torn"])
-def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start: Point, trouble: str) -> None:
+def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start, fault):
     for n in range(1, 200):
         disk = MemoryDisk()
         log = old_log(disk)
         old, synced = records_of(log), log.synced_lsn
-        if trouble == "dies":
+        if fault == "dies":
             disk.fail_at(n)
         else:
             disk.cut_power_at(n)
@@ -118,8 +111,8 @@ def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start: Point, trouble
         except LogFailed:
             with pytest.raises(LogFailed):
                 log.append([draft(1)])
-            if trouble != "dies":
-                disk.crash(Random(n) if trouble == "torn" else None)
+            if fault != "dies":
+                disk.crash(Random(n) if fault == "torn" else None)
             assert verify(disk, DIRECTORY).ok
             again = open_log(disk)
             found = records_of(again)
@@ -138,8 +131,7 @@ def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start: Point, trouble
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", STARTS)
-def test_every_state_that_a_power_cut_may_leave_is_the_old_log_or_the_new(start: Point) -> None:
-    """Names in any combination, writes in any order."""
+def test_every_state_after_a_power_cut_is_the_old_or_new_log(start):
     disk = MemoryDisk()
     log = old_log(disk)
     old, synced = records_of(log), log.synced_lsn
@@ -163,7 +155,7 @@ def test_every_state_that_a_power_cut_may_leave_is_the_old_log_or_the_new(start:
 
 
 @pytest.mark.parametrize("start", STARTS)
-def test_a_second_crash_at_any_call_of_recovery_finishes_the_reset(start: Point) -> None:
+def test_a_second_crash_at_any_call_of_recovery_finishes_the_reset(start):
     for first in range(6, 16):
         original = MemoryDisk()
         log = old_log(original)
@@ -185,8 +177,8 @@ def test_a_second_crash_at_any_call_of_recovery_finishes_the_reset(start: Point)
             assert is_empty_at(open_log(disk), start) == is_new
 
 
-def begun(disk: MemoryDisk, start: Point) -> str:
-    """A reset that stopped as soon as it was certain; the name of its file."""
+def interrupted_reset(disk: MemoryDisk, start: Point) -> str:
+    """Interrupt a reset just after its file is durable; return the file's name."""
     log = old_log(disk)
     disk.fail_at(6)
     with pytest.raises(LogFailed):
@@ -196,40 +188,38 @@ def begun(disk: MemoryDisk, start: Point) -> str:
     return name
 
 
-def test_a_reset_that_is_not_finished_can_be_verified_and_is_no_log_to_read(
-    disk: MemoryDisk,
-) -> None:
-    name = begun(disk, STARTS[-1])
+def test_an_unfinished_reset_verifies_but_cannot_be_read(disk):
+    name = interrupted_reset(disk, STARTS[-1])
     before = disk.listdir(DIRECTORY)
     with pytest.raises(LogMissing, match="is being reset: open it for writing"):
         open_log(disk, writable=False)
     report = verify(disk, DIRECTORY)
     assert report.ok
-    assert f"{name}: the next start begins here" in str(report)
+    assert f"{name}: the next start finishes this reset" in str(report)
     assert disk.listdir(DIRECTORY) == before
 
 
-def test_a_reset_whose_file_is_damaged_destroys_nothing(disk: MemoryDisk) -> None:
-    name = begun(disk, STARTS[-1])
+def test_a_corrupt_reset_file_deletes_nothing(disk):
+    name = interrupted_reset(disk, STARTS[-1])
     disk.damage(f"{DIRECTORY}/{name}", 33, b"\xff")
     before = disk.listdir(DIRECTORY)
-    with pytest.raises(LogCorrupt, match=rf"{name}: the checksum"):
+    with pytest.raises(LogCorrupt, match=f"{name}: the segment header's checksum"):
         open_log(disk)
     assert disk.listdir(DIRECTORY) == before
 
 
-def test_a_reset_of_another_log_or_place_destroys_nothing(disk: MemoryDisk) -> None:
-    name = begun(disk, STARTS[-1])
+def test_a_mismatched_reset_file_deletes_nothing(disk):
+    name = interrupted_reset(disk, STARTS[-1])
     before = disk.listdir(DIRECTORY)
     with pytest.raises(WrongLog, match="belongs to the log"):
         Log.open(disk, DIRECTORY, SMALL, log_id=bytes(16))
     assert disk.listdir(DIRECTORY) == before
     disk.rename(f"{DIRECTORY}/{name}", f"{DIRECTORY}/{5:020d}.reset")
-    with pytest.raises(LogCorrupt, match="says that it begins at 1000000000"):
+    with pytest.raises(LogCorrupt, match="wrong base lsn 1000000000"):
         open_log(disk)
 
 
-def test_a_full_disk_refuses_a_reset_and_nothing_has_changed(disk: MemoryDisk) -> None:
+def test_reset_on_a_full_disk_changes_nothing(disk):
     log = old_log(disk)
     before, listing = records_of(log), disk.listdir(DIRECTORY)
     disk.capacity = disk.used_bytes
@@ -241,8 +231,7 @@ def test_a_full_disk_refuses_a_reset_and_nothing_has_changed(disk: MemoryDisk) -
     assert is_empty_at(log, STARTS[-1])
 
 
-def test_once_a_reset_is_certain_a_full_disk_is_an_error_like_any_other() -> None:
-    """Nobody is told that nothing has changed when everything has."""
+def test_a_full_disk_after_the_commit_point_fails_the_log():
     results = set()
     for n in range(1, 30):
         state = MemoryDisk()
@@ -261,7 +250,7 @@ def test_once_a_reset_is_certain_a_full_disk_is_an_error_like_any_other() -> Non
     assert results == {"done", "refused", "failed"}
 
 
-def test_a_closed_or_read_only_log_cannot_be_reset(disk: MemoryDisk) -> None:
+def test_a_closed_or_read_only_log_cannot_be_reset(disk):
     log = old_log(disk)
     log.close()
     for reader in (log, open_log(disk, writable=False)):

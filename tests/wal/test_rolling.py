@@ -1,4 +1,4 @@
-"""A log of many segments and many restarts."""
+"""Segment rolls and sidecars across restarts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def find_all(log: Log, records: list[Record]) -> None:
         assert log.at_time(record.ts_ms).ts_ms == record.ts_ms
 
 
-def test_segments_follow_each_other_without_a_gap_and_stay_within_their_size() -> None:
+def test_segments_are_contiguous_and_within_the_size_limit():
     disk = MemoryDisk()
     log = open_log(disk)
     grow(log, groups=40)
@@ -38,7 +38,7 @@ def test_segments_follow_each_other_without_a_gap_and_stay_within_their_size() -
     assert max(sizes) <= SMALL.segment_bytes
 
 
-def test_a_group_never_spans_two_segments() -> None:
+def test_a_group_never_spans_two_segments():
     disk = MemoryDisk()
     log = open_log(disk)
     group = grow(log, groups=1, per_group=20)
@@ -48,7 +48,7 @@ def test_a_group_never_spans_two_segments() -> None:
     assert other[0].lsn == group[-1].next_lsn
 
 
-def test_a_group_may_fill_a_segment_to_its_last_byte() -> None:
+def test_a_group_may_fill_a_segment_to_its_last_byte():
     disk = MemoryDisk()
     log = open_log(disk)
     per_record = (SMALL.group_bytes_max - 4 * 64) // 4
@@ -59,7 +59,7 @@ def test_a_group_may_fill_a_segment_to_its_last_byte() -> None:
     assert sizes == [SMALL.segment_bytes] * 2
 
 
-def test_append_rolls_by_itself_when_nothing_was_reserved() -> None:
+def test_append_rolls_by_itself_when_nothing_was_reserved():
     disk = MemoryDisk()
     log = open_log(disk)
     records = [record for _ in range(3) for record in log.append(drafts(0, 20))]
@@ -67,8 +67,7 @@ def test_append_rolls_by_itself_when_nothing_was_reserved() -> None:
     assert records_of(log) == records
 
 
-def test_a_new_segment_exists_only_when_all_before_it_is_durable() -> None:
-    """Rolling syncs the old segment: its unsynced records survive a power cut."""
+def test_rolling_makes_the_previous_segment_durable():
     disk = MemoryDisk()
     log = open_log(disk)
     unsynced = log.append(drafts(0, 20))
@@ -80,8 +79,7 @@ def test_a_new_segment_exists_only_when_all_before_it_is_durable() -> None:
     assert records_of(open_log(disk)) == unsynced
 
 
-def test_fifty_restarts_with_rotations_keep_everything_dense() -> None:
-    """Clean stops, kills and power cuts in turn; no offset is used twice and none is skipped."""
+def test_offsets_stay_contiguous_over_fifty_restarts():
     disk = MemoryDisk()
     expected: list[Record] = []
     for restart in range(50):
@@ -102,7 +100,7 @@ def _counters(records: list[Record]) -> tuple[int, int]:
     return (records[-1].end.offset, records[-1].end.position) if records else (0, 0)
 
 
-def test_an_empty_last_segment_still_knows_the_next_offset() -> None:
+def test_an_empty_last_segment_preserves_the_next_offset():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=1, per_group=20)
@@ -117,7 +115,7 @@ def test_an_empty_last_segment_still_knows_the_next_offset() -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_lookups_work_when_sidecars_are_lost_and_damaged(restart: bool) -> None:
+def test_lookups_rebuild_missing_and_corrupt_sidecars(restart):
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=40)
@@ -136,11 +134,10 @@ def test_lookups_work_when_sidecars_are_lost_and_damaged(restart: bool) -> None:
     find_all(again, records)
     again.close()
     for name in sidecars:
-        assert disk.read_file(f"{DIRECTORY}/{name}") == before[name], "mended for the next start"
+        assert disk.read_file(f"{DIRECTORY}/{name}") == before[name], "sidecar not rebuilt"
 
 
-def test_a_sidecar_that_covers_less_than_its_segment_is_not_used() -> None:
-    """The note of a clean close is outdated once the segment went on growing."""
+def test_a_sidecar_that_covers_less_than_its_segment_is_not_used():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=2)
@@ -157,7 +154,7 @@ def test_a_sidecar_that_covers_less_than_its_segment_is_not_used() -> None:
     assert disk.read_file(f"{DIRECTORY}/{0:020d}.idx") == whole
 
 
-def test_a_read_only_log_mends_nothing() -> None:
+def test_a_read_only_log_writes_no_sidecar():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=40)
@@ -169,7 +166,7 @@ def test_a_read_only_log_mends_nothing() -> None:
     assert not disk.exists(f"{DIRECTORY}/{0:020d}.idx")
 
 
-def test_a_file_that_a_crash_left_half_made_is_removed() -> None:
+def test_leftover_temporary_files_are_removed():
     disk = MemoryDisk()
     log = open_log(disk)
     log.close()
@@ -178,7 +175,7 @@ def test_a_file_that_a_crash_left_half_made_is_removed() -> None:
     assert not disk.exists(f"{DIRECTORY}/{84:020d}.log.tmp")
 
 
-def test_few_files_stay_open_however_many_segments_are_read() -> None:
+def test_reads_reuse_open_files():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=40)

@@ -28,7 +28,7 @@ def end_of(data: bytearray, base: int) -> int:
 
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 300), max_size=20), st.integers(64, 400), st.integers(0, 10**6))
-def test_a_scan_gives_all_records_with_any_buffer(sizes: list[int], chunk: int, base: int) -> None:
+def test_a_scan_gives_all_records_with_any_buffer(sizes, chunk, base):
     data, records = image(base, sizes)
     reader = reader_of(data, base)
     assert list(reader.scan(base, end_of(data, base), chunk)) == records
@@ -36,7 +36,7 @@ def test_a_scan_gives_all_records_with_any_buffer(sizes: list[int], chunk: int, 
         assert reader.read(record.lsn, record.next_lsn, chunk) == record
 
 
-def test_a_scan_stops_at_the_first_bad_record() -> None:
+def test_a_scan_stops_at_the_first_bad_record():
     data, records = image(0, [50] * 5)
     data[SEGMENT_HEADER_BYTES + records[2].lsn + 70] ^= 1
     scan = reader_of(data, 0).scan(0, end_of(data, 0), CHUNK)
@@ -46,7 +46,7 @@ def test_a_scan_stops_at_the_first_bad_record() -> None:
     assert caught.value.lsn == records[2].lsn
 
 
-def test_a_record_must_end_before_the_stop() -> None:
+def test_a_record_must_end_before_the_stop():
     data, [record] = image(0, [50])
     with pytest.raises(CorruptRecord, match="only 113 bytes are left"):
         reader_of(data, 0).read(0, record.next_lsn - 1, CHUNK)
@@ -58,10 +58,7 @@ def test_a_record_must_end_before_the_stop() -> None:
     st.data(),
     st.sampled_from([0, 200, 65_400, 65_536 * 3 - 100, 2**40 + 65_500]),
 )
-def test_a_walk_finds_every_undamaged_record(
-    sizes: list[int], data: st.DataObject, base: int
-) -> None:
-    """Also where the upper bytes of the LSN change between two records, and where they are zero."""
+def test_a_walk_finds_every_intact_record(sizes, data, base):
     bytes_, records = image(base, sizes)
     hit = set(data.draw(st.lists(st.sampled_from(range(len(sizes))), max_size=3)))
     for i in hit:
@@ -76,14 +73,14 @@ def test_a_walk_finds_every_undamaged_record(
     assert edges[-1][1] == end_of(bytes_, base)
 
 
-def test_a_long_stretch_of_zeros_is_one_gap() -> None:
+def test_a_long_stretch_of_zeros_is_one_gap():
     data, [first] = image(0, [10])
     data += bytes(200_000)
     items = list(reader_of(data, 0).walk(0, end_of(data, 0), 4096))
-    assert items == [first, Gap(first.next_lsn, end_of(data, 0), "nothing is written here")]
+    assert items == [first, Gap(first.next_lsn, end_of(data, 0), "the record header is empty")]
 
 
-def test_a_record_far_behind_the_damage_is_found() -> None:
+def test_a_record_far_past_the_corruption_is_found():
     sizes = [10, 150_000, 20]
     data, records = image(0, sizes)
     data[SEGMENT_HEADER_BYTES + records[1].lsn + 5] ^= 0xFF
@@ -91,8 +88,7 @@ def test_a_record_far_behind_the_damage_is_found() -> None:
     assert found == records[2]
 
 
-def test_a_record_at_the_very_start_of_a_stretch_is_found() -> None:
-    """The search goes by stretches of 64 KiB of LSNs: none of their edges may be skipped."""
+def test_a_record_at_a_search_window_boundary_is_found():
     for lsn in (65_535, 65_536, 65_537):
         data, [first, second] = image(lsn - 164, [100, 20])
         assert second.lsn == lsn
@@ -100,7 +96,7 @@ def test_a_record_at_the_very_start_of_a_stretch_is_found() -> None:
         assert reader_of(data, first.lsn).find(first.lsn + 1, second.next_lsn) == second
 
 
-def test_written_end_is_behind_the_last_byte_that_is_not_zero() -> None:
+def test_written_end_follows_the_last_nonzero_byte():
     data = bytearray(SEGMENT_HEADER_BYTES + 1000)
     reader = reader_of(data, 0)
     assert reader.written_end(100, 1000, CHUNK) == 100
@@ -112,19 +108,16 @@ def test_written_end_is_behind_the_last_byte_that_is_not_zero() -> None:
 @given(
     lsn=st.sampled_from([0, 1, 300, 65_530, 65_536, 65_537, 1 << 24]),
     length=st.integers(1, 200),
-    rubbish=st.dictionaries(st.integers(0, 200), st.integers(1, 255), max_size=3),
+    garbage=st.dictionaries(st.integers(0, 200), st.integers(1, 255), max_size=3),
     headers=st.lists(st.integers(0, 200), max_size=2),
 )
-def test_every_place_that_names_itself_is_found_however_much_space_is_around_it(
-    lsn: int, length: int, rubbish: dict[int, int], headers: list[int]
-) -> None:
-    """By its LSN field, compared with looking at every single byte."""
+def test_candidates_match_a_brute_force_search(lsn, length, garbage, headers):
     end = min((lsn // 65_536 + 1) * 65_536, lsn + length)
     data = bytearray(end - lsn + 8)
-    for at, byte in rubbish.items():
+    for at, byte in garbage.items():
         data[at % len(data)] = byte
     for at in headers:
         place = at % (end - lsn)
         data[place : place + 8] = (lsn + place).to_bytes(8, "little")
-    there = [n for n in range(lsn, end) if data[n - lsn :][:8] == n.to_bytes(8, "little")]
-    assert list(candidates(bytes(data), lsn, end)) == there
+    expected = [n for n in range(lsn, end) if data[n - lsn :][:8] == n.to_bytes(8, "little")]
+    assert list(candidates(bytes(data), lsn, end)) == expected

@@ -1,4 +1,4 @@
-"""A real disk whose system calls do less than they were asked, or are interrupted all the time."""
+"""Short and interrupted system calls on a real disk."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tests.wal.logs import grow, open_log, records_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
 
     from chronosdb.wal import Record
 
@@ -23,7 +22,7 @@ WRITE = os.pwrite
 
 
 class ShortWrites:
-    """Lets the n-th write come through in part; then, if there is an error, nothing goes any more."""
+    """Makes the n-th write partial. With `error`, all later writes fail."""
 
     def __init__(self, n: int, part: Callable[[int], int], error: int | None) -> None:
         self._n = n
@@ -32,11 +31,9 @@ class ShortWrites:
         self.calls = 0
 
     def pwritev(self, fd: int, buffers: Sequence[Any], pos: int) -> int:
-        """In the place of `os.pwritev`."""
         return self.pwrite(fd, b"".join(buffers), pos)
 
     def pwrite(self, fd: int, data: bytes | memoryview, pos: int) -> int:
-        """In the place of `os.pwrite`."""
         self.calls += 1
         if self.calls == self._n:
             return WRITE(fd, data[: self._part(len(data))], pos)
@@ -45,8 +42,8 @@ class ShortWrites:
         return WRITE(fd, data, pos)
 
 
-def story(directory: str, acked: list[Record]) -> None:
-    """Groups, rolls and a restart; each group is acked when it is synced."""
+def workload(directory: str, acked: list[Record]) -> None:
+    """Append, roll and restart, adding synced records to `acked`."""
     for _ in range(2):
         log = open_log(OsDisk(), directory=directory)
         for _ in range(4):
@@ -60,11 +57,8 @@ def story(directory: str, acked: list[Record]) -> None:
     ids=["one byte", "half", "all but one"],
 )
 @pytest.mark.parametrize("error", [None, errno.ENOSPC, errno.EIO])
-def test_a_short_write_at_any_call_loses_nothing_acknowledged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: Callable[[int], int], error: int | None
-) -> None:
-    """Alone it is continued; if it cannot be, the log is over, and what was acked is there."""
-    monkeypatch.setattr(os, "fdatasync", lambda _: None)  # of a process that dies, not of a machine
+def test_a_short_write_at_any_call_loses_nothing_acknowledged(tmp_path, monkeypatch, part, error):
+    monkeypatch.setattr(os, "fdatasync", lambda _: None)  # no power cut is simulated
     monkeypatch.setattr(os, "fsync", lambda _: None)
     for n in count(1):
         acked: list[Record] = []
@@ -74,7 +68,7 @@ def test_a_short_write_at_any_call_loses_nothing_acknowledged(
             patch.setattr(os, "pwritev", short.pwritev)
             patch.setattr(os, "pwrite", short.pwrite)
             try:
-                story(directory, acked)
+                workload(directory, acked)
             except (LogFailed, OSError):
                 assert error is not None
         found = records_of(open_log(OsDisk(), directory=directory))
@@ -84,8 +78,7 @@ def test_a_short_write_at_any_call_loses_nothing_acknowledged(
     assert n > 10
 
 
-def test_signals_in_the_middle_of_every_call_do_no_harm(tmp_path: Path) -> None:
-    """The system calls return early with EINTR; Python makes them again, the log sees nothing."""
+def test_signals_in_the_middle_of_every_call_do_no_harm(tmp_path):
     hits: list[int] = []
     before = signal.signal(signal.SIGALRM, lambda number, _: hits.append(number))
     signal.setitimer(signal.ITIMER_REAL, 0.0002, 0.0002)

@@ -1,4 +1,4 @@
-"""Reserving space: a full disk is told before anything is written, and harms nothing."""
+"""Space reservation detects a full disk before anything is written."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PATH = f"{DIRECTORY}/{0:020d}.log"
 
 
 def fill(log: Log, *, emergency: bool = False) -> list[Record]:
-    """Appends and syncs until the disk is full."""
+    """Append and sync until the disk is full."""
     records: list[Record] = []
     while True:
         try:
@@ -39,9 +39,7 @@ def fill(log: Log, *, emergency: bool = False) -> list[Record]:
         (10, 100, 1000, -5, None),
     ],
 )
-def test_a_whole_step_or_just_enough_or_disk_full(
-    need: int, step: int, limit: int, spendable: int, expected: int | None
-) -> None:
+def test_allocation_size(need, step, limit, spendable, expected):
     if expected is None:
         with pytest.raises(DiskFull, match="10 bytes needed"):
             allocation(need, step, limit, spendable)
@@ -49,7 +47,7 @@ def test_a_whole_step_or_just_enough_or_disk_full(
         assert allocation(need, step, limit, spendable) == expected
 
 
-def test_space_is_allocated_in_doubling_steps_and_never_past_the_segment() -> None:
+def test_space_is_allocated_in_doubling_steps_and_never_past_the_segment():
     disk = MemoryDisk()
     log = open_log(disk)
     sizes = []
@@ -60,7 +58,7 @@ def test_space_is_allocated_in_doubling_steps_and_never_past_the_segment() -> No
     assert sorted(set(sizes)) == [64 + 256, 64 + 256 + 512, 64 + 256 + 512 + 1024, 2048]
 
 
-def test_a_reservation_inside_allocated_space_asks_nothing_of_the_disk() -> None:
+def test_reserving_preallocated_space_needs_no_disk_call():
     disk = MemoryDisk()
     log = open_log(disk)
     log.reserve(200)
@@ -69,7 +67,7 @@ def test_a_reservation_inside_allocated_space_asks_nothing_of_the_disk() -> None
     assert disk.calls == []
 
 
-def test_what_was_reserved_can_be_written_on_a_disk_that_is_full_by_then() -> None:
+def test_reserved_space_is_writable_on_a_full_disk():
     disk = MemoryDisk()
     log = open_log(disk)
     log.reserve(1500)
@@ -80,12 +78,12 @@ def test_what_was_reserved_can_be_written_on_a_disk_that_is_full_by_then() -> No
     assert records_of(open_log(disk)) == records
 
 
-def test_a_full_disk_leaves_the_log_working() -> None:
+def test_a_full_disk_leaves_the_log_working():
     disk = MemoryDisk(capacity=SMALL.disk_reserve_bytes + 1000)
     log = open_log(disk)
     records = fill(log)
     assert records
-    with pytest.raises(DiskFull, match="free some"):
+    with pytest.raises(DiskFull, match="free disk space"):
         log.reserve(3 * 84)
     assert log.failed is None
     assert records_of(log) == records
@@ -95,7 +93,7 @@ def test_a_full_disk_leaves_the_log_working() -> None:
     assert records_of(open_log(disk)) == records
 
 
-def test_an_emergency_may_use_what_others_must_leave() -> None:
+def test_an_emergency_may_use_the_reserve():
     disk = MemoryDisk(capacity=SMALL.disk_reserve_bytes + 1000)
     log = open_log(disk)
     records = fill(log)
@@ -107,8 +105,7 @@ def test_an_emergency_may_use_what_others_must_leave() -> None:
     assert records_of(open_log(disk)) == records + more
 
 
-def test_not_even_an_emergency_takes_the_floor() -> None:
-    """What is below it others may write; a copy of another log stops there as well."""
+def test_an_emergency_leaves_the_floor_free():
     options = replace(SMALL, disk_floor_bytes=1500)
     disk = MemoryDisk(capacity=SMALL.disk_reserve_bytes + 1000)
     log = open_log(disk, options)
@@ -120,8 +117,7 @@ def test_not_even_an_emergency_takes_the_floor() -> None:
     assert records_of(open_log(disk, options)) == records
 
 
-def test_a_full_disk_at_any_size_never_harms_the_log() -> None:
-    """Whatever runs out first, the segment, its sidecar or the next one: nothing is lost."""
+def test_a_full_disk_at_any_size_never_harms_the_log():
     options = LogOptions(
         segment_bytes=700,
         max_record_bytes=100,
@@ -143,7 +139,7 @@ def test_a_full_disk_at_any_size_never_harms_the_log() -> None:
         assert records_of(open_log(disk, options)) == records
 
 
-def test_closing_on_a_full_disk_keeps_the_log() -> None:
+def test_closing_on_a_full_disk_keeps_the_log():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=3)
@@ -153,7 +149,7 @@ def test_closing_on_a_full_disk_keeps_the_log() -> None:
     assert records_of(open_log(disk)) == records
 
 
-def test_a_full_disk_cannot_take_a_new_log() -> None:
+def test_creating_a_log_on_a_full_disk_fails_cleanly():
     disk = MemoryDisk(capacity=10)
     with pytest.raises(DiskFull):
         open_log(disk)
@@ -161,7 +157,7 @@ def test_a_full_disk_cannot_take_a_new_log() -> None:
     open_log(disk)
 
 
-def test_no_segment_is_begun_in_space_that_must_be_left_free() -> None:
+def test_rolling_respects_the_reserve():
     disk = MemoryDisk()
     log = open_log(disk)
     grow(log, groups=1, per_group=20)

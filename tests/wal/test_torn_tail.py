@@ -1,4 +1,4 @@
-"""Small logs damaged in every possible place: never wrong bytes, never a silent loss (I14)."""
+"""Corruption at any byte of a log never causes wrong data or silent loss (I14)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PATH = f"{DIRECTORY}/{0:020d}.log"
 
 
 def crashed(groups: int, unsynced: int) -> tuple[MemoryDisk, list[Record], list[Record]]:
-    """A log of one segment with everything on disk, and of its last group only the bytes."""
+    """Build a crashed one-segment log whose last group has no proof of durability."""
     disk = MemoryDisk()
     log = open_log(disk)
     synced = grow(log, groups)
@@ -27,7 +27,7 @@ def crashed(groups: int, unsynced: int) -> tuple[MemoryDisk, list[Record], list[
     return disk, synced, last
 
 
-def test_a_last_group_cut_at_any_byte_leaves_a_prefix_of_it() -> None:
+def test_a_last_group_truncated_at_any_byte_leaves_a_prefix():
     disk, synced, last = crashed(groups=2, unsynced=3)
     end = last[-1].next_lsn
     for cut in range(last[0].lsn, end + 1):
@@ -40,8 +40,7 @@ def test_a_last_group_cut_at_any_byte_leaves_a_prefix_of_it() -> None:
         assert log.append([draft(99)])[0].offset == log.next_offset - draft(99).offsets
 
 
-def test_a_last_group_whose_bytes_are_zero_from_any_byte_leaves_a_prefix_of_it() -> None:
-    """The size reached the disk, and only part of the bytes did."""
+def test_a_last_group_zeroed_from_any_byte_leaves_a_prefix():
     disk, synced, last = crashed(groups=2, unsynced=3)
     end = last[-1].next_lsn
     for cut in range(last[0].lsn, end):
@@ -51,7 +50,7 @@ def test_a_last_group_whose_bytes_are_zero_from_any_byte_leaves_a_prefix_of_it()
         assert records_of(log) == synced + [r for r in last if r.next_lsn <= cut]
 
 
-def test_a_last_group_that_lost_any_byte_in_its_middle_leaves_a_prefix_of_it() -> None:
+def test_a_last_group_with_any_flipped_byte_leaves_a_prefix():
     disk, synced, last = crashed(groups=2, unsynced=3)
     for at in range(last[0].lsn, last[-1].next_lsn):
         torn = disk.copy()
@@ -61,8 +60,7 @@ def test_a_last_group_that_lost_any_byte_in_its_middle_leaves_a_prefix_of_it() -
         assert log.recovery.torn_bytes > 0
 
 
-def test_a_byte_that_is_wrong_anywhere_in_a_closed_log_is_reported() -> None:
-    """Each byte of a cleanly closed log: opening it for writing refuses, and verify finds it."""
+def test_any_flipped_byte_in_a_closed_log_is_reported():
     disk = MemoryDisk()
     log = open_log(disk)
     grow(log, groups=3)
@@ -75,10 +73,10 @@ def test_a_byte_that_is_wrong_anywhere_in_a_closed_log_is_reported() -> None:
             open_log(bad)
         assert not verify(bad, DIRECTORY).ok
         bad.damage(PATH, at, before[at : at + 1])
-        assert bad.read_file(PATH) == before, "an attempt to open a damaged log changed it"
+        assert bad.read_file(PATH) == before, "opening a corrupt log changed it"
 
 
-def test_a_byte_that_is_wrong_in_a_sealed_segment_is_found_when_it_is_read() -> None:
+def test_a_flipped_byte_in_a_sealed_segment_is_detected_on_read():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=12)
@@ -96,7 +94,7 @@ def test_a_byte_that_is_wrong_in_a_sealed_segment_is_found_when_it_is_read() -> 
         assert records[len(right)].lsn <= at - 64 < records[len(right)].next_lsn
 
 
-def test_lookups_in_a_damaged_sealed_segment_give_the_right_record_or_an_error() -> None:
+def test_lookups_in_a_corrupt_segment_never_return_a_wrong_record():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=12)
@@ -115,7 +113,7 @@ def test_lookups_in_a_damaged_sealed_segment_give_the_right_record_or_an_error()
                 continue
 
 
-def test_a_sealed_segment_that_is_short_or_gone_or_too_long_is_reported() -> None:
+def test_a_short_missing_or_oversized_sealed_segment_is_reported():
     disk = MemoryDisk()
     log = open_log(disk)
     grow(log, groups=20)
@@ -145,8 +143,7 @@ def test_a_sealed_segment_that_is_short_or_gone_or_too_long_is_reported() -> Non
         open_log(longer)
 
 
-def test_whole_records_that_do_not_continue_each_other_are_found_when_they_are_read() -> None:
-    """Bytes of an older or another log in the right place: only their numbers give them away."""
+def test_discontinuous_records_are_detected_on_read():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=20)
@@ -155,11 +152,11 @@ def test_whole_records_that_do_not_continue_each_other_are_found_when_they_are_r
     disk.damage(PATH, 64 + records[4].lsn, b"".join(stale))
     scan = open_log(disk).scan()
     assert [next(scan) for _ in range(4)] == records[:4]
-    with pytest.raises(CorruptRecord, match="its offset is 999"):
+    with pytest.raises(CorruptRecord, match="offset is 999"):
         next(scan)
 
 
-def test_segments_that_do_not_continue_each_other_are_found_when_they_are_read() -> None:
+def test_discontinuous_segments_are_detected_on_read():
     disk = MemoryDisk()
     log = open_log(disk)
     records = grow(log, groups=20)
@@ -175,10 +172,10 @@ def test_segments_that_do_not_continue_each_other_are_found_when_they_are_read()
         next(scan)
 
 
-def test_a_log_whose_segments_are_all_gone_is_not_taken_for_a_new_one() -> None:
+def test_a_log_that_lost_all_segments_is_not_a_new_log():
     disk = MemoryDisk()
     disk.mkdir(DIRECTORY)
-    with pytest.raises(LogCorrupt, match="durable up to lsn 84, but is gone"):
+    with pytest.raises(LogCorrupt, match="durable up to lsn 84, but is missing"):
         open_log(disk, durable_lsn=84)
     assert disk.listdir(DIRECTORY) == []
     grow(log := open_log(disk), groups=1)

@@ -1,7 +1,7 @@
-"""The durable part of ChronosDB: a segmented log of opaque records, the disk it lies on, and views.
+"""Storage for ChronosDB: a segmented write-ahead log, a disk interface and key-value views.
 
-``Log`` is what is promised; a ``KeyValue`` is only a view of it. Nothing in here reads a clock,
-starts a thread or knows what a record means. README.md tells how it works, FORMAT.md its bytes.
+`Log` is the source of truth; a `KeyValue` view is derived from it. This package reads no clock,
+starts no thread and treats record bodies as opaque. See README.md and FORMAT.md.
 """
 
 from chronosdb.wal.crc import crc32c

@@ -1,4 +1,4 @@
-"""The bytes of a record (FORMAT.md): a header of 64, little-endian, then the body."""
+"""Record encoding (FORMAT.md): a 64-byte little-endian header followed by the body."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
     from chronosdb.wal.record import Draft
 
-# A limit of the format, not an option: it bounds what a damaged length can make a reader load.
+# A fixed format limit. It bounds how much a corrupt length field can make a reader load.
 BODY_BYTES_MAX = 1 << 28
 
-# All fields but the crc, which comes first and covers these and the body.
+# The header without the leading CRC, which covers these fields and the body.
 _FIELDS = struct.Struct("<IQQQQqIIIHH")
 _CRC = struct.Struct("<I")
 assert _CRC.size + _FIELDS.size == HEADER_BYTES
@@ -26,7 +26,7 @@ assert _CRC.size + _FIELDS.size == HEADER_BYTES
 def encode_group(
     drafts: Iterable[Draft], point: Point, synced_lsn: int
 ) -> tuple[list[bytes], list[Record], Point]:
-    """The buffers to write for a group at ``point``, its records, and the point it leaves."""
+    """Encode a write group at `point`; return its buffers, its records and its end point."""
     buffers: list[bytes] = []
     records: list[Record] = []
     lsn, offset, position, ts_ms = point.lsn, point.offset, point.position, point.ts_ms
@@ -59,32 +59,34 @@ def encode_group(
     return buffers, records, Point(lsn, offset, position, ts_ms)
 
 
-def body_bytes(header: bytes, lsn: int, room: int) -> int:
-    """How many bytes of body follow this header, if a record of at most ``room`` bytes is here.
+def body_bytes(header: bytes, lsn: int, max_bytes: int) -> int:
+    """Return the body length from the header of a record of at most `max_bytes`.
 
     Raises:
-        DamagedRecord: the bytes cannot be the header of the record at ``lsn``.
+        CorruptRecord: the bytes cannot be the header of the record at `lsn`.
     """
-    if len(header) < HEADER_BYTES or room < HEADER_BYTES:
-        raise CorruptRecord(lsn, "the file ends inside its header")
+    if len(header) < HEADER_BYTES or max_bytes < HEADER_BYTES:
+        raise CorruptRecord(lsn, "the file ends inside the record header")
     length, own_lsn = struct.unpack_from("<IQ", header, _CRC.size)
     if length == 0:
-        raise CorruptRecord(lsn, "nothing is written here")
+        raise CorruptRecord(lsn, "the record header is empty")
     if own_lsn != lsn:
-        raise CorruptRecord(lsn, f"these bytes say they are of lsn {own_lsn}")
+        raise CorruptRecord(lsn, f"the header belongs to lsn {own_lsn}")
     if not HEADER_BYTES <= length <= HEADER_BYTES + BODY_BYTES_MAX:
-        raise CorruptRecord(lsn, f"its length {length} is impossible")
-    if length > room:
-        raise CorruptRecord(lsn, f"its length is {length}, but only {room} bytes are left")
+        raise CorruptRecord(lsn, f"invalid record length {length}")
+    if length > max_bytes:
+        raise CorruptRecord(
+            lsn, f"the record length is {length}, but only {max_bytes} bytes are left"
+        )
     result: int = length - HEADER_BYTES
     return result
 
 
 def decode(header: bytes, body: bytes, lsn: int) -> Record:
-    """The record at ``lsn``, every field checked. ``body`` is as long as body_bytes said, or shorter.
+    """Decode and validate the record at `lsn`. Call `body_bytes` first.
 
     Raises:
-        DamagedRecord: these bytes are not that record.
+        CorruptRecord: the record is truncated or invalid.
     """
     (crc,) = _CRC.unpack_from(header)
     fields = header[_CRC.size :]
@@ -101,24 +103,22 @@ def decode(header: bytes, body: bytes, lsn: int) -> Record:
         kind,
         zero,
     ) = _FIELDS.unpack(fields)
-    assert own_lsn == lsn, "body_bytes comes first"
+    assert own_lsn == lsn, "body_bytes must be called first"
     if length != HEADER_BYTES + len(body):
-        raise CorruptRecord(lsn, "the file ends inside its body")
+        raise CorruptRecord(lsn, "the file ends inside the record body")
     if crc32c(body, crc32c(fields)) != crc:
-        raise CorruptRecord(lsn, "its checksum does not match its bytes")
+        raise CorruptRecord(lsn, "the checksum does not match")
     if kind == 0 or zero != 0 or synced_lsn > lsn:
-        raise CorruptRecord(
-            lsn, "its fields are not of this format: was it written by a newer one?"
-        )
+        raise CorruptRecord(lsn, "invalid header fields; a newer version may have written them")
     view = memoryview(body)
     return Record(lsn, synced_lsn, kind, epoch, ts_ms, offset, offsets, position, positions, view)
 
 
 def _join(draft: Draft) -> bytes:
-    """The body as bytes, without a copy where the caller already has one.
+    """Return the body as one bytes object, copying only if necessary.
 
-    The fast checksum takes only bytes; one join of 280 KB (7 µs) costs less than what avoiding it
-    would: a checksum call and a write buffer per piece, and a join for the reader of the record.
+    The fast checksum accepts only bytes. One join (7 µs for 280 KB) is cheaper than a checksum call
+    and a write buffer per piece.
     """
     if len(draft.body) == 1 and isinstance(draft.body[0], bytes):
         return draft.body[0]

@@ -1,4 +1,4 @@
-"""Records on their way from one log to another, as bytes: cut out whole, and checked before they go in."""
+"""Reading and validating raw record bytes for replication between logs."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from chronosdb.wal.record import Point, Record
 
 
-def cut_out(read: Callable[[int], bytes], lsn: int, stop: int, max_bytes: int) -> bytes:
-    """The records from ``lsn`` on that end by ``stop`` and fit into ``max_bytes``, at least one.
+def read_whole_records(read: Callable[[int], bytes], lsn: int, stop: int, max_bytes: int) -> bytes:
+    """Return whole records between `lsn` and `stop`: up to `max_bytes`, but at least one record.
 
-    ``read`` gives so many bytes from ``lsn`` on. Damage behind the first record only ends the bytes.
+    `read(n)` returns n bytes at `lsn`. Corruption after the first record shortens the result.
 
     Raises:
-        DamagedRecord: the first record is not valid.
+        CorruptRecord: the first record is not valid.
     """
     try:
         data = read(min(max(max_bytes, HEADER_BYTES), stop - lsn))
@@ -42,32 +42,31 @@ def cut_out(read: Callable[[int], bytes], lsn: int, stop: int, max_bytes: int) -
 
 
 def records_in(raw: bytes, point: Point, epoch: int) -> list[Record]:
-    """The records that ``raw`` holds, if they continue a log that ends at ``point`` in ``epoch``.
+    """Decode `raw` as the continuation of a log that ends at `point` in `epoch`.
 
     Raises:
-        BadCopy: they do not, or they are not whole and sound.
+        BadCopy: the records are incomplete, corrupt or do not continue the log.
     """
     records: list[Record] = []
     try:
         for record in scan_bytes(raw, point.lsn, point):
             if record.epoch < epoch:
                 raise BadCopy(
-                    f"the record at lsn {record.lsn} is of epoch {record.epoch}, but follows {epoch}"
+                    f"the record at lsn {record.lsn} has epoch {record.epoch}, but follows epoch "
+                    f"{epoch}"
                 )
             epoch = record.epoch
             records.append(record)
     except CorruptRecord as error:
-        raise BadCopy(
-            f"cannot continue the log at lsn {point.lsn} with this copy: {error}"
-        ) from error
+        raise BadCopy(f"cannot append replicated records at lsn {point.lsn}: {error}") from error
     return records
 
 
 def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Record]:
-    """The records in bytes that lie at ``lsn`` of a log, each a neighbour of the one before.
+    """Yield the consecutive records in `data`, which starts at `lsn`.
 
     Raises:
-        DamagedRecord: while iterating, at the first that is not whole and sound.
+        CorruptRecord: iteration reached an incomplete or invalid record.
     """
     chunk = max(len(data), HEADER_BYTES)
     for record in _in_memory(data, lsn).scan(lsn, lsn + len(data), chunk):
@@ -77,13 +76,13 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
         point = record.end
 
 
-def next_piece(records: Sequence[Record], first: int, room: int, synced_lsn: int) -> int:
-    """The number after the last of the records from ``first`` on that one write may take.
+def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn: int) -> int:
+    """Return the end index of the longest run of records from `first` that one write may hold.
 
-    They fit into ``room`` together, and none says that more was durable than ``synced_lsn``: it would
-    make those before it, torn, look damaged.
+    The run fits into `max_bytes`, and no record in it claims durability beyond `synced_lsn`. Such a
+    claim would make a torn write look like corruption.
     """
-    stop = records[first].lsn + room
+    stop = records[first].lsn + max_bytes
     end = first
     while (
         end < len(records)

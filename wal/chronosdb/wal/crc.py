@@ -1,6 +1,7 @@
-"""CRC-32C. crcmod is the definition; google-crc32c is the same function, twenty times faster or more.
+"""CRC-32C checksums.
 
-The fast one is used only if it agrees with the definition on every vector below.
+crcmod is the reference. google-crc32c is at least 20 times faster, and is used if it matches the
+reference on the test vectors.
 """
 
 from __future__ import annotations
@@ -15,17 +16,17 @@ _VECTORS = (b"", b"\0" * 32, b"\xff" * 32, b"123456789", bytes(range(256)) * 17)
 
 
 class Checksum(Protocol):
-    """A function that continues a checksum."""
+    """An incremental checksum function."""
 
     def __call__(self, data: bytes, crc: int = 0, /) -> int:
-        """The CRC-32C of ``data``, continuing from ``crc`` of the bytes before it."""
+        """Return the CRC-32C of `data`, given the `crc` of the preceding bytes."""
 
 
 definition: Checksum = mkPredefinedCrcFun("crc-32c")
 
 
 def agrees(candidate: Checksum) -> bool:
-    """Whether a checksum equals the definition, whole and continued, on the test vectors."""
+    """Return whether `candidate` matches the reference implementation on the test vectors."""
     return all(
         candidate(data, seed) == definition(data, seed)
         for data in _VECTORS
@@ -34,7 +35,7 @@ def agrees(candidate: Checksum) -> bool:
 
 
 def accelerated() -> Checksum | None:
-    """google-crc32c in C, or None where it is missing or is only its slow Python twin."""
+    """Return google-crc32c's C implementation, or None if it is not installed."""
     try:
         extend = import_module("google_crc32c.cext").extend
     except ImportError:
@@ -48,7 +49,7 @@ def accelerated() -> Checksum | None:
 
 
 def choose(candidate: Checksum | None) -> Checksum:
-    """The candidate if there is one and it can be trusted, else the definition."""
+    """Return `candidate` if it is available and correct, otherwise the reference."""
     return candidate if candidate is not None and agrees(candidate) else definition
 
 

@@ -1,7 +1,7 @@
-"""The seam to the file system: all access to files, apart from LevelDB's own, goes through a Disk.
+"""The file system interface. All file access except LevelDB's goes through a `Disk`.
 
-OsDisk (os_disk.py) is the real one; tests put in one that forgets, tears, fills up and fails.
-A path is a str. Any method may raise OSError; the log treats that as the end of trust in the disk.
+`OsDisk` is the real implementation; tests use one that injects faults. Any method may raise
+OSError. The log stops writing after a failed write.
 """
 
 from __future__ import annotations
@@ -26,91 +26,91 @@ class File(Protocol):
     """One open file."""
 
     def pread(self, n: int, pos: int) -> bytes:
-        """Up to ``n`` bytes at ``pos``; fewer only at the end of the file."""
+        """Read `n` bytes at `pos`; return fewer only at the end of the file."""
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
-        """Writes all buffers back to back at ``pos``, or raises."""
+        """Write all buffers contiguously at `pos`, or raise."""
 
     def allocate(self, pos: int, n: int) -> bool:
-        """Reserves space and extends the file with zeros to ``pos + n``, where the disk can.
+        """Preallocate space, extending the file with zeros to `pos + n`.
 
-        Returns False if the file system cannot reserve space: others may still take it.
+        Return False if the file system cannot reserve space.
 
         Raises:
-            DiskFull: there is no room; what the file held is unchanged.
+            DiskFull: the file's content is unchanged.
         """
 
     def fdatasync(self) -> None:
-        """Returns when the bytes and size of the file are durable. Never call it again after an error."""
+        """Make the file's content and size durable. Never retry after an error."""
 
     def truncate(self, size: int) -> None:
-        """Cuts the file to ``size`` bytes, or extends it with zeros."""
+        """Truncate or zero-extend the file to `size` bytes."""
 
     def size(self) -> int:
-        """Bytes in the file."""
+        """Return the file size in bytes."""
 
     def close(self) -> None:
-        """Gives the handle back, as dropping the last reference to it does."""
+        """Close the file. Dropping the last reference also closes it."""
 
 
 class Lock(Protocol):
-    """A held lock; the end of the process releases it too."""
+    """A held file lock, released at the latest when the process exits."""
 
     def release(self) -> None:
-        """Lets another process have it."""
+        """Release the lock."""
 
 
 class Disk(Protocol):
     """A file system."""
 
     def open(self, path: str, create: bool, *, writable: bool = True) -> File:
-        """Opens a file; ``create`` makes it, with mode 0600, if it is missing."""
+        """Open a file. With `create`, a missing file is created with mode 0600."""
 
     def exists(self, path: str) -> bool:
-        """Whether there is a file or directory at this path."""
+        """Return whether a file or directory exists at `path`."""
 
     def size(self, path: str) -> int:
-        """Bytes in the file at this path."""
+        """Return a file's size in bytes."""
 
     def file_identity(self, path: str) -> str:
-        """Return a token that is stable while a file is left alone, and differs for a copy of it."""
+        """Return a token that is stable for an unmodified file and differs for a copy of it."""
 
     def listdir(self, path: str) -> list[str]:
-        """The names in a directory, sorted."""
+        """Return the sorted names in a directory."""
 
     def mkdir(self, path: str) -> None:
-        """Makes a directory and its missing parents, mode 0700, and makes them durable."""
+        """Durably create a directory and its missing parents, with mode 0700."""
 
     def rename(self, source: str, target: str) -> None:
-        """Moves a file over ``target``, or a directory to a free name; durable after ``fsync_dir``."""
+        """Move a file over `target`, or a directory to a free name. Durable after `fsync_dir`."""
 
     def unlink(self, path: str) -> None:
-        """Removes a file; durable after ``fsync_dir``."""
+        """Remove a file. Durable after `fsync_dir`."""
 
     def rmdir(self, path: str) -> None:
-        """Removes an empty directory; durable after ``fsync_dir`` of its parent."""
+        """Remove an empty directory. Durable after `fsync_dir` of its parent."""
 
     def fsync_dir(self, path: str) -> None:
-        """Makes the names in a directory durable."""
+        """Make a directory's entries durable."""
 
     def free_bytes(self, path: str) -> int:
-        """What this process may still write on the file system that holds ``path``."""
+        """Return the bytes available to this process on the file system of `path`."""
 
     def read_file(self, path: str) -> bytes:
-        """The whole content of a file."""
+        """Read a whole file."""
 
     def read_uncached(self, path: str, n: int, pos: int) -> bytes:
-        """Read like ``File.pread``, but from the device, leaving the page cache as it is."""
+        """Read like `File.pread`, but from the device, leaving the page cache as it is."""
 
     def write_file_atomic(self, path: str, data: bytes) -> None:
-        """Replaces a file durably: after a crash it has the old content or the new, whole.
+        """Replace a file durably and atomically.
 
         Raises:
-            DiskFull: there is no room; the old content stands.
+            DiskFull: the old content is unchanged.
         """
 
     def lock(self, path: str) -> Lock:
-        """Locks a file against other processes.
+        """Lock a file against other processes.
 
         Raises:
             Locked: another process holds it.
@@ -118,21 +118,21 @@ class Disk(Protocol):
 
 
 @contextmanager
-def full_disk_is_clean(what: str) -> Iterator[None]:
-    """Turns "no space" into DiskFull around steps that leave nothing behind when they fail."""
+def full_disk_is_clean(action: str) -> Iterator[None]:
+    """Convert out-of-space errors to DiskFull, for steps whose failure has no side effects."""
     try:
         yield
     except OSError as error:
         if error.errno not in _FULL:
             raise
-        raise DiskFull(f"no space left to {what}: free some, then try again") from error
+        raise DiskFull(f"no space left to {action}: free disk space and retry") from error
 
 
 def replace_file(disk: Disk, path: str, data: bytes) -> None:
-    """The steps of write_file_atomic, for every Disk.
+    """Implement `write_file_atomic` for any Disk.
 
-    Up to the rename nothing is lost by giving up. After it only the directory's fsync can fail, and
-    then nobody knows which content stands: that error stays an OSError even if it is "no space".
+    A failure before the rename changes nothing. If the directory fsync fails, either content may
+    survive, so that error is never converted to DiskFull.
     """
     temporary = path + layout.TEMPORARY_SUFFIX
     with full_disk_is_clean(f"write {path}"):

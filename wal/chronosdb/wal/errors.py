@@ -1,4 +1,4 @@
-"""What can go wrong with a log, a disk or a view, and what the caller may do about it."""
+"""Errors raised by logs, disks and views."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ if TYPE_CHECKING:
 
 
 class WalError(Exception):
-    """Everything this package raises on purpose."""
+    """Base class of this package's errors."""
 
 
 class DiskFull(WalError, OSError):
-    """There is no room, and nothing was written: free space, then try the same call again.
+    """The disk is full and nothing was written. Free space and retry.
 
-    An OSError too, because a disk raises it, and not every user of a disk treats it apart.
+    Also an OSError, for callers that handle all disk errors alike.
     """
 
 
@@ -28,11 +28,11 @@ class TooLarge(WalError):
 
 
 class LogFailed(WalError):
-    """A write or fsync failed (see ``__cause__``): this Log accepts nothing more; reopen it."""
+    """A write or fsync failed (see `__cause__`). The Log rejects writes until it is reopened."""
 
 
 class LogClosed(WalError):
-    """The Log was closed, or opened read-only, and was then asked to write."""
+    """The Log is closed, or a write was attempted on a read-only Log."""
 
 
 class LogMissing(WalError):
@@ -44,7 +44,7 @@ class WrongLog(WalError):
 
 
 class LogCorrupt(WalError):
-    """Bytes that were durable are gone or wrong; nothing was changed. ``recovery`` is the report."""
+    """Durable data is missing or corrupt. No file was changed; `recovery` has the details."""
 
     def __init__(self, recovery: Recovery) -> None:
         super().__init__(str(recovery))
@@ -52,7 +52,7 @@ class LogCorrupt(WalError):
 
 
 class CorruptRecord(WalError):
-    """There is no valid record at ``lsn``; ``why`` says which check failed."""
+    """There is no valid record at `lsn`; `why` says which check failed."""
 
     def __init__(self, lsn: int, why: str) -> None:
         super().__init__(f"no valid record at lsn {lsn}: {why}")
@@ -61,7 +61,7 @@ class CorruptRecord(WalError):
 
 
 class UnreadableRecord(CorruptRecord):
-    """The disk failed to read what lies at ``lsn`` (see ``__cause__``); it may be whole."""
+    """A disk read at `lsn` failed (see `__cause__`). The record itself may be intact."""
 
 
 class OutOfFiles(WalError):
@@ -69,14 +69,16 @@ class OutOfFiles(WalError):
 
 
 class BadCopy(WalError):
-    """These bytes are not the records that belong here; nothing was written."""
+    """Records from another replica are invalid or do not fit this log; nothing was written."""
 
 
 class PartialRepair(BadCopy):
-    """A bad block can only be written whole: repair the records from ``start_lsn`` to ``stop_lsn`` at once."""
+    """A bad block must be written whole: repair `start_lsn` to `stop_lsn` in one call."""
 
     def __init__(self, start_lsn: int, stop_lsn: int) -> None:
-        super().__init__(f"a bad sector needs all records from lsn {start_lsn} to {stop_lsn}")
+        super().__init__(
+            f"repairing a bad sector needs all records from lsn {start_lsn} to {stop_lsn}"
+        )
         self.start_lsn = start_lsn
         self.stop_lsn = stop_lsn
 
@@ -86,7 +88,7 @@ class UnreadableTail(UnreadableRecord):
 
 
 class OutOfRange(WalError):
-    """The log does not hold the asked lsn, offset, position or time."""
+    """The requested LSN, offset, position or time is outside the log."""
 
 
 class ViewsCorrupt(WalError):
@@ -94,4 +96,4 @@ class ViewsCorrupt(WalError):
 
 
 class ViewsUnavailable(WalError):
-    """A LevelDB view cannot be opened or used now, and is left as it is: remove the cause, then try again."""
+    """A LevelDB view is temporarily unusable and was left unchanged. Fix the cause and retry."""

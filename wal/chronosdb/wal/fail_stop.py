@@ -1,4 +1,4 @@
-"""After the first error nothing more is written: a second attempt could claim success for a loss."""
+"""Stop writing after the first I/O error, because a retry could report success for lost data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class FailStop:
-    """Whether a log may still trust its disk."""
+    """Records a log's first write error and rejects later writes."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
@@ -20,18 +20,18 @@ class FailStop:
         self.error: BaseException | None = None
 
     def check(self) -> None:
-        """Raises LogFailed if there was an error."""
+        """Raise LogFailed if a write has failed."""
         if self.error is not None:
             raise LogFailed(
-                f"{self._directory} accepts nothing more since: {self.error!r}"
+                f"log {self._directory} rejects writes after an earlier error: {self.error!r}"
             ) from self.error
 
     @contextmanager
     def watch(self) -> Iterator[None]:
-        """Any error inside ends the log for good, but for DiskFull, which promises no change.
+        """Fail the log permanently on any error except DiskFull, which has no side effects.
 
         Raises:
-            LogFailed: there was one.
+            LogFailed: wraps the error.
         """
         try:
             yield
@@ -40,5 +40,5 @@ class FailStop:
         except BaseException as error:
             self.error = error
             raise LogFailed(
-                f"{self._directory} failed and accepts nothing more: {error!r}"
+                f"cannot write to log {self._directory}; it now rejects all writes: {error!r}"
             ) from error

@@ -1,7 +1,6 @@
-"""Building a log from the records of another one, with one fsync per segment.
+"""Bulk import of another log's records, with one fsync per segment.
 
-``Log.copy`` keeps a log valid after a crash at any moment, which costs an fsync per write group. This
-does not: the caller must discard the directory unless ``import_log`` returns.
+Unlike `Log.copy`, an import is not crash-safe: discard the directory unless `import_log` returns.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ if TYPE_CHECKING:
 def import_log(
     disk: Disk, directory: str, header: SegmentHeader, pieces: Iterable[bytes], options: LogOptions
 ) -> None:
-    """Create a durable log that begins at ``header.start`` from consecutive runs of whole records.
+    """Create a durable log that begins at `header.start` from consecutive runs of whole records.
 
     Raises:
-        DamagedRecord: a record is corrupt, or does not continue the one before it.
+        CorruptRecord: a record is corrupt, or does not continue the one before it.
     """
     disk.mkdir(directory)
     if header.start.lsn:

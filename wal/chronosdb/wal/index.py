@@ -1,7 +1,7 @@
-"""The sparse index of a segment: every few KiB, where a record begins and what it begins with.
+"""A segment's sparse index: the LSN, offset, position and time of one record every few KiB.
 
-Four packed arrays, 32 bytes an entry. A sealed segment's index lies beside it as a sidecar, which
-is only a shortcut: if it is missing or does not fit, the index is built again from the records.
+Entries take 32 bytes in four packed arrays. A sealed segment's index is cached in a sidecar file,
+and rebuilt from the records if that file is missing or invalid.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ Column = Literal["offset", "position", "ts_ms"]
 MAGIC = b"CIDX"
 FORMAT_VERSION = 1
 
-# magic, version, base lsn, end lsn, entries; then the crc of these and the columns, the columns.
+# Magic, version, base LSN, end LSN, entry count. Followed by a CRC and the columns.
 _FIELDS = struct.Struct("<4sIQQI")
 _CRC = struct.Struct("<I")
 _COLUMNS_AT = _FIELDS.size + _CRC.size
 
 
 class SparseIndex:
-    """Where to begin a short scan for an offset, a position or a time.
+    """Maps an offset, position or time to a nearby LSN from which to scan.
 
-    One thread adds while another looks up: ``_count`` is raised after all four arrays have the new
+    One thread may add while others look up: `_count` grows only after all four arrays hold the new
     entry, and lookups stay below it.
     """
 
@@ -55,7 +55,7 @@ class SparseIndex:
         return self._count
 
     def add(self, record: Record) -> None:
-        """Takes note of a record, if it lies far enough from the last one noted."""
+        """Index a record if it is at least one interval past the last entry."""
         if record.lsn < self._next:
             return
         self._lsns.append(record.lsn)
@@ -66,23 +66,23 @@ class SparseIndex:
         self._next = record.lsn + self._interval
 
     def extend(self, records: Iterable[Record]) -> SparseIndex:
-        """Takes note of records in order; returns itself."""
+        """Add records in order and return self."""
         for record in records:
             self.add(record)
         return self
 
     def floor(self, column: Column, at_most: int) -> int:
-        """LSN of the last noted record whose ``column`` is not above ``at_most``, else the base."""
+        """Return the LSN of the last entry with `column` <= `at_most`, or the base LSN."""
         i = bisect_right(self._columns[column], at_most, 0, self._count)
         return self._lsns[i - 1] if i else self._base_lsn
 
     def last_before(self, lsn: int) -> int:
-        """LSN of the last noted record that begins below ``lsn``, else the base."""
+        """Return the LSN of the last entry below `lsn`, or the base LSN."""
         i = bisect_left(self._lsns, lsn, 0, self._count)
         return self._lsns[i - 1] if i else self._base_lsn
 
     def below(self, lsn: int) -> SparseIndex:
-        """Another index, of the records that begin below ``lsn``."""
+        """Return a new index with only the entries below `lsn`."""
         index = SparseIndex(self._base_lsn, self._interval)
         n = bisect_left(self._lsns, lsn, 0, self._count)
         index._lsns = self._lsns[:n]
@@ -91,7 +91,7 @@ class SparseIndex:
         return index
 
     def encode(self, end_lsn: int) -> bytes:
-        """The sidecar of a segment that is durable up to ``end_lsn``."""
+        """Encode the sidecar file of a segment that is durable up to `end_lsn`."""
         n = self._count
         fields = _FIELDS.pack(MAGIC, FORMAT_VERSION, self._base_lsn, end_lsn, n)
         columns = b"".join(
@@ -102,17 +102,17 @@ class SparseIndex:
 
     @classmethod
     def decode(cls, data: bytes, base_lsn: int, interval_bytes: int) -> tuple[SparseIndex, int]:
-        """The index in a sidecar, and the LSN up to which its segment was durable.
+        """Decode a sidecar file; return the index and the segment's durable end LSN.
 
         Raises:
-            ValueError: it is damaged, or it is not of the segment at ``base_lsn``.
+            ValueError: the sidecar is corrupt or belongs to another segment.
         """
         if len(data) < _COLUMNS_AT:
             raise ValueError("the sidecar is too short")
         fields, columns = data[: _FIELDS.size], data[_COLUMNS_AT:]
         magic, version, base, end_lsn, n = _FIELDS.unpack(fields)
         if (magic, version, base) != (MAGIC, FORMAT_VERSION, base_lsn) or len(columns) != 32 * n:
-            raise ValueError("the sidecar is not of this segment and format")
+            raise ValueError("the sidecar belongs to another segment or format")
         if _CRC.unpack_from(data, _FIELDS.size)[0] != crc32c(columns, crc32c(fields)):
             raise ValueError("the checksum of the sidecar does not match")
         index = cls(base_lsn, interval_bytes)

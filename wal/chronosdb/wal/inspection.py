@@ -1,7 +1,7 @@
-"""Looking at a log's files before trusting them: reads, decides, changes nothing.
+"""Read-only inspection of a log's files when it is opened.
 
-Sealed segments were durable before the next one was made, so their headers and sizes are enough;
-damage inside them shows when they are read. The last segment is read record by record.
+A sealed segment was durable before its successor was created, so only its header and size are
+checked; its records are verified when read. The last segment is scanned in full.
 """
 
 from __future__ import annotations
@@ -34,34 +34,34 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """A log as it was found."""
+    """The state of a log on disk."""
 
     files: Inventory
     headers: list[SegmentHeader]
     index: SparseIndex
-    """Of the last segment."""
+    """The index of the last segment."""
     tail: Point
-    """Where the valid records end."""
+    """The end of the valid records."""
     proven_lsn: int
-    """How far the log was durable, for certain, when it was last written."""
+    """The LSN up to which the log is known to have been durable."""
     recovery: Recovery
 
 
 def inspect_log(
     disk: Disk, directory: str, log_id: bytes | None, durable_lsn: int, options: LogOptions
 ) -> Inspection:
-    """Looks at the log in ``directory``; ``durable_lsn`` is how far the caller knows it was durable.
+    """Inspect the log in `directory`, which the caller knows was durable up to `durable_lsn`.
 
     Raises:
-        LogMissing: there is none.
-        LogDamaged: a segment's header, or every segment, is gone.
-        WrongLog: a segment has another id than ``log_id`` (None accepts any one id).
+        LogMissing: the directory holds no log.
+        LogCorrupt: a segment header is corrupt, or all segments are missing.
+        WrongLog: a segment's id differs from `log_id` (None accepts any single id).
     """
     files = take_inventory(disk, directory)
     bases = files.bases
     missing = [f"{file.witness}: {file.why}" for file in files.missing]
     if files.reset:
-        raise LogMissing(f"{directory} is being reset: open it for writing to finish that")
+        raise LogMissing(f"{directory} is being reset: open it for writing to finish the reset")
     if not bases:
         _no_segments(directory, durable_lsn, missing)
     headers = _read_headers(disk, directory, bases)
@@ -69,10 +69,10 @@ def inspect_log(
     damage = missing + [
         problem
         for header, following in pairwise(headers)
-        if (problem := line_up(disk, directory, header.start.lsn, following.start.lsn))
+        if (problem := check_sealed_size(disk, directory, header.start.lsn, following.start.lsn))
     ]
 
-    # Before the records: a node that writes meanwhile would else testify for what was not there yet.
+    # Read the sidecar first: a concurrent writer could make it cover records the scan missed.
     sidecar = _last_sidecar(disk, directory, bases[-1], options)
     start, path = headers[-1].start, layout.segment_path(directory, bases[-1])
     index = SparseIndex(start.lsn, options.index_interval_bytes)
@@ -96,7 +96,7 @@ def inspect_log(
 
 def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:
     if durable_lsn > 0:
-        missing = [f"the log was durable up to lsn {durable_lsn}, but is gone", *missing]
+        missing = [f"the log was durable up to lsn {durable_lsn}, but is missing", *missing]
     if missing:
         raise LogCorrupt(Recovery(directory, 0, 0, 0, 0, tuple(missing)))
     raise LogMissing(f"there is no log in {directory}")
@@ -120,10 +120,10 @@ def _read_headers(disk: Disk, directory: str, bases: Sequence[int]) -> list[Segm
 
 
 def read_header(disk: Disk, directory: str, base_lsn: int) -> SegmentHeader:
-    """The header of a segment.
+    """Read a segment's header.
 
     Raises:
-        ValueError: it is damaged, or of another place in the log.
+        ValueError: the header is corrupt or has a different base LSN.
     """
     file = disk.open(layout.segment_path(directory, base_lsn), create=False, writable=False)
     try:
@@ -133,7 +133,7 @@ def read_header(disk: Disk, directory: str, base_lsn: int) -> SegmentHeader:
     finally:
         file.close()
     if header.start.lsn != base_lsn:
-        raise ValueError(f"its header says that it begins at lsn {header.start.lsn}")
+        raise ValueError(f"the header has the wrong base lsn {header.start.lsn}")
     return header
 
 
@@ -147,15 +147,15 @@ def _check_log_id(directory: str, headers: list[SegmentHeader], log_id: bytes | 
             )
 
 
-def line_up(disk: Disk, directory: str, base_lsn: int, next_lsn: int) -> str | None:
-    """What is wrong with the size of a sealed segment that ends where the next begins."""
+def check_sealed_size(disk: Disk, directory: str, base_lsn: int, next_lsn: int) -> str | None:
+    """Check that a sealed segment ends at `next_lsn`; return the problem, if any."""
     path = layout.segment_path(directory, base_lsn)
     end_lsn = base_lsn + disk.size(path) - SEGMENT_HEADER_BYTES
     if end_lsn < next_lsn:
         return f"{path}: ends at lsn {end_lsn}, but the next segment begins at {next_lsn}"
     file = disk.open(path, create=False, writable=False)
     try:
-        # Zeros are space that was allocated ahead; anything else has no business here.
+        # Only preallocated zeros may follow the last record.
         written_end = SegmentReader(file.pread, base_lsn).written_end(next_lsn, end_lsn, 1 << 20)
     finally:
         file.close()
@@ -182,17 +182,21 @@ def _last_sidecar(
 def examine(
     reader: SegmentReader, start: Point, stop: int, chunk: int, index: SparseIndex
 ) -> tuple[Point, int, Ending]:
-    """Reads a segment until its records end; fills ``index``.
+    """Scan a segment's valid records into `index`.
 
-    Returns the point where they end, the last ``synced_lsn`` among them, and what lies behind.
+    Return their end point, the last record's `synced_lsn`, and a description of the tail.
     """
     point, proven_lsn = start, 0
     items = reader.walk(start.lsn, stop, chunk)
     for item in items:
         if isinstance(item, Gap):
             written_end = reader.written_end(point.lsn, stop, chunk)
-            behind = TailContent.NOTHING if written_end == point.lsn else _behind(point.lsn, items)
-            return point, proven_lsn, Ending(point.lsn, behind, written_end, item.why)
+            content = (
+                TailContent.NOTHING
+                if written_end == point.lsn
+                else _classify_tail(point.lsn, items)
+            )
+            return point, proven_lsn, Ending(point.lsn, content, written_end, item.why)
         if why := point.misfit(item):
             written_end = reader.written_end(point.lsn, stop, chunk)
             return point, proven_lsn, Ending(point.lsn, TailContent.MISFIT, written_end, why)
@@ -201,9 +205,9 @@ def examine(
     return point, proven_lsn, Ending(point.lsn, TailContent.NOTHING, point.lsn, "the file ends")
 
 
-def _behind(lsn: int, items: Iterator[Record | Gap]) -> TailContent:
-    """What the rest of a walk says about the bad place at ``lsn``."""
-    found = TailContent.RUBBISH
+def _classify_tail(lsn: int, items: Iterator[Record | Gap]) -> TailContent:
+    """Classify the data that follows the invalid record at `lsn`."""
+    found = TailContent.GARBAGE
     for item in items:
         if isinstance(item, Gap):
             continue

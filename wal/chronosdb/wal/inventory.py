@@ -1,8 +1,8 @@
-"""Which files of a directory are the log, and which are left over.
+"""Classifying the files in a log directory as live or left over.
 
-A log that lost its oldest segments begins where its highest start mark says, and while its end is being
-cut, it ends where the cut mark says. A mark is durable before the first file beyond it is removed, so
-those may come and go in any order, and none is missed. While a log is being reset it has no files at all.
+The highest start mark defines where the log begins; during truncation, a cut mark defines where it
+ends. A mark is durable before any file beyond it is removed, so a crash may undo those removals in
+any order. During a reset, no segment is live.
 """
 
 from __future__ import annotations
@@ -24,43 +24,42 @@ _NUMBERS = (layout.segment_base, layout.sidecar_base, layout.start_mark_lsn)
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """A file that others testify for."""
+    """A missing file whose existence other files imply."""
 
     witness: str
-    """Name of the file that says so, or of the missing one itself."""
+    """The name of the file that implies it, or of the missing file itself."""
     lsn: int
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The files of one log's directory, sorted out by their names."""
+    """The files in a log directory, classified by name."""
 
     start_lsn: int
-    """Where the log begins."""
     bases: tuple[int, ...]
-    """Base LSNs of its segments, in order."""
+    """The base LSNs of the live segments, in order."""
     missing: tuple[Missing, ...]
     dropped: tuple[str, ...]
-    """Names of files below the start, and of older marks: the rest of a drop that was cut short."""
+    """Files and marks below the start, left by an interrupted segment deletion."""
     cut_lsn: int | None
-    """Where the log ends at the latest, because a cut there is not finished."""
+    """The target LSN of an unfinished truncation."""
     cut_marks: tuple[str, ...]
-    """Names of the marks that say so: the last that a cut removes."""
+    """The marker files of an unfinished truncation, which removes them last."""
     above: tuple[str, ...]
-    """Names of files above a cut, or other than a reset: the rest of one that is not finished."""
+    """Files that an unfinished truncation or reset has yet to remove."""
     reset: str | None
-    """Name of the segment that is to replace everything else here."""
+    """The segment file that replaces the whole log in an unfinished reset."""
     temporary: tuple[str, ...]
-    """Names of files that were never finished."""
+    """Leftover temporary files."""
 
     def end(self, lsn: int) -> int:
-        """How much is left of a log that once went up to here."""
+        """Clamp `lsn` to the target of an unfinished truncation."""
         return lsn if self.cut_lsn is None else min(lsn, self.cut_lsn)
 
 
 def take_inventory(disk: Disk, directory: str) -> Inventory:
-    """Looks at the names in ``directory``; all is empty if it does not exist."""
+    """Classify the files in `directory`. A missing directory counts as empty."""
     names = disk.listdir(directory) if disk.exists(directory) else []
     temporary = tuple(name for name in names if name.endswith(layout.TEMPORARY_SUFFIX))
     resets = [name for name, _ in _numbered(names, layout.reset_lsn)]
@@ -89,21 +88,21 @@ def take_inventory(disk: Disk, directory: str) -> Inventory:
 
 
 def mark_start(disk: Disk, directory: str, start_lsn: int) -> None:
-    """Notes that the log begins at ``start_lsn``; durable once the directory is synced.
+    """Record that the log begins at `start_lsn`. Durable once the directory is synced.
 
-    The mark is a name without content, so a full disk can hardly refuse it.
+    The mark is an empty file, so creating it rarely fails on a full disk.
 
     Raises:
         DiskFull: nothing changed.
     """
-    with full_disk_is_clean("note where the log begins"):
+    with full_disk_is_clean("create the log's start mark"):
         disk.open(layout.start_mark_path(directory, start_lsn), create=True).close()
 
 
 def remove_dropped(disk: Disk, directory: str, files: Inventory) -> None:
-    """Removes what lies below the start of the log.
+    """Remove the files below the start of the log.
 
-    The mark is made durable first. The unlinks are not: what a crash brings back, the next open removes.
+    The start mark is synced first. The removals are not: the next open repeats them if needed.
     """
     if files.dropped:
         disk.fsync_dir(directory)
@@ -116,14 +115,14 @@ def _missing(names: list[str], start_lsn: int, bases: tuple[int, ...]) -> Iterat
     for name, base in sidecars:
         if base not in bases:
             yield Missing(name, base, "the segment of this index is missing")
-    # Without any of these there is no log.
+    # With no segment, sidecar or start mark, the directory holds no log at all.
     if start_lsn not in bases and (bases or sidecars or start_lsn > 0):
-        why = "the log begins here, but its first segment is missing"
+        why = "the log's first segment is missing"
         yield Missing(layout.segment_name(start_lsn), start_lsn, why)
 
 
 def _above(names: list[str], cut_lsn: int) -> Iterator[str]:
-    """What lies above a cut, and the sidecar of the segment that is cut: it knows of more."""
+    """Yield the files above `cut_lsn`, and the stale sidecar of the truncated segment."""
     yield from (name for name, base in _numbered(names, layout.segment_base) if base > cut_lsn)
     bases = [base for _, base in _numbered(names, layout.segment_base) if base <= cut_lsn]
     for name, base in _numbered(names, layout.sidecar_base):

@@ -1,8 +1,7 @@
-"""The seam to key-value views: ordered bytes to bytes, written in atomic batches.
+"""The interface of views: ordered key-value stores with atomic batch writes.
 
-A view is never trusted: it carries how much of the log it has applied, and on any doubt it is thrown
-away and built again from the log. That works only if no part of it can be missing unnoticed: after a power
-cut it must be as it was after one of its writes, with all those before it.
+A view records how much of the log it has applied, and can be rebuilt from the log. After a power
+loss it must hold a prefix of its writes, because a gap would go unnoticed.
 """
 
 from __future__ import annotations
@@ -16,37 +15,37 @@ if TYPE_CHECKING:
 
 
 class KeyValue(Protocol):
-    """A view. Every method may raise ViewsDamaged, or ViewsUnavailable."""
+    """An ordered key-value store. Every method may raise ViewsCorrupt or ViewsUnavailable."""
 
     def get(self, key: bytes) -> bytes | None:
-        """The value, or None."""
+        """Return the value of `key`, or None."""
 
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        """One value, or None, for each key."""
+        """Return the value, or None, for each key."""
 
     def last(self) -> bytes | None:
-        """The highest key, or None."""
+        """Return the highest key, or None if the store is empty."""
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
-        """Applies all puts, then all deletes, or nothing. No later write survives a power cut without it."""
+        """Atomically apply the puts, then the deletes. Batches become durable in order."""
 
     def scan(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """The pairs with ``start`` <= key < ``stop``, in key order, as they were at the first step."""
+        """Yield pairs with `start` <= key < `stop` in order, as of the start of iteration."""
 
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
-        """Removes what scan would give. Not atomic: a crash may leave some of it."""
+        """Delete the keys with `start` <= key < `stop`. Not atomic."""
 
     def namespaced(self, prefix: bytes) -> KeyValue:
-        """The part of this view whose keys begin with ``prefix``, which callers of it never see."""
+        """Return a view of the keys that begin with `prefix`, with the prefix hidden."""
 
     def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
-        """Calls ``listener``, in the failing thread, before any namespace raises ViewsDamaged."""
+        """Call `listener` in the failing thread before any namespace raises ViewsCorrupt."""
 
     def close(self) -> None:
-        """Gives the files back. Closing a namespace does nothing."""
+        """Close the store. Closing a namespace does nothing."""
 
 
 def after_prefix(prefix: bytes) -> bytes | None:
-    """The first key behind all keys that begin with ``prefix``; None if there is no such key."""
+    """Return the smallest key above all keys that begin with `prefix`, or None if none exists."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None

@@ -1,4 +1,4 @@
-"""The names of all files in a data directory: built and parsed here and nowhere else."""
+"""Building and parsing the file names in a data directory."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ _RESET = re.compile(r"([0-9]{20})\.reset")
 
 
 def join(directory: str, name: str) -> str:
-    """The path of a file in a directory."""
+    """Return the path of `name` in `directory`."""
     return f"{directory.rstrip('/')}/{name}"
 
 
 def parent(path: str) -> str:
-    """The directory a path is in."""
+    """Return the parent directory of `path`."""
     return path.rpartition("/")[0] or ("/" if path.startswith("/") else ".")
 
 
 def segment_name(base_lsn: int) -> str:
-    """The name of the segment that begins at ``base_lsn``."""
+    """Return the file name of the segment that begins at `base_lsn`."""
     return f"{base_lsn:020d}.log"
 
 
 def segment_path(directory: str, base_lsn: int) -> str:
-    """Where that segment lies."""
+    """Return the path of a segment."""
     return join(directory, segment_name(base_lsn))
 
 
 def sidecar_path(directory: str, base_lsn: int) -> str:
-    """Where the sparse index of that segment lies."""
+    """Return the path of a segment's sparse index."""
     return join(directory, f"{base_lsn:020d}.idx")
 
 
 def event_index_path(directory: str, start_lsn: int, stop_lsn: int) -> str:
-    """Return the path of the node's event index for a stretch of the log. The log ignores the file."""
+    """Return the path of the node's event index for an LSN range. The log ignores this file."""
     return join(directory, f"{start_lsn:020d}-{stop_lsn:020d}.events")
 
 
@@ -52,69 +52,69 @@ def event_index_span(name: str) -> tuple[int, int] | None:
 
 
 def start_mark_path(directory: str, start_lsn: int) -> str:
-    """Where the empty file lies whose name says that the log begins at ``start_lsn``."""
+    """Return the path of the empty file that marks `start_lsn` as the start of the log."""
     return join(directory, f"{start_lsn:020d}.start")
 
 
 def cut_mark_path(directory: str, end_lsn: int) -> str:
-    """Where the empty file lies whose name says that the log is being cut at ``end_lsn``."""
+    """Return the path of the empty file that marks a truncation in progress."""
     return join(directory, f"{end_lsn:020d}.cut")
 
 
 def reset_path(directory: str, start_lsn: int) -> str:
-    """Where the segment lies that is to replace the whole log, until it does."""
+    """Return the staging path of the segment that replaces the log in a reset."""
     return join(directory, f"{start_lsn:020d}.reset")
 
 
 def segment_base(name: str) -> int | None:
-    """The base LSN in a segment's file name; None for any other name."""
+    """Return the base LSN in a segment's file name; None for any other name."""
     match = _SEGMENT.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def sidecar_base(name: str) -> int | None:
-    """The base LSN in a sidecar's file name; None for any other name."""
+    """Return the base LSN in a sidecar's file name; None for any other name."""
     match = _SIDECAR.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def start_mark_lsn(name: str) -> int | None:
-    """The LSN in a start mark's file name; None for any other name."""
+    """Return the LSN in a start mark's file name; None for any other name."""
     match = _START_MARK.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def cut_mark_lsn(name: str) -> int | None:
-    """The LSN in a cut mark's file name; None for any other name."""
+    """Return the LSN in a cut mark's file name; None for any other name."""
     match = _CUT_MARK.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def reset_lsn(name: str) -> int | None:
-    """The LSN in the file name of a reset; None for any other name."""
+    """Return the LSN in a reset file's name; None for any other name."""
     match = _RESET.fullmatch(name)
     return int(match[1]) if match else None
 
 
 @dataclass(frozen=True, slots=True)
 class DataDir:
-    """Everything a node keeps."""
+    """The paths in a node's data directory."""
 
     path: str
 
     @property
     def lock(self) -> str:
-        """Locked while a node runs here."""
+        """The file that a running node keeps locked."""
         return join(self.path, "lock")
 
     @property
     def identity(self) -> str:
-        """The stamp: cluster id and node id."""
+        """The file with the cluster id and node id."""
         return join(self.path, "identity")
 
     @property
     def watermarks(self) -> str:
-        """How far the logs and the metadata of a cluster node had got."""
+        """The file that records the progress of a cluster node's logs and metadata."""
         return join(self.path, "watermarks")
 
     @property
@@ -129,11 +129,11 @@ class DataDir:
 
     @property
     def views(self) -> str:
-        """The LevelDB directory: views of all partitions, which can be thrown away."""
+        """The LevelDB directory with all partitions' views, which can be rebuilt."""
         return join(self.path, "views")
 
     def partition(self, name: str) -> str:
-        """The directory of one partition's log: segments and sidecars."""
+        """Return the directory of a partition's log."""
         assert "/" not in name
         assert name not in {"", ".", ".."}
         return join(self.partitions, name)

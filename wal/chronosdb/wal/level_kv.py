@@ -1,4 +1,4 @@
-"""Views in LevelDB: the only import of plyvel."""
+"""A KeyValue store on LevelDB. No other module imports plyvel."""
 
 from __future__ import annotations
 
@@ -37,24 +37,24 @@ _UNREADABLE = tuple(map(os.strerror, (EIO, EBADMSG)))
 
 @final
 class LevelKV:
-    """A LevelDB database, or a namespace of one. Make one with :meth:`open_or_rebuild`."""
+    """A LevelDB database or a namespace of one. Create it with `open_or_rebuild`."""
 
     def __init__(self, db: Any, *, owner: bool, rebuilt: bool, prefix: bytes = b"") -> None:
         self._db = db
-        # Not plyvel's prefixed_db: nested twice, that makes a get take three times as long.
+        # plyvel's prefixed_db, nested twice, would make a get three times slower.
         self._prefix = prefix
         self._owner = owner
         #: One list for a database and all its namespaces.
-        self._damage_listeners: list[Callable[[ViewsCorrupt], None]] = []
+        self._corruption_listeners: list[Callable[[ViewsCorrupt], None]] = []
         self.rebuilt = rebuilt
-        """Whether opening threw damaged files away: what was in the view is gone."""
+        """Whether the database was corrupt when opened, and was therefore emptied."""
 
     @classmethod
     def open_or_rebuild(cls, path: str, *, write_buffer_bytes: int = WRITE_BUFFER_BYTES) -> LevelKV:
-        """Opens the database in ``path``, whose parent must exist; a damaged one is emptied.
+        """Open the database in `path`, whose parent must exist. Empty it if it is corrupt.
 
         Raises:
-            ViewsUnavailable: its files cannot be opened, read or written now; they may be sound.
+            ViewsUnavailable: the files are inaccessible, but may be intact.
         """
         try:
             had_files = any(Path(path).glob("*"))
@@ -64,17 +64,17 @@ class LevelKV:
             return cls(_open(path, write_buffer_bytes, create=True), owner=True, rebuilt=had_files)
         except (plyvel.Error, OSError) as error:
             raise ViewsUnavailable(
-                f"cannot open the views in {path}: {_message(error)}; they are left as they are. Remove"
-                " the cause (a full disk, too few open files allowed, another process) and try again;"
-                " if the disk has lost them, delete that folder: it is built again from the logs"
+                f"cannot open the views in {path}: {_message(error)}; nothing was changed. Fix "
+                "the cause (a full disk, the open file limit, another process) and try again. If "
+                "files are lost, delete that folder: it is rebuilt from the logs"
             ) from error
 
     @staticmethod
     def destroy(path: str) -> None:
-        """Removes the database in ``path``, which nobody may have open.
+        """Delete the database in `path`, which must not be open.
 
         Raises:
-            ViewsDamaged: it cannot be removed.
+            ViewsCorrupt: it cannot be removed.
         """
         try:
             plyvel.destroy_db(path)
@@ -82,7 +82,6 @@ class LevelKV:
             raise _translate(error, "remove") from error
 
     def get(self, key: bytes) -> bytes | None:
-        """The value, or None."""
         try:
             value: bytes | None = self._db.get(self._prefix + key, verify_checksums=True)
         except plyvel.Error as error:
@@ -90,7 +89,6 @@ class LevelKV:
         return value
 
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        """One value, or None, for each key."""
         get, prefix = partial(self._db.get, verify_checksums=True), self._prefix
         try:
             return [get(prefix + key) for key in keys]
@@ -98,7 +96,6 @@ class LevelKV:
             raise self._report(error, "read") from error
 
     def last(self) -> bytes | None:
-        """The highest key, or None."""
         prefix = self._prefix
         try:
             with self._cursor() as cursor:
@@ -114,9 +111,8 @@ class LevelKV:
         return key[len(prefix) :] if key is not None and key.startswith(prefix) else None
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
-        """Applies all puts, then all deletes, or nothing."""
-        # Synced, for LevelDB begins a new log file without syncing the old one: a power cut could take
-        # this batch, and leave the next.
+        # Sync each batch: LevelDB switches log files without syncing the old one, so a power loss
+        # could lose this batch but keep the next.
         try:
             with self._db.write_batch(transaction=True, sync=True) as batch:
                 put, delete, prefix = batch.put, batch.delete, self._prefix
@@ -128,7 +124,6 @@ class LevelKV:
             raise self._report(error, "write") from error
 
     def scan(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """The pairs with ``start`` <= key < ``stop``, in key order, as they were at the first step."""
         end = after_prefix(self._prefix) if stop is None else self._prefix + stop
         prefix_bytes = len(self._prefix)
         try:
@@ -144,10 +139,11 @@ class LevelKV:
             raise self._report(error, "read") from error
 
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
-        """Removes what scan would give, in batches.
+        """Delete a key range in batches.
 
-        A scan of the preceding range steps over all tombstones up to the next live key. So the first
-        key is deleted last, and a large range without ``stop`` (a whole partition) is compacted.
+        A scan of the preceding range steps over all tombstones up to the next live key. So the
+        first key is deleted last, and a large range without `stop` (a whole partition) is
+        compacted.
         """
         keys = (key for key, _ in self.scan(start, stop))
         if (first := next(keys, None)) is None:
@@ -162,16 +158,14 @@ class LevelKV:
         self.write((), [first, *batch])
 
     def namespaced(self, prefix: bytes) -> LevelKV:
-        """The part of this view whose keys begin with ``prefix``."""
         part = LevelKV(self._db, owner=False, rebuilt=self.rebuilt, prefix=self._prefix + prefix)
-        part._damage_listeners = self._damage_listeners
+        part._corruption_listeners = self._corruption_listeners
         return part
 
     def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
-        self._damage_listeners.append(listener)
+        self._corruption_listeners.append(listener)
 
     def close(self) -> None:
-        """Closes the database; a namespace leaves that to the view it came from."""
         if self._owner:
             self._db.close()
 
@@ -188,10 +182,10 @@ class LevelKV:
                 self._db.compact_range(start=self._prefix + first, stop=self._prefix + last)
 
     def _report(self, error: Exception, action: str) -> ViewsCorrupt | ViewsUnavailable:
-        """Translate an error, and notify the listeners if it means damage."""
+        """Translate a plyvel error, and notify the listeners if it indicates corruption."""
         translated = _translate(error, action)
         if isinstance(translated, ViewsCorrupt):
-            for listener in self._damage_listeners:
+            for listener in self._corruption_listeners:
                 listener(translated)
         return translated
 
@@ -199,7 +193,7 @@ class LevelKV:
 def _open_if_intact(path: str, write_buffer_bytes: int) -> Any | None:
     """Open an existing database; return None if it is missing, corrupt or unreadable.
 
-    With ``create_if_missing`` and no file CURRENT, LevelDB would keep its log and drop its tables.
+    With `create_if_missing` and no file CURRENT, LevelDB would keep its log and drop its tables.
     """
     try:
         return _open(path, write_buffer_bytes, create=False)
@@ -217,13 +211,13 @@ def _open(path: str, write_buffer_bytes: int, *, create: bool) -> Any:
         paranoid_checks=True,
         write_buffer_size=write_buffer_bytes,
         bloom_filter_bits=_BLOOM_FILTER_BITS,
-        # Compressing each row again whenever files are merged was half of what an insert cost.
+        # Recompression during compaction would double the cost of an insert.
         compression=None,
     )
 
 
 def _translate(error: Exception, action: str) -> ViewsCorrupt | ViewsUnavailable:
-    """Convert a plyvel error: none leaves this module."""
+    """Convert a plyvel error to this package's equivalent."""
     problem = f"cannot {action} the views: {_message(error)}"
     if problem.endswith(_OUT_OF_RESOURCES):
         return ViewsUnavailable(

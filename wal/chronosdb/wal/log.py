@@ -1,7 +1,7 @@
-"""A log: opaque records in a row of segment files, durable when ``sync`` says so.
+"""An append-only log of opaque records, stored in segment files.
 
-One thread at a time uses what this file defines; any others read meanwhile (readable.py): log_reader.py
-says why that is safe. There is no lock in here.
+One thread at a time may write, while any number of threads use the `ReadableLog` methods. There are
+no locks; log_reader.py explains why that is safe.
 """
 
 from __future__ import annotations
@@ -60,31 +60,28 @@ _ORIGIN = Point(lsn=0, offset=0, position=0, ts_ms=0)
 
 @final
 class Log(ReadableLog):
-    """An append-only log in one directory. Make one with :meth:`open`."""
+    """An append-only log in one directory. Create it with `open`."""
 
     def __init__(
         self, disk: Disk, directory: str, options: LogOptions, found: Inspection, *, writable: bool
     ) -> None:
         self.recovery: Recovery = found.recovery
-        """What opening found and did."""
+        """The recovery report from opening the log."""
         self.on_synced: Callable[[int], None] | None = None
-        """Called by ``sync`` with the new ``synced_lsn``, in the writing thread."""
+        """Called by `sync` with the new `synced_lsn`, in the writing thread."""
         self._fail_stop = FailStop(directory)
-        self._disk = disk
-        self._directory = directory
-        self._options = options
         self._log_id = found.headers[-1].log_id
         self._index = found.index
         *sealed, last = [header.start for header in found.headers]
         segments = (*(Segment(start, None) for start in sealed), Segment(last, found.index))
         view = View(segments, found.tail)
         super().__init__(LogReader(disk, directory, view, options))
-        # Invariant: everything below is durable; never above end_lsn.
+        # Invariant: the log is durable below this LSN, which is <= end_lsn.
         self._synced_lsn = min(found.proven_lsn, found.tail.lsn)
         self._segment: SegmentWriter | None = None
-        # Epoch of the last record; None: it must be read.
+        # The epoch of the last record, or None if not yet read.
         self._last_epoch: int | None = None
-        # A repair of the last block that waits for `close`; valid while the log ends as in this view.
+        # A repair of the last block, deferred to `close`. Valid only while the view is current.
         self._tail_repair: tuple[View, Callable[[], None]] | None = None
         if writable:
             self._start_writing()
@@ -100,27 +97,26 @@ class Log(ReadableLog):
         durable_lsn: int = 0,
         writable: bool = True,
     ) -> Log:
-        """Opens the log in ``directory``, for writing unless told otherwise, and makes it if missing.
+        """Open the log in `directory`.
 
-        For writing, a torn tail is cut, and everything that is left is durable on return. Opened
-        read-only, nothing is changed, damage is only listed in ``recovery``, and ``log_id=None``
-        accepts any log.
+        Opening for writing creates a missing log, truncates a torn tail and syncs the rest. Opening
+        read-only changes nothing and lists corruption in `recovery`.
 
         Args:
             disk: the file system.
-            directory: where the segments lie; nothing else may lie there.
+            directory: a directory used only by this log.
             options: sizes and limits.
-            log_id: 16 bytes that every segment of this log carries.
-            durable_lsn: the caller knows that everything below was durable.
-            writable: whether to write.
+            log_id: the 16-byte id in every segment header. None accepts any existing log.
+            durable_lsn: the LSN up to which the caller knows that the log was durable.
+            writable: whether to open for writing.
 
         Raises:
-            LogDamaged: durable bytes are gone or wrong; nothing was changed.
-            LogMissing: there is none, and ``writable`` is false.
-            WrongLog: the directory holds a log of another id.
-            LogFailed: the disk failed while the log was made ready for writing.
-            DiskFull: there is no room for the first segment.
-            OSError: the directory or a file in it cannot be made or read.
+            LogCorrupt: durable data is missing or corrupt; nothing was changed.
+            LogMissing: no log exists and `writable` is false.
+            WrongLog: the directory holds a log with a different id.
+            LogFailed: a write failed during recovery.
+            DiskFull: the first segment does not fit.
+            OSError: the directory or a file in it cannot be created or read.
         """
         assert durable_lsn >= 0
         assert log_id is None or len(log_id) == LOG_ID_BYTES
@@ -141,58 +137,58 @@ class Log(ReadableLog):
 
     @property
     def failed(self) -> BaseException | None:
-        """The error that ended this log's trust in its disk. Once set it stays set."""
+        """The error that permanently stopped writes to this log, if any."""
         return self._fail_stop.error
 
     @property
     def synced_lsn(self) -> int:
-        """Everything below is durable."""
+        """The LSN below which the log is durable."""
         return self._synced_lsn
 
     @property
     def has_deferred_repair(self) -> bool:
-        """Whether a repair waits for ``close``."""
+        """Whether a repair has been deferred until `close`."""
         return self._tail_repair is not None
 
     def last_epoch(self) -> int:
-        """Epoch of the last record; 0 in an empty log. Raises DamagedRecord if that is damaged."""
+        """Return the last record's epoch, or 0 if the log is empty. May raise CorruptRecord."""
         if self._last_epoch is None:
             last = self._reader.last()
             self._last_epoch = last.epoch if last else 0
         return self._last_epoch
 
     def reserve(self, nbytes: int, *, emergency: bool = False) -> None:
-        """Makes sure that the next group, of ``nbytes`` (see Draft.nbytes), will find its space.
+        """Reserve disk space for a write group of `nbytes` (see `Draft.nbytes`).
 
-        Goes on in a new segment if the group does not fit into this one. Only an ``emergency``
-        may use the last ``disk_reserve_bytes`` of the file system, but for ``disk_floor_bytes``.
+        Roll to a new segment if necessary. Leave `disk_reserve_bytes` free on the file system, or
+        only `disk_floor_bytes` in an `emergency`.
 
         Raises:
-            DiskFull: there is no room. Nothing was written, and the log goes on working.
-            TooLarge: no segment can hold so large a group; split it.
+            DiskFull: nothing was written, and the log remains usable.
+            TooLarge: the group exceeds the segment size; split it.
             LogFailed: a write or fsync failed, now or earlier.
         """
-        self._options.check_group(nbytes)
+        self.options.check_group(nbytes)
         self._reserve(nbytes, emergency=emergency)
 
     def has_space(self) -> bool:
-        """Whether the file system has more free space than what is reserved for emergencies."""
+        """Return whether free disk space exceeds the emergency reserve."""
         return self.spendable(emergency=False) > 0
 
     def append(self, drafts: Sequence[Draft]) -> list[Record]:
-        """Writes a group with one write, into one segment. It is durable after the next ``sync``.
+        """Append a group of records to one segment in one write. Durable after the next `sync`.
 
         Raises:
             TooLarge: a body, or the group, exceeds its limit; nothing was written.
-            DiskFull: a new segment was needed and there is no room; nothing was written.
+            DiskFull: a new segment was needed and the disk is full; nothing was written.
             LogFailed: a write or fsync failed, now or earlier. This group may or may not be in the
                 log when it is opened again.
         """
         segment = self._writer()
         if not drafts:
             return []
-        nbytes = self._options.group_bytes(draft.nbytes for draft in drafts)
-        if nbytes > segment.room:
+        nbytes = self.options.group_bytes(draft.nbytes for draft in drafts)
+        if nbytes > segment.capacity:
             with self._fail_stop.watch():
                 segment = self._roll(segment)
         buffers, records, tail = encode_group(drafts, self._reader.tail, self._synced_lsn)
@@ -201,19 +197,20 @@ class Log(ReadableLog):
         return records
 
     def copy(self, raw: bytes) -> list[Record]:
-        """Writes records of another log as they are: what ``raw`` there gave from ``end_lsn`` on.
+        """Append bytes that another replica's `raw` returned, starting at this log's `end_lsn`.
 
-        Syncs up to where a record says that all was durable before it is written, else a crash might
-        make the copy look damaged. All is durable after the next ``sync``. Who wrote the records has
-        decided: they may use the space for emergencies, and one may have a segment larger than others.
+        Before writing a record, sync up to its `synced_lsn`; otherwise a torn write could look like
+        corruption. The rest is durable after the next `sync`. The leader has already accepted these
+        records, so they may use the emergency reserve, and a single record may exceed the segment
+        size.
 
         Returns:
-            The records written: all of them, or, if the disk became full on the way, the first.
+            The records written: all of them, or a prefix if the disk filled up.
 
         Raises:
-            BadCopy: they do not continue this log, or are not whole and sound; nothing was written.
-            DiskFull: there is no room; nothing was written.
-            DamagedRecord: the last record of this log is damaged; nothing was written.
+            BadCopy: the records are invalid or do not continue this log; nothing was written.
+            DiskFull: the disk is full; nothing was written.
+            CorruptRecord: the last record of this log is corrupt; nothing was written.
             LogFailed: a write or fsync failed, now or earlier. Any of the records may or may not be
                 in the log when it is opened again.
         """
@@ -230,11 +227,11 @@ class Log(ReadableLog):
         return records[:done]
 
     def sync(self) -> None:
-        """Returns when everything appended is durable.
+        """Make all appended records durable.
 
         Raises:
-            LogFailed: a write or fsync failed, now or earlier. A second fsync could claim success
-                for bytes that the first one lost, so there is none.
+            LogFailed: a write or fsync failed, now or earlier. An fsync is never retried, because
+                the retry could report success for lost data.
         """
         segment = self._writer()
         end_lsn = self.end_lsn
@@ -247,15 +244,14 @@ class Log(ReadableLog):
         self._synced_lsn = end_lsn
 
     def drop_before(self, lsn: int) -> None:
-        """Deletes every whole segment that ends at or below ``lsn``, but never the last one.
+        """Delete every segment that ends at or below `lsn`, except the last segment.
 
-        The log then begins where the first remaining segment does, also after a crash at any moment.
-        Whoever reads what is being dropped gets the right records, or OutOfRange.
+        The deletion is crash-safe. Concurrent readers get correct records or OutOfRange.
 
         Raises:
             DiskFull: nothing changed.
             LogFailed: the disk failed, now or earlier. The segments may or may not be gone when the
-                log is opened again, and it is whole either way.
+                log is opened again, and it is valid either way.
         """
         self._writer()
         first_kept = self._reader.view.at(lsn)
@@ -263,26 +259,25 @@ class Log(ReadableLog):
             return
         with self._fail_stop.watch():
             start = self._reader.view.segments[first_kept].start
-            mark_start(self._disk, self._directory, start.lsn)
+            mark_start(self.disk, self.directory, start.lsn)
             self._reader.begin_at(first_kept)
-            files = take_inventory(self._disk, self._directory)
-            remove_dropped(self._disk, self._directory, files)
-            # An open file keeps its space.
+            files = take_inventory(self.disk, self.directory)
+            remove_dropped(self.disk, self.directory, files)
+            # A deleted file occupies space until it is closed.
             self._reader.close_files()
 
     def truncate(self, lsn: int) -> None:
-        """Cuts off the record at ``lsn`` and all behind it; the rest is durable on return.
+        """Remove the records from `lsn` on, and make the rest durable.
 
-        After a crash at any moment the log ends at ``lsn`` or where a crash before would have left
-        its end. Reading below ``lsn`` goes on meanwhile; who reads above gets OutOfRange, or what
-        was there, or what is written there next.
+        Truncation is atomic across crashes. Concurrent reads below `lsn` are unaffected; reads
+        above it get OutOfRange, the old records or their replacements.
 
         Raises:
-            OutOfRange: the log does not reach there; nothing changed.
-            DamagedRecord: no record begins there, or those before it are damaged; nothing changed.
+            OutOfRange: `lsn` is outside the log; nothing changed.
+            CorruptRecord: `lsn` is not a boundary after valid records; nothing changed.
             DiskFull: nothing changed.
-            LogFailed: the disk failed, now or earlier. The log may or may not be cut when it is
-                opened again, and it is whole either way.
+            LogFailed: the disk failed, now or earlier. The log may or may not be truncated when
+                it is reopened, and it is valid either way.
         """
         segment = self._writer()
         if lsn == self.end_lsn:
@@ -290,13 +285,13 @@ class Log(ReadableLog):
             return
         view = self._reader.view_up_to(lsn)
         with self._fail_stop.watch():
-            mark_cut(self._disk, self._directory, lsn)
-        self._go_on(segment, view)
+            mark_cut(self.disk, self.directory, lsn)
+        self._resume_with(segment, view)
 
     def reset(self, start: Point) -> None:
-        """Forgets everything: the log is empty, and begins at ``start``; durable on return.
+        """Durably replace the log with an empty one that begins at `start`.
 
-        After a crash at any moment it is that, or what it was. Who reads meanwhile gets OutOfRange.
+        The reset is atomic across crashes. Concurrent readers get OutOfRange.
 
         Raises:
             DiskFull: nothing changed.
@@ -305,33 +300,33 @@ class Log(ReadableLog):
         """
         segment = self._writer()
         with self._fail_stop.watch():
-            begin_reset(self._disk, self._directory, SegmentHeader(self._log_id, start))
-        index = SparseIndex(start.lsn, self._options.index_interval_bytes)
+            begin_reset(self.disk, self.directory, SegmentHeader(self._log_id, start))
+        index = SparseIndex(start.lsn, self.options.index_interval_bytes)
         cuts = self._reader.view.cuts + 1
-        self._go_on(segment, View((Segment(start, index),), start, cuts))
+        self._resume_with(segment, View((Segment(start, index),), start, cuts))
 
     def scrub(self, lsn: int, stop_lsn: int) -> int:
-        """Verify a few records from ``lsn`` on against the device; return the LSN after them.
+        """Verify a few records from `lsn` on against the device; return the LSN after them.
 
-        Any thread may call this. ``stop_lsn`` is where a record ends.
+        Any thread may call this. `stop_lsn` is where a record ends.
 
         Raises:
-            DamagedRecord: the record at ``lsn``, or the segment header before it, is corrupt.
-            OutOfRange: the log does not reach there.
+            CorruptRecord: the record at `lsn`, or the segment header before it, is corrupt.
+            OutOfRange: `lsn` is outside the log.
             OSError: the segment cannot be read now.
         """
         header, end_lsn = self._segment_at(lsn)
-        path = layout.segment_path(self._directory, header.start.lsn)
-        return scrub_step(self._disk, path, header, lsn, min(stop_lsn, end_lsn))
+        path = layout.segment_path(self.directory, header.start.lsn)
+        return scrub_step(self.disk, path, header, lsn, min(stop_lsn, end_lsn))
 
     def rewrite(self, lsn: int) -> None:
-        """Write a record again from the page cache, which may have what the device has lost.
+        """Rewrite a record from the page cache, which may hold data that the device has lost.
 
         Rewriting a segment's first record also restores the segment's header.
 
         Raises:
-            DamagedRecord: the cache has no intact copy; nothing was written.
-            OutOfRange: the log does not reach there.
+            CorruptRecord: the cache has no intact copy; nothing was written.
+            OutOfRange: `lsn` is outside the log.
             LogFailed: a write or fsync failed, now or earlier.
             LogClosed: the log is closed.
         """
@@ -339,33 +334,33 @@ class Log(ReadableLog):
         self._overwrite(self._segment_at(lsn)[0], lsn, self.raw(lsn, 1), padding=0)
 
     def repair(self, lsn: int, raw: bytes) -> bool:
-        """Put corrupt records back in their place, durably; return False if the first is intact.
+        """Durably overwrite corrupt records; return False if the record at `lsn` is intact.
 
-        ``raw`` is one or more consecutive records from another replica. It may take no byte of a
-        record that is sound. A log too damaged to be opened for writing can be repaired while it is
-        open read-only, where its records end: then open it again.
+        `raw` holds consecutive records from another replica and must not overlap a valid record. If
+        the log is too corrupt to open for writing, open it read-only, repair it at `end_lsn` and
+        reopen it.
 
         Raises:
-            BadCopy: this is not the record that is missing there; nothing was written.
+            BadCopy: `raw` does not match the corrupt range; nothing was written.
             PartialRepair: more records are needed to cover a bad sector; nothing was written.
-            UnreadableTail: the records will be written by ``close``.
+            UnreadableTail: the records will be written by `close`.
             OSError, UnreadableRecord: the segment cannot be read now; nothing was written.
-            OutOfRange: the log does not reach there.
+            OutOfRange: `lsn` is outside the log.
             LogFailed: a write or fsync failed, now or earlier.
-            LogClosed: the log is closed, or it is open read-only and not damaged.
+            LogClosed: the log is closed, or it is open read-only and not corrupt.
         """
-        damaged = bool(self.recovery.damage)
-        if not damaged:
+        corrupt = bool(self.recovery.damage)
+        if not corrupt:
             self._writer()
         view = self._reader.view
-        there = self._reader.surroundings(lsn, end_is_lost=damaged)
-        hole = find_hole(replacement_records(raw, lsn), there)
+        context = self._reader.surroundings(lsn, end_is_lost=corrupt)
+        hole = find_hole(replacement_records(raw, lsn), context)
         if hole is None:
             return False
-        padding = padding_for_bad_blocks(lsn, lsn + len(raw), hole, there)
-        header = SegmentHeader(self._log_id, there.start)
+        padding = padding_for_bad_blocks(lsn, lsn + len(raw), hole, context)
+        header = SegmentHeader(self._log_id, context.start)
         write = partial(self._overwrite, header, lsn, raw, padding=padding)
-        if padding and not damaged and lsn >= view.segments[-1].start.lsn:
+        if padding and not corrupt and lsn >= view.segments[-1].start.lsn:
             # The padding could overwrite what another thread appends meanwhile.
             self._tail_repair = view, write
             raise UnreadableTail(lsn, "bad sector at the end of the log")
@@ -373,9 +368,9 @@ class Log(ReadableLog):
         return True
 
     def close(self) -> None:
-        """Syncs, gives unused space back, and notes how far the log is durable. Idempotent.
+        """Sync, release preallocated space, record the durable LSN and close. Idempotent.
 
-        A failed log is only closed: what it last wrote is judged when it is opened again.
+        A failed log is closed without writing; the next open recovers its tail.
 
         Raises:
             LogFailed: a write or fsync failed now.
@@ -388,7 +383,7 @@ class Log(ReadableLog):
                 with self._fail_stop.watch():
                     self._seal(segment)
         except DiskFull:
-            # The log itself is durable; only the note did not fit.
+            # The records are durable; only the sidecar did not fit.
             assert self._synced_lsn == self.end_lsn
         finally:
             if segment is not None:
@@ -396,7 +391,7 @@ class Log(ReadableLog):
             self._reader.close()
 
     def _segment_at(self, lsn: int) -> tuple[SegmentHeader, int]:
-        """Return the header and the end of the segment that holds ``lsn``. Raises OutOfRange."""
+        """Return the header and the end of the segment that holds `lsn`. Raises OutOfRange."""
         view = self._reader.view
         i = view.at(lsn)
         if i < 0 or lsn >= view.tail.lsn:
@@ -405,34 +400,34 @@ class Log(ReadableLog):
 
     def _overwrite(self, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int) -> None:
         with self._fail_stop.watch():
-            written = write_in_place(self._disk, self._directory, header, lsn, raw, padding=padding)
+            written = write_in_place(self.disk, self.directory, header, lsn, raw, padding=padding)
         if not written:
-            raise OutOfRange(f"lsn {lsn} has just been dropped")
+            raise OutOfRange(f"the segment with lsn {lsn} has just been dropped")
 
     def _start_writing(self) -> None:
-        """Cuts what is torn, and makes durable what so far may have survived only in memory.
+        """Truncate a torn tail and sync everything that may exist only in the page cache.
 
-        Nobody may be told about a record that the next power cut would take back: neither its
-        bytes nor, after a process died between making a segment and syncing the directory, its file.
+        This includes the directory, in case the previous process died right after creating a
+        segment. Otherwise readers could see records that a power loss would remove.
         """
         with self._fail_stop.watch():
-            files = take_inventory(self._disk, self._directory)
+            files = take_inventory(self.disk, self.directory)
             for name in files.temporary:
-                self._disk.unlink(layout.join(self._directory, name))
-            remove_dropped(self._disk, self._directory, files)
-            remove_above(self._disk, self._directory, files)
+                self.disk.unlink(layout.join(self.directory, name))
+            remove_dropped(self.disk, self.directory, files)
+            remove_above(self.disk, self.directory, files)
             segment = self._open_segment(files.bases[-1])
             segment.rewrite(self._synced_lsn)
             segment.trim()
-            self._disk.fsync_dir(self._directory)
-            clear_cut_marks(self._disk, self._directory, files)
+            self.disk.fsync_dir(self.directory)
+            clear_cut_marks(self.disk, self.directory, files)
         self._segment = segment
         self._synced_lsn = self.end_lsn
 
-    def _go_on(self, segment: SegmentWriter, view: View) -> None:
-        """Goes on with what is left of the log, as if it had just been opened.
+    def _resume_with(self, segment: SegmentWriter, view: View) -> None:
+        """Finish a truncation or reset whose marker file exists, and resume writing.
 
-        A name on the disk already says that this is all there is; readers learn it first.
+        Readers switch to `view` before any file is removed.
         """
         segment.close()
         self._segment = None
@@ -441,9 +436,9 @@ class Log(ReadableLog):
         index = view.segments[-1].index
         assert index is not None
         self._index = index
-        self._reader.show(view)
+        self._reader.set_view(view)
         with self._fail_stop.watch():
-            finish_reset(self._disk, self._directory, self._log_id)
+            finish_reset(self.disk, self.directory, self._log_id)
         self._start_writing()
         self._reader.close_files()
 
@@ -453,7 +448,7 @@ class Log(ReadableLog):
         buffers: Sequence[bytes | memoryview],
         records: Sequence[Record],
     ) -> None:
-        """Writes the next records with one write, and lets readers see them."""
+        """Append records in one write and make them visible to readers."""
         last = records[-1]
         with self._fail_stop.watch():
             segment.write(buffers, last.next_lsn - self.end_lsn)
@@ -463,18 +458,18 @@ class Log(ReadableLog):
         self._reader.advance(last.end)
 
     def _copy_piece(self, raw: bytes, records: Sequence[Record], first: int) -> int:
-        """Writes as many of the records from ``first`` on as one write may take; the number after.
+        """Write as many records from index `first` as fit in one write; return the next index.
 
         Raises:
-            DiskFull: there is no room for them; nothing was written.
+            DiskFull: nothing was written.
         """
         lsn = records[first].lsn
         if records[first].synced_lsn > self._synced_lsn:
             self.sync()
-        room = self._writer().room
-        if records[first].nbytes > room:
-            room = max(records[first].nbytes, self._options.group_bytes_max)
-        end = next_piece(records, first, room, self._synced_lsn)
+        capacity = self._writer().capacity
+        if records[first].nbytes > capacity:
+            capacity = max(records[first].nbytes, self.options.group_bytes_max)
+        end = next_piece(records, first, capacity, self._synced_lsn)
         nbytes = records[end - 1].next_lsn - lsn
         self._reserve(nbytes, emergency=True)
         at = lsn - records[0].lsn
@@ -484,51 +479,51 @@ class Log(ReadableLog):
     def _reserve(self, nbytes: int, *, emergency: bool) -> None:
         segment = self._writer()
         with self._fail_stop.watch():
-            if nbytes > segment.room:
+            if nbytes > segment.capacity:
                 if self.spendable(emergency=emergency) < nbytes:
-                    raise DiskFull(f"no space for {nbytes} bytes in a new segment: free some")
+                    raise DiskFull(f"no space for {nbytes} bytes in a new segment: free disk space")
                 segment = self._roll(segment) if self.end_lsn > segment.base_lsn else segment
                 segment.widen(nbytes)
             segment.reserve(nbytes, lambda: self.spendable(emergency=emergency))
 
     def _open_segment(self, base_lsn: int) -> SegmentWriter:
-        file = self._disk.open(layout.segment_path(self._directory, base_lsn), create=False)
-        return SegmentWriter(file, base_lsn, self.end_lsn, self._options)
+        file = self.disk.open(layout.segment_path(self.directory, base_lsn), create=False)
+        return SegmentWriter(file, base_lsn, self.end_lsn, self.options)
 
     def _roll(self, sealed: SegmentWriter) -> SegmentWriter:
-        """Goes on in a new segment, which exists only once all before it is durable.
+        """Seal the current segment, making it durable, and then start a new one.
 
         Raises:
-            DiskFull: the log goes on in the old one.
+            DiskFull: the current segment stays in use.
         """
         self._seal(sealed)
         start = self._reader.tail
-        create_segment(self._disk, self._directory, SegmentHeader(self._log_id, start))
-        self._index = SparseIndex(start.lsn, self._options.index_interval_bytes)
+        create_segment(self.disk, self.directory, SegmentHeader(self._log_id, start))
+        self._index = SparseIndex(start.lsn, self.options.index_interval_bytes)
         self._reader.add_segment(Segment(start, self._index))
         self._segment = self._open_segment(start.lsn)
         sealed.close()
         return self._segment
 
     def _seal(self, segment: SegmentWriter) -> None:
-        """Trims and syncs the last segment, and writes its sidecar."""
+        """Trim and sync the last segment, and write its sidecar."""
         end_lsn = self.end_lsn
         segment.trim()
         self._synced_lsn = end_lsn
-        write_sidecar(self._disk, self._directory, segment.base_lsn, self._index, end_lsn)
-        # Not the readers who built them: one overtaken by a cut would testify for what is gone.
+        write_sidecar(self.disk, self.directory, segment.base_lsn, self._index, end_lsn)
+        # Readers must not write these: racing with a truncation, they could store a stale one.
         for start, end, index in self._reader.rebuilt_sidecars():
-            write_sidecar(self._disk, self._directory, start.lsn, index, end.lsn)
+            write_sidecar(self.disk, self.directory, start.lsn, index, end.lsn)
 
     def spendable(self, *, emergency: bool) -> int:
-        """How much more may be written, in an emergency or without one; negative: less than nothing."""
-        options = self._options
+        """Return the free disk bytes minus the applicable reserve. May be negative."""
+        options = self.options
         kept = options.disk_floor_bytes if emergency else options.disk_reserve_bytes
-        return self._disk.free_bytes(self._directory) - kept
+        return self.disk.free_bytes(self.directory) - kept
 
     def _writer(self) -> SegmentWriter:
-        """The segment to write to, if this log may still write at all."""
+        """Return the active segment's writer, or raise if the log is not writable."""
         self._fail_stop.check()
         if self._segment is None:
-            raise LogClosed(f"{self._directory} is closed, or open for reading only")
+            raise LogClosed(f"log {self.directory} is closed or read-only")
         return self._segment

@@ -1,11 +1,9 @@
-"""Reading a log: by LSN, in order, and by offset, position or time.
+"""Lock-free log reads: by LSN, sequentially, and by offset, position or time.
 
-Any thread reads while one writes. The writer publishes a ``View``, which is immutable, by a single
-assignment, which the interpreter makes atomic; a reader takes one and stays with it. Only the files of
-segments that are dropped meanwhile may be gone: that is OutOfRange. So is what was cut off at the end;
-who looks for something below the cut, but met it, looks again. What readers share among themselves
-are two caches with atomic operations; a file that falls out of its cache closes itself when the last
-read of it is done. Readers write nothing.
+The writer publishes an immutable `View` with one atomic assignment, and each read uses a single
+view. Reading a range that was concurrently dropped or truncated raises OutOfRange. A lookup that
+fails during a truncation is retried on the new view. Readers never write files, and share only two
+thread-safe caches. An evicted file closes when its last read finishes.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, TypeVar
 
 from chronosdb.wal import layout
-from chronosdb.wal.copying import cut_out
+from chronosdb.wal.copying import read_whole_records
 from chronosdb.wal.errors import CorruptRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
 from chronosdb.wal.repair import Surroundings
@@ -36,14 +34,14 @@ if TYPE_CHECKING:
 
 # One read of this size holds most single events whole; a larger record costs a second read.
 _READ_BYTES = 4096
-# Indexes that wait for the writer to store them; one of 512 MB takes 4 MB.
+# Limit on rebuilt indexes waiting to be stored. The index of a 512 MB segment takes 4 MB.
 _REBUILT_MAX = 16
 
 Found = TypeVar("Found")
 
 
 class LogReader:
-    """All reading of one log."""
+    """The read path of one log. `ReadableLog` documents the public operations."""
 
     def __init__(
         self,
@@ -60,47 +58,47 @@ class LogReader:
         self._sealed_index = lru_cache(options.open_files_max)(self._load_index)
         # Invariant: replaced whole, and only by the writer.
         self.view = view
-        # What some read failed of last. Set by any thread, forgotten by whoever mends it.
+        # The latest read failure. Set by any thread, cleared after repair.
         self.damage: CorruptRecord | None = None
-        # The LSN of that failure, kept until the scrub has looked at it.
+        # The LSN of that failure, kept until the scrubber takes it.
         self.suspect_lsn: int | None = None
-        # Sidecars that were missing, of segments in the view of that number, from start to end.
+        # Rebuilt indexes, keyed by (truncation count, segment start, segment end).
         self._rebuilt: dict[tuple[int, Point, Point], SparseIndex] = {}
 
     @property
     def start(self) -> Point:
-        """Where the oldest record begins."""
+        """The start of the oldest record."""
         return self.view.segments[0].start
 
     @property
     def tail(self) -> Point:
-        """Where the newest record ends."""
+        """The end of the newest record."""
         return self.view.tail
 
     def advance(self, tail: Point) -> None:
-        """Lets readers see the records up to ``tail``; the last segment's index must know them."""
+        """Make records up to `tail` visible. They must already be indexed."""
         self.view = View(self.view.segments, tail, self.view.cuts)
 
     def add_segment(self, segment: Segment) -> None:
-        """Goes on in a new segment; the sidecar of the one before it must be on disk."""
+        """Add a new last segment. The previous segment's sidecar must be on disk."""
         *older, sealed = self.view.segments
         assert segment.start == self.tail
         self.view = View((*older, Segment(sealed.start, None), segment), self.tail, self.view.cuts)
 
     def begin_at(self, i: int) -> None:
-        """Forgets the segments before number ``i``; afterwards their files may be removed."""
+        """Hide the segments before index `i`, so that their files can be removed."""
         self.view = View(self.view.segments[i:], self.tail, self.view.cuts)
 
-    def show(self, view: View) -> None:
-        """Shows another log from now on; afterwards the files that are not in it may go."""
+    def set_view(self, view: View) -> None:
+        """Replace the view, so that files outside the new view can be removed."""
         self.view = view
 
     def view_up_to(self, lsn: int) -> View:
-        """What is left if the records from ``lsn`` on are cut off.
+        """Return the view that results from truncating the log at `lsn`.
 
         Raises:
-            OutOfRange: the log does not reach there.
-            DamagedRecord: no record begins there, or those before it are damaged.
+            OutOfRange: `lsn` is outside the log.
+            CorruptRecord: `lsn` is not a boundary after valid records.
         """
         view = self.view
         tail = self._find_in_view(lambda view: self._point(view, lsn))
@@ -109,57 +107,38 @@ class LogReader:
         return View((*view.segments[:i], last), tail, view.cuts + 1)
 
     def close_files(self) -> None:
-        """Closes every file when the last read of it is done; whoever reads on opens it again.
+        """Discard all cached files and indexes.
 
-        Nothing that a read has begun to load is kept either: a new file may have an old name.
+        The caches are replaced, not cleared, so that a load in progress cannot insert a stale
+        entry: a new file may reuse an old name.
         """
         self._file = lru_cache(self.options.open_files_max)(self._open_file)
         self._sealed_index = lru_cache(self.options.open_files_max)(self._load_index)
 
     def release_files(self) -> None:
-        """Closes every file when the last read of it is done; indexes of sealed segments are kept."""
+        """Close cached files once their reads finish, but keep the cached indexes."""
         self._file.cache_clear()
 
     def read(self, lsn: int) -> Record:
-        """The record at ``lsn``.
-
-        Raises:
-            OutOfRange: the log does not reach there.
-            DamagedRecord: it is damaged, or no record begins there.
-        """
         return self._find_in_view(lambda view: self._read(view, lsn))
 
     def point(self, lsn: int) -> Point:
-        """The point before the record at ``lsn``, or the end.
-
-        Raises:
-            OutOfRange: the log does not reach there.
-            DamagedRecord: no record begins there, or one that leads to it is damaged.
-        """
         return self._find_in_view(lambda view: self._point(view, lsn))
 
     def epoch_before(self, lsn: int) -> int:
-        """Epoch of the record that ends at ``lsn``; 0 if none does. Raises OutOfRange, DamagedRecord."""
         view = self.view
         self._checked_stop(view, lsn, None)
         before = self._before(view, lsn)
         return 0 if before is None else before.epoch
 
     def last(self) -> Record | None:
-        """The newest record; None if there is none. Raises DamagedRecord if it is damaged."""
+        """Return the newest record, or None if the log is empty. May raise CorruptRecord."""
         return self._find_in_view(lambda view: self._before(view, view.tail.lsn))
 
     def raw(self, lsn: int, max_bytes: int, stop_lsn: int | None) -> bytes:
-        """The bytes of whole records, all of one segment.
-
-        Raises:
-            OutOfRange: the log does not hold the whole range.
-            DamagedRecord: the first of them is damaged.
-        """
         return self._find_in_view(lambda view: self._raw(view, lsn, max_bytes, stop_lsn))
 
     def unchecked(self, n: int, lsn: int) -> bytes:
-        """Read ``n`` bytes of one segment at ``lsn``. Raises OutOfRange, UnreadableRecord."""
         view = self.view
         self._checked_stop(view, lsn, lsn + n)
         base_lsn = view.segments[view.at(lsn)].start.lsn
@@ -168,45 +147,38 @@ class LogReader:
     def scan(
         self, start_lsn: int | None, stop_lsn: int | None, read_bytes: int = 0
     ) -> Iterator[Record]:
-        """The records of a range, in order. The range is fixed when scan is called.
-
-        Raises:
-            OutOfRange: the log does not hold the whole range.
-            DamagedRecord: while iterating, at the first damaged record.
-        """
         view = self.view
         start = self.start.lsn if start_lsn is None else start_lsn
         stop = self._checked_stop(view, start, stop_lsn)
         return self._scan_unless_cut(view, start, stop, read_bytes or self.options.scan_bytes)
 
     def at_offset(self, offset: int) -> Record:
-        """The record that adds this offset. Raises OutOfRange if none does."""
         return self._find_in_view(lambda view: self._at_offset(view, offset))
 
     def at_position(self, position: int) -> Record:
-        """The record that adds this position. Raises OutOfRange if none does."""
         return self._find_in_view(lambda view: self._at_position(view, position))
 
     def at_time(self, ts_ms: int) -> Record:
-        """The first record not before ``ts_ms``. Raises OutOfRange if all are before."""
         return self._find_in_view(lambda view: self._at_time(view, ts_ms))
 
     def surroundings(self, lsn: int, *, end_is_lost: bool) -> Surroundings:
-        """What lies around ``lsn``, damaged or not. If the end is lost, the log may go on behind it.
+        """Return the records and gaps around `lsn`, for repair.
+
+        With `end_is_lost`, search the last segment to the end of its file, past the known tail.
 
         Raises:
-            OutOfRange: the log does not reach there.
+            OutOfRange: `lsn` is outside the log.
         """
         view = self.view
         i = view.at(lsn)
         start, end = view.segments[i].start, view.end(i)
         stop = end.lsn
         if end_is_lost and i == len(view.segments) - 1:
-            nbytes = self._ask(start.lsn, start.lsn, lambda file: file.size())
+            nbytes = self._with_file(start.lsn, start.lsn, lambda file: file.size())
             stop = start.lsn + nbytes - SEGMENT_HEADER_BYTES
         if not start.lsn <= lsn < stop:
             raise OutOfRange(f"lsn {lsn} is outside the log, {self.start.lsn} to {stop}")
-        sectors = self._ask(start.lsn, lsn, lambda file: SectorReader(file, start.lsn))
+        sectors = self._with_file(start.lsn, lsn, lambda file: SectorReader(file, start.lsn))
         floor = self._indexed_before(view, i, lsn)
         while floor > start.lsn and sectors.is_bad(file_position(start.lsn, floor)):
             floor = self._indexed_before(view, i, floor)
@@ -221,23 +193,21 @@ class LogReader:
         )
 
     def boundary_near(self, lsn: int) -> int:
-        """Return an LSN at or shortly before ``lsn`` at which a record begins."""
         view = self.view
         return self._indexed_before(view, max(view.at(lsn), 0), lsn + 1)
 
     def _indexed_before(self, view: View, i: int, lsn: int) -> int:
         try:
             return self._index(view, i).last_before(lsn)
-        except CorruptRecord:  # a lost sidecar cannot be built again from damaged records
+        except CorruptRecord:  # a missing sidecar cannot be rebuilt from corrupt records
             return view.segments[i].start.lsn
 
     def valid_records_after(self, lsn: int) -> Iterator[Record]:
-        """The valid records behind damage at ``lsn``, up to the end of its segment. Raises OutOfRange."""
         items = self.surroundings(lsn, end_is_lost=True).items
         return (item for item in items if item.lsn > lsn and not isinstance(item, Gap))
 
     def rebuilt_sidecars(self) -> Iterator[tuple[Point, Point, SparseIndex]]:
-        """Indexes of sealed segments that readers had to build: from where to where, each once."""
+        """Drain the rebuilt indexes that are still current, as (start, end, index)."""
         view = self.view
         while self._rebuilt:
             (cuts, start, end), index = self._rebuilt.popitem()
@@ -246,12 +216,12 @@ class LogReader:
                 yield start, end, index
 
     def close(self) -> None:
-        """Closes all files; reading is over."""
+        """Close all files and reject further reads."""
         self._closed = True
         self.close_files()
 
     def _find_in_view(self, find: Callable[[View], Found]) -> Found:
-        """What is found in the log of now; if it was cut meanwhile, in what is left of it."""
+        """Run `find` on the current view; retry if it fails during a truncation."""
         while True:
             view = self.view
             try:
@@ -268,7 +238,7 @@ class LogReader:
             if self.view.cuts == view.cuts:
                 self.damage, self.suspect_lsn = damage, damage.lsn
                 raise
-            raise OutOfRange(f"lsn {damage.lsn} has just been cut off the log") from None
+            raise OutOfRange(f"lsn {damage.lsn} was removed by a concurrent truncation") from None
 
     def _checked_stop(self, view: View, start: int, stop_lsn: int | None) -> int:
         stop = view.tail.lsn if stop_lsn is None else stop_lsn
@@ -296,7 +266,7 @@ class LogReader:
         return record.end
 
     def _before(self, view: View, lsn: int) -> Record | None:
-        """The record that ends at ``lsn``; None where the log begins."""
+        """Return the record that ends at `lsn`, or None at the start of the log."""
         found = None
         i = view.at(lsn - 1)
         if i >= 0:
@@ -313,7 +283,7 @@ class LogReader:
         base_lsn = view.segments[i].start.lsn
         pos = file_position(base_lsn, lsn)
         stop = min(stop, view.end(i).lsn)
-        return cut_out(lambda n: self._pread(base_lsn, n, pos), lsn, stop, max_bytes)
+        return read_whole_records(lambda n: self._pread(base_lsn, n, pos), lsn, stop, max_bytes)
 
     def _at_offset(self, view: View, offset: int) -> Record:
         tail = view.tail
@@ -347,10 +317,10 @@ class LogReader:
     def _find(
         self, view: View, column: Column, at_most: int, hit: Callable[[Record], bool]
     ) -> Record:
-        """Scans for a hit from the last indexed record whose ``column`` is not above ``at_most``.
+        """Return the first `hit`, scanning from the last index entry with `column` <= `at_most`.
 
-        Columns never decrease along the log, so a record that is a hit does not lie before that.
-        The scan checks every record it passes: a damaged one cannot hide the right answer.
+        Columns never decrease, so no match precedes that entry. Every scanned record is verified,
+        so corruption cannot hide the match.
         """
         i = bisect_right(view.segments, at_most, key=lambda s: int(getattr(s.start, column))) - 1
         index = self._index(view, max(i, 0))
@@ -358,7 +328,7 @@ class LogReader:
         for record in self._scan(view, lsn, view.tail.lsn, _READ_BYTES):
             if hit(record):
                 return record
-        raise CorruptRecord(lsn, f"the records from here on do not lead to {column} {at_most}")
+        raise CorruptRecord(lsn, f"scanning from this record did not find {column} {at_most}")
 
     def _scan(self, view: View, lsn: int, stop: int, chunk: int) -> Iterator[Record]:
         point: Point | None = None
@@ -366,7 +336,7 @@ class LogReader:
             i = view.at(lsn)
             segment = view.segments[i]
             if lsn == segment.start.lsn:
-                point = _continued(point, segment)
+                point = _checked_start(point, segment)
             for record in self._segment_reader(segment).scan(
                 lsn, min(view.end(i).lsn, stop), chunk
             ):
@@ -376,10 +346,8 @@ class LogReader:
                 yield record
                 point = record.end
                 lsn = record.next_lsn
-        if (
-            lsn == view.segments[-1].start.lsn
-        ):  # nothing is in it yet, but what comes will follow it
-            _continued(point, view.segments[-1])
+        if lsn == view.segments[-1].start.lsn:  # check the last segment even if it is empty
+            _checked_start(point, view.segments[-1])
 
     def _segment_reader(self, segment: Segment) -> SegmentReader:
         base_lsn = segment.start.lsn
@@ -387,14 +355,14 @@ class LogReader:
 
     def _pread(self, base_lsn: int, n: int, pos: int) -> bytes:
         lsn = base_lsn + pos - SEGMENT_HEADER_BYTES
-        return self._ask(base_lsn, lsn, lambda file: file.pread(n, pos))
+        return self._with_file(base_lsn, lsn, lambda file: file.pread(n, pos))
 
-    def _ask(self, base_lsn: int, lsn: int, ask: Callable[[File], Found]) -> Found:
-        # Asks the cache each time: a slow scan must not keep files open that nobody reads.
+    def _with_file(self, base_lsn: int, lsn: int, operation: Callable[[File], Found]) -> Found:
+        # Look the file up for each read, so that a slow scan does not keep it open.
         if self._closed:
             raise LogClosed(f"{self.directory} is closed")
         try:
-            return ask(self._file(base_lsn))
+            return operation(self._file(base_lsn))
         except OSError as error:
             if error.errno in {EMFILE, ENFILE}:
                 raise OutOfFiles(
@@ -408,7 +376,7 @@ class LogReader:
         try:
             return self.disk.open(path, create=False, writable=False)
         except FileNotFoundError:
-            # The writer forgets a segment before it removes the file.
+            # The writer removes a segment from the view before deleting its file.
             if all(base_lsn != segment.start.lsn for segment in self.view.segments):
                 raise OutOfRange(f"the segment at lsn {base_lsn} has just been dropped") from None
             raise
@@ -420,14 +388,14 @@ class LogReader:
         return index
 
     def _load_index(self, cuts: int, start: Point, end: Point) -> SparseIndex:
-        """The index of the sealed segment between two points: its sidecar, or built again."""
+        """Load a sealed segment's index from its sidecar, or rebuild it."""
         interval, chunk = self.options.index_interval_bytes, self.options.scan_bytes
-        # It is only a shortcut: one that cannot be read is like one that is missing.
+        # The sidecar is only a cache: treat an unreadable one as missing.
         with suppress(OSError):
             found = read_sidecar(self.disk, self.directory, start.lsn, interval)
             if found and found[1] == end.lsn:
                 return found[0]
-        # Not the view of now: it may have dropped the segment.
+        # The current view may no longer include this segment.
         view = View((Segment(start, None),), end)
         index = SparseIndex(start.lsn, interval)
         index.extend(self._scan(view, start.lsn, end.lsn, chunk))
@@ -436,8 +404,8 @@ class LogReader:
         return index
 
 
-def _continued(point: Point | None, segment: Segment) -> Point:
-    """Where `segment` begins, if that is `point`, should that be known; raises DamagedRecord."""
+def _checked_start(point: Point | None, segment: Segment) -> Point:
+    """Return the segment's start; raise CorruptRecord if a known `point` differs from it."""
     if point is not None and point != segment.start:
         why = "this segment does not continue the one before it"
         raise CorruptRecord(segment.start.lsn, why)

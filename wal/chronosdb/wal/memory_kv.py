@@ -1,4 +1,4 @@
-"""Views in memory, for tests, simulation, and a node inside another program's process."""
+"""An in-memory KeyValue store for tests, simulation and embedded nodes."""
 
 from __future__ import annotations
 
@@ -15,29 +15,25 @@ if TYPE_CHECKING:
 
 @final
 class MemoryKV:
-    """A dict with its keys in order."""
+    """A KeyValue store backed by a dict."""
 
     def __init__(self) -> None:
         self._data: dict[bytes, bytes] = {}
-        # The keys in order, or None since the last change of them: sorted again when next needed.
+        # The sorted keys, or None if they must be sorted again.
         self._ordered: list[bytes] | None = []
 
     def get(self, key: bytes) -> bytes | None:
-        """The value, or None."""
         return self._data.get(key)
 
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        """One value, or None, for each key."""
         get = self._data.get
         return [get(key) for key in keys]
 
     def last(self) -> bytes | None:
-        """The highest key, or None."""
         keys = self.keys(b"", None)
         return keys[-1] if keys else None
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
-        """Applies all puts, then all deletes, or nothing if either iterable raises."""
         new, gone = dict(puts), list(deletes)
         before = len(self._data)
         self._data.update(new)
@@ -47,26 +43,23 @@ class MemoryKV:
             self._data.pop(key, None)
 
     def scan(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """The pairs with ``start`` <= key < ``stop``, in key order, as they were at the first step."""
         keys = self.keys(start, stop)
         yield from [(key, self._data[key]) for key in keys]
 
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
-        """Removes what scan would give."""
         self.write((), self.keys(start, stop))
 
     def namespaced(self, prefix: bytes) -> _Namespace:
-        """The part of this view whose keys begin with ``prefix``."""
         return _Namespace(self, prefix)
 
     def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
-        """Does nothing: this store never raises ViewsDamaged."""
+        """Do nothing: this store never raises ViewsCorrupt."""
 
     def close(self) -> None:
-        """Nothing to give back: the view stays readable, as a file would."""
+        """Do nothing: the data stays readable."""
 
     def keys(self, start: bytes, stop: bytes | None) -> list[bytes]:
-        """Those with ``start`` <= key < ``stop``, in order."""
+        """Return the sorted keys with `start` <= key < `stop`."""
         if self._ordered is None:
             self._ordered = sorted(self._data)
         keys = self._ordered
@@ -76,51 +69,44 @@ class MemoryKV:
 
 @final
 class _Namespace:
-    """The keys of a MemoryKV that begin with a prefix, without it."""
+    """The part of a MemoryKV under one key prefix."""
 
-    def __init__(self, whole: MemoryKV, prefix: bytes) -> None:
-        self._whole = whole
+    def __init__(self, store: MemoryKV, prefix: bytes) -> None:
+        self._store = store
         self._prefix = prefix
 
     def get(self, key: bytes) -> bytes | None:
-        """The value, or None."""
-        return self._whole.get(self._prefix + key)
+        return self._store.get(self._prefix + key)
 
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        """One value, or None, for each key."""
-        return self._whole.get_many(self._prefix + key for key in keys)
+        return self._store.get_many(self._prefix + key for key in keys)
 
     def last(self) -> bytes | None:
-        """The highest key, or None."""
-        keys = self._whole.keys(self._prefix, self._stop(None))
+        keys = self._store.keys(self._prefix, self._stop(None))
         return keys[-1][len(self._prefix) :] if keys else None
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
-        """Applies all puts, then all deletes, or nothing."""
         prefix = self._prefix
-        self._whole.write(
+        self._store.write(
             ((prefix + key, value) for key, value in puts), (prefix + key for key in deletes)
         )
 
     def scan(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """The pairs with ``start`` <= key < ``stop``, in key order, as they were at the first step."""
         cut = len(self._prefix)
-        for key, value in self._whole.scan(self._prefix + start, self._stop(stop)):
+        for key, value in self._store.scan(self._prefix + start, self._stop(stop)):
             yield key[cut:], value
 
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
-        """Removes what scan would give."""
-        self._whole.delete_range(self._prefix + start, self._stop(stop))
+        self._store.delete_range(self._prefix + start, self._stop(stop))
 
     def namespaced(self, prefix: bytes) -> _Namespace:
-        """A part of this part."""
-        return _Namespace(self._whole, self._prefix + prefix)
+        return _Namespace(self._store, self._prefix + prefix)
 
     def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
-        """Does nothing: this store never raises ViewsDamaged."""
+        """Do nothing: this store never raises ViewsCorrupt."""
 
     def close(self) -> None:
-        """Nothing: the whole view is closed by its owner."""
+        """Do nothing: a namespace does not own its store."""
 
     def _stop(self, stop: bytes | None) -> bytes | None:
         return after_prefix(self._prefix) if stop is None else self._prefix + stop

@@ -1,4 +1,4 @@
-"""Every setting of a log, in one place."""
+"""Log settings."""
 
 from __future__ import annotations
 
@@ -19,42 +19,39 @@ MIB = 1024 * KIB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogOptions:
-    """Limits and sizes of one log, in bytes. A process may change them between two runs."""
+    """A log's sizes and limits, in bytes. They may change between runs."""
 
     segment_bytes: int = 512 * MIB
-    """Size at which the log goes on in a new file. None is larger but for a single copied record."""
+    """The maximum segment size. Only a single replicated record may exceed it."""
 
     max_record_bytes: int = 64 * MIB
-    """Largest body that may be appended. Reading is bound by the format alone, so that lowering
-    this never makes an old record look damaged."""
+    """The largest body that may be appended. Lowering it leaves existing records readable."""
 
     index_interval_bytes: int = 4 * KIB
-    """Distance between two entries of the sparse index: 32 bytes of memory each, and about this
-    much to scan per lookup."""
+    """The distance between sparse index entries (32 bytes each), and the scan size per lookup."""
 
     disk_reserve_bytes: int = 32 * MIB
-    """Free space that only emergency reservations may use, so that what is already stored can
-    still fire and be settled on a full disk."""
+    """Free space kept for emergency writes, so that events can fire and settle on a full disk."""
 
     disk_floor_bytes: int = 0
-    """Free space that no log takes, not even in an emergency: others have to write, too."""
+    """Free space left for other writers, even in an emergency."""
 
     allocate_min_bytes: int = 64 * KIB
-    """First preallocation in a segment; each later one is twice as large: idle logs stay small."""
+    """A segment's first preallocation. Later ones double in size, so idle logs stay small."""
 
     allocate_max_bytes: int = 16 * MIB
-    """Largest preallocation: busy logs allocate rarely, and waste at most this much."""
+    """The largest preallocation, which bounds the unused space per log."""
 
     scan_bytes: int = 256 * KIB
-    """How much a scan reads at a time."""
+    """The read size of a scan."""
 
     open_files_max: int = 4
-    """Segments one log keeps open, and sealed indexes it keeps in memory, for reading."""
+    """The number of open segments and sealed indexes that a log caches for reading."""
 
     def __post_init__(self) -> None:
         largest = HEADER_BYTES + self.max_record_bytes
         checks = {
-            "max_record_bytes must be 1 up to what the format allows": (
+            f"max_record_bytes must be from 1 to {BODY_BYTES_MAX}": (
                 1 <= self.max_record_bytes <= BODY_BYTES_MAX
             ),
             "segment_bytes must hold the largest record": self.group_bytes_max >= largest,
@@ -74,14 +71,14 @@ class LogOptions:
 
     @property
     def group_bytes_max(self) -> int:
-        """Largest group one append may carry: a group never spans two segments."""
+        """The size limit of one append: a write group never spans segments."""
         return self.segment_bytes - SEGMENT_HEADER_BYTES
 
     def group_bytes(self, sizes: Iterable[int]) -> int:
-        """Bytes of a group of records of these sizes, header and body.
+        """Return the total size of a write group, given its record sizes including headers.
 
         Raises:
-            TooLarge: one of them, or the group, may not be appended.
+            TooLarge: a record or the group exceeds its limit.
         """
         total = 0
         largest = HEADER_BYTES + self.max_record_bytes
@@ -96,9 +93,9 @@ class LogOptions:
         return total
 
     def check_group(self, nbytes: int) -> None:
-        """Raises TooLarge if a group of so many bytes fits into no segment."""
+        """Raise TooLarge if a write group of `nbytes` exceeds the segment size."""
         if nbytes > self.group_bytes_max:
             raise TooLarge(
-                f"a group of {nbytes} bytes does not fit into a segment, which takes "
+                f"a write group of {nbytes} bytes exceeds the segment capacity of "
                 f"{self.group_bytes_max}: split it"
             )

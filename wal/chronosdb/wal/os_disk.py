@@ -1,6 +1,6 @@
-"""The real file system of a POSIX machine."""
+"""The POSIX implementation of `Disk`."""
 
-# This file is the seam that the ban on direct disk access points to.
+# Direct disk access is banned outside this module.
 # ruff: noqa: TID251
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _GET_GENERATION = 0x80087601
 
 @final
 class OsFile:
-    """A file descriptor. It is closed with the last reference to this object, or before."""
+    """A file descriptor that is closed at the latest when this object is collected."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -43,14 +43,12 @@ class OsFile:
         self.close()
 
     def pread(self, n: int, pos: int) -> bytes:
-        """Reads until ``n`` bytes or the end of the file."""
         data = os.pread(self._fd, n, pos)
         while len(data) < n and (more := os.pread(self._fd, n - len(data), pos + len(data))):
             data += more
         return data
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
-        """Writes all; a short write is continued, not reported."""
         for first in range(0, len(buffers), _BUFFERS_MAX):
             pos = self._write_some(buffers[first : first + _BUFFERS_MAX], pos)
 
@@ -67,7 +65,6 @@ class OsFile:
         return pos
 
     def allocate(self, pos: int, n: int) -> bool:
-        """posix_fallocate, where the file system has it."""
         with full_disk_is_clean(f"reserve {n} bytes"):
             try:
                 os.posix_fallocate(self._fd, pos, n)
@@ -78,19 +75,15 @@ class OsFile:
         return os.fstat(self._fd).st_blocks * _STAT_BLOCK_BYTES >= pos + n
 
     def fdatasync(self) -> None:
-        """Waits for the device."""
         os.fdatasync(self._fd)
 
     def truncate(self, size: int) -> None:
-        """Sets the size."""
         os.ftruncate(self._fd, size)
 
     def size(self) -> int:
-        """The size now."""
         return os.fstat(self._fd).st_size
 
     def close(self) -> None:
-        """Closes the descriptor, once."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -104,7 +97,7 @@ class OsLock:
         self._fd = fd
 
     def release(self) -> None:
-        """Unlocks by closing. The file stays: removing it would race with the next holder."""
+        """Unlock the file. It is not removed, because that would race with the next holder."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -112,19 +105,17 @@ class OsLock:
 
 @final
 class OsDisk:
-    """Paths of this machine. Files are made with mode 0600, directories with 0700."""
+    """The local file system. Files are created with mode 0600, directories with 0700."""
 
     def open(self, path: str, create: bool, *, writable: bool = True) -> OsFile:
-        """Opens without following a symbolic link at the end of the path."""
+        """Open a file without following a symbolic link in the last path component."""
         access = os.O_RDWR if writable else os.O_RDONLY
         return OsFile(os.open(path, access | _FLAGS | (os.O_CREAT if create else 0), 0o600))
 
     def exists(self, path: str) -> bool:
-        """Whether the path names anything."""
         return Path(path).exists()
 
     def size(self, path: str) -> int:
-        """The file's size."""
         return Path(path).stat().st_size
 
     def file_identity(self, path: str) -> str:
@@ -140,11 +131,10 @@ class OsDisk:
         return f"{stat.st_ino}:{generation or stat.st_ctime_ns}"
 
     def listdir(self, path: str) -> list[str]:
-        """The names, sorted."""
         return sorted(entry.name for entry in Path(path).iterdir())
 
     def mkdir(self, path: str) -> None:
-        """Makes what is missing, outermost first, each durable before the next."""
+        """Create missing directories outermost first, syncing each before the next."""
         chain = [Path(path), *Path(path).parents]
         missing = [directory for directory in chain if not directory.exists()]
         for directory in reversed(missing):
@@ -152,25 +142,21 @@ class OsDisk:
                 directory.mkdir(mode=0o700)
             self.fsync_dir(str(directory.parent))
         if not missing:
-            # A process that died just after making it may have left its name only in memory. Where
-            # the parent may not even be read, somebody else made it, long ago.
+            # A previous process may have died before syncing the new directory. An unreadable
+            # parent means that another user created it.
             with suppress(PermissionError):
                 self.fsync_dir(str(Path(path).parent))
 
     def rename(self, source: str, target: str) -> None:
-        """Replaces the target; a directory only if that is empty."""
         Path(source).replace(target)
 
     def unlink(self, path: str) -> None:
-        """Removes the file."""
         Path(path).unlink()
 
     def rmdir(self, path: str) -> None:
-        """Removes the directory."""
         Path(path).rmdir()
 
     def fsync_dir(self, path: str) -> None:
-        """Syncs the directory."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(fd)
@@ -178,7 +164,7 @@ class OsDisk:
             os.close(fd)
 
     def free_bytes(self, path: str) -> int:
-        """What an unprivileged process may use, within its quota."""
+        """Return the bytes available to an unprivileged process, within its quota."""
         stats = os.statvfs(path)
         free = stats.f_bavail * stats.f_frsize
         if quotas_in_use():
@@ -189,7 +175,6 @@ class OsDisk:
         return free
 
     def read_file(self, path: str) -> bytes:
-        """Reads it whole."""
         return Path(path).read_bytes()
 
     def read_uncached(self, path: str, n: int, pos: int) -> bytes:
@@ -203,11 +188,10 @@ class OsDisk:
             return file.pread(n, pos)
 
     def write_file_atomic(self, path: str, data: bytes) -> None:
-        """A temporary file, fsync, rename, fsync of the directory."""
         replace_file(self, path, data)
 
     def lock(self, path: str) -> OsLock:
-        """Takes the flock and leaves this process's id in the file for whoever finds it taken."""
+        """Take an flock and write the process id to the file, for use in error messages."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | _FLAGS, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

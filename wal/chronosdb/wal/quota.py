@@ -23,7 +23,7 @@ _MOUNTS: Final = Path("/proc/self/mounts")
 
 @cache
 def quotas_in_use() -> bool:
-    """Tell whether any mount has quotas. Otherwise the call is avoided: seccomp may forbid it."""
+    """Return whether any mount has quotas. If none does, avoid quotactl: seccomp may forbid it."""
     try:
         return re.search(rb",(usr|grp)j?quota", _MOUNTS.read_bytes()) is not None
     except OSError:

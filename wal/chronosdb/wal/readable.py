@@ -1,4 +1,4 @@
-"""The half of a log that any thread may use while one writes."""
+"""The read-only interface of a log, safe to use while another thread writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class ReadableLog:
-    """What a log holds now, and its records."""
+    """Read access to a log's bounds and records."""
 
     def __init__(self, reader: LogReader) -> None:
         self._reader = reader
@@ -26,11 +26,11 @@ class ReadableLog:
 
     @property
     def damage(self) -> CorruptRecord | None:
-        """The last damage that somebody met while reading, until it is forgotten."""
+        """The latest corruption found by a read, until `clear_corruption` is called."""
         return self._reader.damage
 
     def clear_corruption(self) -> None:
-        """Nobody has met any, from now on."""
+        """Reset `damage` to None."""
         self._reader.damage = None
 
     def take_suspect_lsn(self) -> int | None:
@@ -45,7 +45,7 @@ class ReadableLog:
 
     @property
     def start_offset(self) -> int:
-        """The offset at the oldest record."""
+        """The event offset at the start of the log."""
         return self._reader.start.offset
 
     @property
@@ -69,40 +69,41 @@ class ReadableLog:
         return self._reader.tail.ts_ms
 
     def segments(self) -> list[SegmentInfo]:
-        """All segments, oldest first; there is always one."""
+        """Return all segments, oldest first. There is at least one."""
         view = self._reader.view
         return [SegmentInfo(segment.start, view.end(i)) for i, segment in enumerate(view.segments)]
 
     def release_files(self) -> None:
-        """Keeps no file open for reading; whoever reads on opens it again. A log may rest at any time.
+        """Close the files cached for reading; later reads reopen them. Safe at any time.
 
-        Of thousands of logs in one process most are idle: one file each, to write to, is enough.
+        An idle log then holds only one descriptor, which matters with thousands of logs.
         """
         self._reader.release_files()
 
     def read(self, lsn: int) -> Record:
-        """The record at ``lsn``, its checksum verified.
+        """Return the record at `lsn`, with its checksum verified.
 
         Raises:
-            OutOfRange: the log does not reach there.
-            DamagedRecord: it is damaged, or no record begins there.
+            OutOfRange: `lsn` is outside the log.
+            CorruptRecord: no valid record begins at `lsn`.
         """
         return self._reader.read(lsn)
 
     def raw(self, lsn: int, max_bytes: int, stop_lsn: int | None = None) -> bytes:
-        """Whole records from ``lsn`` on as ``copy`` takes them, verified; nothing at ``stop_lsn``.
+        """Return verified, whole records from `lsn` as bytes for another log's `copy`.
 
-        At least one record, however large, and no more than ``max_bytes`` of several; perhaps less
-        than there is. ``stop_lsn`` is where a record ends, by default the last.
+        The result comes from one segment and is limited to `max_bytes`, but holds at least one
+        record unless `lsn` equals `stop_lsn`. `stop_lsn` must be a record boundary and defaults to
+        the end of the log.
 
         Raises:
             OutOfRange: the log does not hold the whole range.
-            DamagedRecord: the record at ``lsn`` is damaged, or none begins there.
+            CorruptRecord: the record at `lsn` is corrupt, or none begins there.
         """
         return self._reader.raw(lsn, max_bytes, stop_lsn)
 
     def unchecked(self, n: int, lsn: int) -> bytes:
-        """Read ``n`` bytes of one segment at ``lsn``. The caller must verify them by its own checksum.
+        """Read `n` bytes of one segment at `lsn`. The caller must verify them.
 
         Raises:
             OutOfRange: the log does not hold the whole range.
@@ -111,74 +112,76 @@ class ReadableLog:
         return self._reader.unchecked(n, lsn)
 
     def point(self, lsn: int) -> Point:
-        """The point at which the record at ``lsn`` begins, or the log ends.
+        """Return the Point at `lsn`, which is the start of a record or the end of the log.
 
         Raises:
-            OutOfRange: the log does not reach there.
-            DamagedRecord: no record begins there, or one before it is damaged.
+            OutOfRange: `lsn` is outside the log.
+            CorruptRecord: `lsn` is not a boundary after valid records.
         """
         return self._reader.point(lsn)
 
     def epoch_before(self, lsn: int) -> int:
-        """Epoch of the record that ends at ``lsn``, damaged or not itself; 0 where the log begins.
+        """Return the epoch of the record that ends at `lsn`, or 0 at the start of the log.
+
+        The record that begins at `lsn` may be corrupt.
 
         Raises:
-            OutOfRange: the log does not reach there.
-            DamagedRecord: no record ends there, or that one is damaged.
+            OutOfRange: `lsn` is outside the log.
+            CorruptRecord: no valid record ends at `lsn`.
         """
         return self._reader.epoch_before(lsn)
 
     def boundary_near(self, lsn: int) -> int:
-        """Return an LSN at or shortly before ``lsn`` at which a record begins, or the log's start."""
+        """Return a record boundary at or shortly before `lsn`, or the start of the log."""
         return self._reader.boundary_near(lsn)
 
     def skip_corrupt(self, lsn: int) -> int:
-        """Return the LSN of the first valid record after ``lsn``, or the end of its segment.
+        """Return the LSN of the first valid record after `lsn`, or the end of its segment.
 
         Raises:
-            OutOfRange: the log does not reach there.
+            OutOfRange: `lsn` is outside the log.
         """
         view = self._reader.view
         try:
             items = self._reader.surroundings(lsn, end_is_lost=False).items
             return next(item.next_lsn for item in items if item.next_lsn > lsn)
-        except (UnreadableRecord, OSError):  # nothing more can be read of this file
+        except (UnreadableRecord, OSError):  # the rest of the file is unreadable
             return view.end(view.at(lsn)).lsn
 
     def valid_records_after(self, lsn: int) -> Iterator[Record]:
-        """The valid records behind damage at ``lsn``, up to the end of its segment.
+        """Yield the valid records between the corruption at `lsn` and the end of its segment.
 
         Raises:
-            OutOfRange: the log does not reach there.
+            OutOfRange: `lsn` is outside the log.
         """
         return self._reader.valid_records_after(lsn)
 
     def scan(
         self, start_lsn: int | None = None, stop_lsn: int | None = None, *, read_bytes: int = 0
     ) -> Iterator[Record]:
-        """The records from ``start_lsn`` up to ``stop_lsn``; by default all there are now.
+        """Yield the records from `start_lsn` to `stop_lsn`; by default, all present at the call.
 
-        ``read_bytes`` replaces the option ``scan_bytes`` for a scan that may end soon.
+        `read_bytes` overrides the `scan_bytes` option, for scans that may stop early.
 
         Raises:
             OutOfRange: the log does not hold the whole range.
-            DamagedRecord: while iterating, at the first damaged record.
+            CorruptRecord: while iterating, at the first corrupt record.
         """
         return self._reader.scan(start_lsn, stop_lsn, read_bytes)
 
     def at_offset(self, offset: int) -> Record:
-        """The record that adds this event offset.
+        """Return the record that contains an event offset.
 
         Raises:
-            OutOfRange: none does.
-            DamagedRecord: it, or what leads to it, is damaged.
+            OutOfRange: the offset is outside the log.
+            CorruptRecord: the record, or one scanned to reach it, is corrupt.
         """
         return self._reader.at_offset(offset)
 
     def at_position(self, position: int) -> Record:
-        """The record that adds this delivery position; raises as ``at_offset``."""
+        """Return the record that contains a delivery position. Raises like `at_offset`."""
         return self._reader.at_position(position)
 
     def at_time(self, ts_ms: int) -> Record:
-        """The first record not before ``ts_ms``; raises as ``at_offset``."""
+        """Return the first record at or after `ts_ms`. Raises like `at_offset`."""
         return self._reader.at_time(ts_ms)

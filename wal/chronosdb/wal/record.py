@@ -1,7 +1,7 @@
-"""The nouns of a log: a Draft before it is appended, the Record after, the Point between two.
+"""The log's value types: Draft, Record and Point.
 
-A Point is what a log knows at its end. Each record must begin exactly at the point the one before
-it leaves: LSNs, offsets and positions are dense, and time does not run backwards.
+Each record begins at the Point where the previous one ends: LSNs, offsets and positions have no
+gaps, and timestamps never decrease.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# Bytes of a record before its body; codec.py, which lays them out, asserts it.
+# The size of a record header; codec.py defines the layout.
 HEADER_BYTES = 64
 
 _U16 = 1 << 16
@@ -24,9 +24,9 @@ _I63 = 1 << 63
 class Draft:
     """A record to be appended.
 
-    ``body`` is a sequence of buffers (bytes, or memoryviews of bytes) stored back to back.
-    ``offsets`` and ``positions`` say how many of each the record adds. The log raises ``ts_ms`` to
-    the time of the record before it, if that is later.
+    The buffers in `body` are stored contiguously. `offsets` and `positions` count the event offsets
+    and delivery positions that the record adds. The log raises `ts_ms` to the previous record's
+    timestamp if that is later.
 
     Raises:
         ValueError: a number does not fit its field.
@@ -49,13 +49,13 @@ class Draft:
 
     @property
     def nbytes(self) -> int:
-        """What the record takes in the log: header and body."""
+        """The encoded size, including the header."""
         return HEADER_BYTES + sum(map(len, self.body))
 
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """A place between two records: what the next one must carry."""
+    """A record boundary: the LSN, offset and position at which the next record must begin."""
 
     lsn: int
     offset: int
@@ -64,26 +64,24 @@ class Point:
     """Time of the last record before this point; 0 at the start of a log."""
 
     def misfit(self, record: Record) -> str | None:
-        """Why ``record`` cannot begin here; None if it can."""
+        """Return the reason why `record` cannot begin at this point, or None if it can."""
         if record.lsn != self.lsn:
-            return f"expected the record of lsn {self.lsn}"
+            return f"expected a record with lsn {self.lsn}"
         if record.offset != self.offset:
-            return f"its offset is {record.offset}, but the record before ends at {self.offset}"
+            return f"the record's offset is {record.offset}, expected {self.offset}"
         if record.position != self.position:
-            return (
-                f"its position is {record.position}, but the record before ends at {self.position}"
-            )
+            return f"the record's position is {record.position}, expected {self.position}"
         if record.ts_ms < self.ts_ms:
-            return f"its time {record.ts_ms} is before {self.ts_ms}, that of the record before"
+            return f"the record's time {record.ts_ms} is before the previous record's, {self.ts_ms}"
         return None
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A record of the log.
+    """A stored log record.
 
-    ``lsn`` is its place in bytes; ``synced_lsn``, how far the log was durable before the group that
-    holds it was written; ``offset`` and ``position``, the first of each that it adds, or would add.
+    `lsn` is its byte position in the log. `synced_lsn` is the log's durable LSN before the record's
+    group was written. `offset` and `position` are the first that the record adds or would add.
     """
 
     lsn: int
@@ -99,17 +97,17 @@ class Record:
 
     @property
     def nbytes(self) -> int:
-        """What the record takes in the log: header and body."""
+        """The encoded size, including the header."""
         return HEADER_BYTES + len(self.body)
 
     @property
     def next_lsn(self) -> int:
-        """Where the next record begins."""
+        """The LSN of the next record."""
         return self.lsn + HEADER_BYTES + len(self.body)
 
     @property
     def end(self) -> Point:
-        """The point this record leaves."""
+        """The Point after this record."""
         return Point(
             self.next_lsn,
             self.offset + self.offsets,

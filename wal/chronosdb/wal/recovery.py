@@ -1,10 +1,8 @@
-"""What to do about the end of a log: the decision as a table, and the report of what was found.
+"""Distinguishing a torn tail from corruption, and the recovery report.
 
-A crash may leave anything behind the last sync: nothing, zeros, part of a group, all of it but one
-page. Such a *torn* tail was never promised to anyone and is cut. Damage is different: bytes that
-were promised are gone. Two witnesses tell them apart. The caller may know that the log was durable
-beyond the bad place; and every record carries how far the log was durable before its group was
-written, so a later record can testify for an earlier place.
+A crash may leave any part of the writes since the last sync. Such a torn tail was never
+acknowledged and is truncated. An invalid record is corruption instead if it is known to have been
+durable, either from the caller or from the `synced_lsn` of a later record.
 """
 
 from __future__ import annotations
@@ -14,33 +12,33 @@ from enum import Enum
 
 
 class TailContent(Enum):
-    """What lies at and behind the first place without a valid record."""
+    """The kind of data found from the first invalid record onward."""
 
     NOTHING = "nothing: the file ends, or only zeros follow"
-    RUBBISH = "bytes, but no valid record"
-    UNSYNCED = "valid records, written before this place was durable"
-    WITNESS = "a valid record, written after this place was durable"
+    GARBAGE = "bytes, but no valid record"
+    UNSYNCED = "valid records, written before this lsn was durable"
+    WITNESS = "a valid record, written after this lsn was durable"
     MISFIT = "a valid record that does not continue the one before it"
 
 
 class Verdict(Enum):
-    """What it means."""
+    """The recovery decision for a log's tail."""
 
     CLEAN = "the log ends here"
-    TORN = "cut here: what follows was never durable"
-    DAMAGED = "durable bytes are gone: touch nothing"
+    TORN = "the tail was never durable: truncate it"
+    DAMAGED = "durable data is lost: change nothing"
 
 
-# (the caller knows that the log was durable beyond this place, what lies behind) -> verdict
+# (the caller knows that the invalid record was durable, tail content) -> verdict
 VERDICTS: dict[tuple[bool, TailContent], Verdict] = {
     (False, TailContent.NOTHING): Verdict.CLEAN,
-    (False, TailContent.RUBBISH): Verdict.TORN,
+    (False, TailContent.GARBAGE): Verdict.TORN,
     (False, TailContent.UNSYNCED): Verdict.TORN,
     (False, TailContent.WITNESS): Verdict.DAMAGED,
-    # No crash makes a whole record in its own place with the wrong numbers.
+    # A crash cannot produce a valid record with the right LSN but wrong counters.
     (False, TailContent.MISFIT): Verdict.DAMAGED,
     (True, TailContent.NOTHING): Verdict.DAMAGED,
-    (True, TailContent.RUBBISH): Verdict.DAMAGED,
+    (True, TailContent.GARBAGE): Verdict.DAMAGED,
     (True, TailContent.UNSYNCED): Verdict.DAMAGED,
     (True, TailContent.WITNESS): Verdict.DAMAGED,
     (True, TailContent.MISFIT): Verdict.DAMAGED,
@@ -49,42 +47,42 @@ VERDICTS: dict[tuple[bool, TailContent], Verdict] = {
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How the records of the last segment end."""
+    """The end of the valid records in the last segment."""
 
     lsn: int
-    """The first place without a valid record."""
-    behind: TailContent
+    """The first LSN without a valid record."""
+    content: TailContent
     written_end: int
-    """LSN after the last byte that is not zero; ``lsn`` if there is none."""
+    """LSN after the last byte that is not zero; `lsn` if there is none."""
     why: str
-    """What is wrong with the bytes at ``lsn``."""
+    """The reason why the bytes at `lsn` are invalid."""
 
     def verdict(self, durable_lsn: int) -> Verdict:
-        """What to do, if everything below ``durable_lsn`` is known to have been durable."""
-        return VERDICTS[self.lsn < durable_lsn, self.behind]
+        """Classify the tail, given that the log was durable below `durable_lsn`."""
+        return VERDICTS[self.lsn < durable_lsn, self.content]
 
     def damage(self, durable_lsn: int) -> str | None:
-        """A sentence for the report if the verdict is damage."""
+        """Describe the corruption, or return None if the tail is clean or torn."""
         if self.verdict(durable_lsn) is not Verdict.DAMAGED:
             return None
-        known = f"; it was durable up to lsn {durable_lsn}" if self.lsn < durable_lsn else ""
-        return f"at lsn {self.lsn}: {self.why}; behind it: {self.behind.value}{known}"
+        known = f"; the log was durable up to lsn {durable_lsn}" if self.lsn < durable_lsn else ""
+        return f"at lsn {self.lsn}: {self.why}; followed by {self.content.value}{known}"
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What opening a log found, and did."""
+    """The report from opening a log."""
 
     directory: str
     segments: int
     start_lsn: int
     end_lsn: int
     torn_bytes: int
-    """Bytes behind ``end_lsn`` that no sync ever covered; cut if the log was opened for writing."""
+    """The number of unsynced bytes after `end_lsn`. Opening for writing truncates them."""
     damage: tuple[str, ...]
-    """What is wrong with bytes that were durable. A damaged log can only be opened read-only."""
+    """Descriptions of any corruption. A corrupt log can only be opened read-only."""
     unreadable: bool = False
-    """Whether the damage includes read errors, which may yet go away."""
+    """Whether `damage` includes read errors, which may be transient."""
 
     def __str__(self) -> str:
         text = (
@@ -96,5 +94,5 @@ class Recovery:
         lines = "".join(f"\n  {line}" for line in self.damage)
         return (
             f"{text}; DAMAGED, nothing was changed:{lines}\n"
-            "Restore the directory from a replica or a backup; `chronos log verify` lists all of it."
+            "Restore the directory from a replica or a backup; `chronos log verify` lists all problems."
         )

@@ -1,4 +1,4 @@
-"""Putting the right bytes of a damaged record back in its place, and never anything else."""
+"""Validating replacements for corrupt records and writing them in place."""
 
 from __future__ import annotations
 
@@ -22,48 +22,48 @@ if TYPE_CHECKING:
 
 
 def replacement_records(raw: bytes, lsn: int) -> list[Record]:
-    """Decode the consecutive records in ``raw``.
+    """Decode the consecutive records in `raw`.
 
     Raises:
-        BadCopy: they are not whole, valid records that begin at ``lsn``.
+        BadCopy: they are not whole, valid records that begin at `lsn`.
     """
     try:
         records = list(scan_bytes(raw, lsn))
     except CorruptRecord as error:
-        raise BadCopy(f"cannot repair the log with this copy: {error}") from error
+        raise BadCopy(f"cannot repair the log, the replacement is invalid: {error}") from error
     if not records:
-        raise BadCopy("a repair takes at least one record")
+        raise BadCopy("a repair needs at least one record")
     return records
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """Where in a log a place lies."""
+    """The part of a segment around an LSN that needs repair."""
 
     start: Point
-    """Of the segment that holds it."""
+    """The start of the segment."""
     stop_lsn: int
-    """Where that segment ends; where its file does, if the end of the log is lost."""
+    """The end of the segment, or of its file if the end of the log is unknown."""
     sectors: SectorReader
     before: Point | None
-    """The point at which ``items`` begin, if it is known."""
+    """The point at which `items` begin, if it is known."""
     items: Iterator[Record | Gap]
-    """What is there, from somewhere before the place up to the end of the segment."""
+    """The records and gaps from before the LSN to the end of the segment."""
     end: Point | None
-    """The point at which the log goes on behind the segment, or ends; None if that is lost."""
+    """The Point at the end of the segment, if known."""
 
 
-def find_hole(records: Sequence[Record], there: Surroundings) -> Gap | None:
-    """Return the gap that ``records`` belong into, or None if the first of them is intact.
+def find_hole(records: Sequence[Record], context: Surroundings) -> Gap | None:
+    """Return the gap that `records` fill, or None if the first of them is intact in the log.
 
     Raises:
-        BadCopy: another record, or a part of one, is there, or its neighbours are not the right ones.
+        BadCopy: the records overlap a valid record or do not match their neighbours.
     """
     record, last = records[0], records[-1]
-    before = there.before
+    before = context.before
     epoch = 0
     hole: Gap | None = None
-    for item in there.items:
+    for item in context.items:
         if hole is not None:
             _check_following(last, hole, item)
             return hole
@@ -77,16 +77,16 @@ def find_hole(records: Sequence[Record], there: Surroundings) -> Gap | None:
         elif item == record:
             return None
         else:
-            raise BadCopy(f"the record at lsn {item.lsn} is sound, and is another")
+            raise BadCopy(f"the replacement overlaps a different, valid record at lsn {item.lsn}")
     if hole is None:
-        raise BadCopy(f"nothing is missing at lsn {record.lsn}")
-    _check_end(last, hole, there.end)
+        raise BadCopy(f"no record needs repair at lsn {record.lsn}")
+    _check_end(last, hole, context.end)
     return hole
 
 
 def _check_begins(record: Record, hole: Gap, before: Point | None) -> None:
     if record.lsn == hole.lsn and before is not None and (why := before.misfit(record)):
-        raise BadCopy(f"cannot repair the record at lsn {record.lsn} with this copy: {why}")
+        raise BadCopy(f"cannot repair the record at lsn {record.lsn} with this replacement: {why}")
 
 
 def _check_following(record: Record, hole: Gap, following: Record | Gap) -> None:
@@ -97,43 +97,43 @@ def _check_following(record: Record, hole: Gap, following: Record | Gap) -> None
     if record.next_lsn < following.lsn:
         return
     if why := record.end.misfit(following):
-        raise BadCopy(f"the copy of lsn {record.lsn} does not lead to the next record: {why}")
+        raise BadCopy(f"the replacement at lsn {record.lsn} does not match the next record: {why}")
 
 
 def _check_end(record: Record, hole: Gap, end: Point | None) -> None:
     _check_capacity(record, hole)
     if end is not None and record.next_lsn == end.lsn and record.end != end:
-        raise BadCopy(f"the copy of lsn {record.lsn} does not lead to where the log goes on")
+        raise BadCopy(f"the replacement at lsn {record.lsn} does not match the segment's end")
 
 
 def _check_epochs(earlier: int, later: int) -> None:
     if earlier > later:
-        raise BadCopy(f"with this copy a record of epoch {later} would follow one of {earlier}")
+        raise BadCopy(f"the replacement would put epoch {later} after epoch {earlier}")
 
 
 def _check_capacity(record: Record, hole: Gap) -> None:
     if record.next_lsn > hole.next_lsn:
         raise BadCopy(
-            f"the copy of lsn {record.lsn} would reach to {record.next_lsn}, but only what lies "
-            f"before {hole.next_lsn} is damaged"
+            f"the replacement at lsn {record.lsn} ends at {record.next_lsn}, but the corrupt "
+            f"range ends at {hole.next_lsn}"
         )
 
 
-def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, there: Surroundings) -> int:
+def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, context: Surroundings) -> int:
     """Return how many zeros must follow a repair so that it writes bad blocks whole.
 
     The kernel reads a block before it changes a part of it, and that read would fail.
 
     Raises:
-        PartialRepair: other records share a bad block with those from ``lsn`` to ``next_lsn``.
+        PartialRepair: other records share a bad block with those from `lsn` to `next_lsn`.
     """
-    base_lsn, is_bad = there.start.lsn, there.sectors.is_bad
+    base_lsn, is_bad = context.start.lsn, context.sectors.is_bad
     start_lsn = hole.lsn if is_bad(file_position(base_lsn, lsn)) else lsn
     end = file_position(base_lsn, next_lsn)
     padding = -end % BLOCK_BYTES if is_bad(end - 1) else 0
-    while padding and next_lsn + padding < there.stop_lsn and is_bad(end + padding):
+    while padding and next_lsn + padding < context.stop_lsn and is_bad(end + padding):
         padding += BLOCK_BYTES
-    stop_lsn = min(next_lsn + padding, there.stop_lsn)
+    stop_lsn = min(next_lsn + padding, context.stop_lsn)
     if (start_lsn, stop_lsn) != (lsn, next_lsn):
         raise PartialRepair(start_lsn, stop_lsn)
     return padding

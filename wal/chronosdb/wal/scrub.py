@@ -1,7 +1,7 @@
-"""Verifying a segment as the device has it, one small step at a time.
+"""Incremental verification of a segment on the device.
 
-Reads bypass the page cache. A cached page would hide a bad sector, and caching old segments would evict
-the pages that deliveries need.
+Reads bypass the page cache: a cached page would hide a bad sector, and caching old segments would
+evict the pages that deliveries need.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ _DATA_ERRORS = frozenset({errno.EIO, errno.ENOENT, errno.EBADMSG, errno.ENODATA,
 
 
 def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int) -> int:
-    """Verify at least one record from ``lsn`` on, and return the LSN after the last one verified.
+    """Verify at least one record from `lsn` on, and return the LSN after the last one verified.
 
     The segment's header is verified with its first record.
 
     Raises:
-        DamagedRecord: the record at ``lsn`` is corrupt. A later one only ends the step.
+        CorruptRecord: the record at `lsn` is corrupt. A later one only ends the step.
         OSError: the file cannot be read now.
     """
     pread = partial(_pread, disk, path, lsn)

@@ -23,7 +23,7 @@ _BAD_BLOCKS_MAX = 1024
 
 
 class SectorReader:
-    """Reads one segment file and remembers its bad blocks: a drive may take seconds to fail a read."""
+    """Reads a segment file and caches its bad blocks, because a failing read can take seconds."""
 
     def __init__(self, file: File, base_lsn: int) -> None:
         self._file = file
@@ -32,7 +32,7 @@ class SectorReader:
         """Numbers of the blocks found to be bad so far."""
 
     def pread(self, n: int, pos: int) -> bytes:
-        """Read like ``File.pread``.
+        """Read like `File.pread`.
 
         Raises:
             UnreadableRecord: the range includes a bad block.
@@ -44,7 +44,7 @@ class SectorReader:
         return b"".join(self._read_in_block(*piece) for piece in _split_by_block(n, pos))
 
     def is_bad(self, pos: int) -> bool:
-        """Return whether the block that holds file position ``pos`` is bad."""
+        """Return whether the block that holds file position `pos` is bad."""
         try:
             self._read_in_block(1, pos)
         except UnreadableRecord:

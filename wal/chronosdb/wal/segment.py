@@ -1,7 +1,7 @@
-"""One segment file: its header, and where in it an LSN lies.
+"""Segment file headers, and the mapping from LSNs to file positions.
 
-The header carries the whole Point at which the segment begins, so that an empty segment still
-knows the next offset, and two neighbours can be checked against each other.
+The header stores the segment's full start Point, so an empty segment still gives the next offset,
+and adjacent segments can be checked against each other.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ MAGIC = b"CHRN"
 FORMAT_VERSION = 1
 LOG_ID_BYTES = 16
 
-# magic, version, log id, base lsn, offset, position, ts_ms, reserved; then the crc of these.
+# Magic, version, log id, base LSN, offset, position, ts_ms, reserved. Followed by their CRC.
 _FIELDS = struct.Struct("<4sI16sQQQqI")
 _CRC = struct.Struct("<I")
 SEGMENT_HEADER_BYTES = _FIELDS.size + _CRC.size
@@ -30,13 +30,13 @@ assert SEGMENT_HEADER_BYTES == 64
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """What a segment says of itself."""
+    """A segment's log id and start point."""
 
     log_id: bytes
     start: Point
 
     def encode(self) -> bytes:
-        """The first 64 bytes of the file."""
+        """Encode the 64-byte header."""
         assert len(self.log_id) == LOG_ID_BYTES
         start = self.start
         fields = _FIELDS.pack(
@@ -53,49 +53,49 @@ class SegmentHeader:
 
     @classmethod
     def decode(cls, data: bytes) -> SegmentHeader:
-        """The header in the first bytes of a file.
+        """Decode the header at the start of `data`.
 
         Raises:
-            ValueError: they are not a header this version can read.
+            ValueError: the header is corrupt or has an unsupported version.
         """
         if len(data) < SEGMENT_HEADER_BYTES:
             raise ValueError(f"the file has only {len(data)} bytes")
         fields = data[: _FIELDS.size]
         magic, version, log_id, lsn, offset, position, ts_ms, reserved = _FIELDS.unpack(fields)
         if magic != MAGIC:
-            raise ValueError("the file does not begin like a segment")
-        # Before the checksum: another version may keep its checksum elsewhere.
+            raise ValueError("not a segment file: wrong magic number")
+        # Check the version first: another version may store its checksum elsewhere.
         if version != FORMAT_VERSION:
             raise ValueError(
-                f"it says format version {version}; this program reads {FORMAT_VERSION}"
+                f"unsupported format version {version}; this program reads {FORMAT_VERSION}"
             )
         if _CRC.unpack_from(data, _FIELDS.size)[0] != crc32c(fields) or reserved != 0:
-            raise ValueError("the checksum of its header does not match")
+            raise ValueError("the segment header's checksum does not match")
         return cls(log_id, Point(lsn, offset, position, ts_ms))
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentInfo:
-    """A segment as whoever decides what to drop sees it."""
+    """The bounds of a segment."""
 
     start: Point
     end: Point
-    """Where the next one begins; the end of the log for the last one."""
+    """The start of the next segment, or the end of the log."""
 
     @property
     def nbytes(self) -> int:
-        """Bytes of its records."""
+        """The total size of the segment's records."""
         return self.end.lsn - self.start.lsn
 
 
 def file_position(base_lsn: int, lsn: int) -> int:
-    """Where in the segment's file the byte of the log at ``lsn`` lies."""
+    """Return the position of `lsn` in its segment file."""
     assert lsn >= base_lsn
     return SEGMENT_HEADER_BYTES + lsn - base_lsn
 
 
 def create_segment(disk: Disk, directory: str, header: SegmentHeader) -> None:
-    """Makes an empty segment durable. Atomic: a segment file always has a whole header.
+    """Create an empty segment atomically and durably.
 
     Raises:
         DiskFull: nothing changed.

@@ -1,7 +1,7 @@
-"""Reading one segment's records: checked, buffered, and, after damage, found again.
+"""Buffered, verified reads of one segment, with resynchronization after corruption.
 
-Every record knows its own LSN, so a valid one can be found anywhere by looking for an LSN field
-that names its own place. That is how recovery looks behind a bad record, and verify goes on.
+Every record stores its own LSN. Recovery and verification find the next valid record by searching
+for an LSN field that matches its position.
 """
 
 from __future__ import annotations
@@ -19,22 +19,21 @@ from chronosdb.wal.segment import file_position
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    # (how many bytes, file position) -> bytes, fewer only at the end of the file
+    # (byte count, file position) -> bytes; short only at the end of the file
     Pread = Callable[[int, int], bytes]
 
-# Where a record's header keeps its LSN; the upper six bytes of it are equal in a 64 KiB stretch.
+# The position of the LSN in a record header. Its upper six bytes are constant within 64 KiB.
 _LSN_AT = 8
 _STRETCH = 1 << 16
 _UPPER_BYTES = 6
-# What fits into the eight bytes of a record's LSN.
 _LSN_MAX = (1 << 64) - 1
-_SPACE = bytes(8)
-_WRITTEN = re.compile(rb"[^\0]")
+_ZEROS = bytes(8)
+_NONZERO = re.compile(rb"[^\0]")
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A stretch without valid records, from ``lsn`` up to ``next_lsn``."""
+    """A range without valid records, from `lsn` to `next_lsn`."""
 
     lsn: int
     next_lsn: int
@@ -42,7 +41,7 @@ class Gap:
 
 
 class _Window:
-    """A buffer over the part of a segment below ``stop``."""
+    """A buffer over the part of a segment below `stop`."""
 
     __slots__ = ("_base", "_chunk", "_data", "_origin", "_pread", "_stop")
 
@@ -56,25 +55,25 @@ class _Window:
         self._data = b""
 
     def take(self, lsn: int, n: int) -> bytes:
-        """``n`` bytes at ``lsn``; fewer only where the file or the window ends."""
+        """Return `n` bytes at `lsn`; fewer only at the end of the file or window."""
         at = lsn - self._origin
         if at >= 0 and at + n <= len(self._data):
             return self._data[at : at + n]
         if n >= self._chunk:
-            # A large body gets bytes of its own: the checksum then needs no copy.
+            # Bypass the buffer for a large body, to avoid a copy.
             return self._pread(n, file_position(self._base, lsn))
-        room = min(self._chunk, self._stop - lsn)
+        size = min(self._chunk, self._stop - lsn)
         try:
-            self._data = self._pread(room, file_position(self._base, lsn))
+            self._data = self._pread(size, file_position(self._base, lsn))
         except UnreadableRecord:
-            # The place that cannot be read may lie behind what was asked for.
+            # The read error may be in the read-ahead, past the requested bytes.
             return self._pread(n, file_position(self._base, lsn))
         self._origin = lsn
         return self._data[:n]
 
 
 class SegmentReader:
-    """Reads the segment that begins at ``base_lsn`` through ``pread``. Holds no state."""
+    """A stateless reader of the segment that begins at `base_lsn`."""
 
     __slots__ = ("_base", "_pread")
 
@@ -83,18 +82,18 @@ class SegmentReader:
         self._base = base_lsn
 
     def read(self, lsn: int, stop: int, chunk: int) -> Record:
-        """The record at ``lsn``, which ends at ``stop`` or before.
+        """Return the record at `lsn`, which must end at or before `stop`.
 
         Raises:
-            DamagedRecord: there is none.
+            CorruptRecord: no valid record begins at `lsn`.
         """
         return _record_at(_Window(self._pread, self._base, stop, chunk), lsn, stop)
 
     def scan(self, lsn: int, stop: int, chunk: int) -> Iterator[Record]:
-        """All records from ``lsn`` to ``stop``, reading ``chunk`` bytes at a time.
+        """Yield the records from `lsn` to `stop`, reading `chunk` bytes at a time.
 
         Raises:
-            DamagedRecord: the first that is not valid ends the scan.
+            CorruptRecord: iteration reached an invalid record.
         """
         window = _Window(self._pread, self._base, stop, chunk)
         while lsn < stop:
@@ -103,20 +102,20 @@ class SegmentReader:
             lsn = record.next_lsn
 
     def walk(self, lsn: int, stop: int, chunk: int) -> Iterator[Record | Gap]:
-        """All valid records from ``lsn`` to ``stop``, and the gaps between them.
+        """Yield the valid records from `lsn` to `stop`, and the gaps between them.
 
-        Another process may write meanwhile. So where a record is missing, and those behind it were looked for,
-        it is looked for again: it may have come before them.
+        Each gap is read again before it is reported, because another process may have filled it
+        during the search for later records.
         """
         while lsn < stop:
             try:
                 for record in self.scan(lsn, stop, chunk):
                     yield record
                     lsn = record.next_lsn
-            except CorruptRecord as damage:
+            except CorruptRecord as corruption:
                 found = self.find(lsn + 1, stop)
                 item = self._written_late(lsn, stop) or Gap(
-                    lsn, found.lsn if found else stop, damage.why
+                    lsn, found.lsn if found else stop, corruption.why
                 )
                 yield item
                 lsn = item.next_lsn
@@ -128,7 +127,7 @@ class SegmentReader:
             return None
 
     def find(self, lsn: int, stop: int) -> Record | None:
-        """The first valid record that begins at ``lsn`` or later and ends by ``stop``."""
+        """Return the first valid record between `lsn` and `stop`, or None."""
         while lsn + HEADER_BYTES <= stop:
             next_stretch = (lsn // _STRETCH + 1) * _STRETCH
             end = min(next_stretch, stop)
@@ -136,7 +135,7 @@ class SegmentReader:
                 self._pread, end - lsn + 8, file_position(self._base, lsn) + _LSN_AT
             )
             if not data:
-                return None  # the file ends before its segment is said to
+                return None  # the file is shorter than expected
             for candidate in candidates(data, lsn, end):
                 try:
                     return self.read(candidate, stop, HEADER_BYTES)
@@ -146,11 +145,11 @@ class SegmentReader:
         return None
 
     def written_end(self, lsn: int, stop: int, chunk: int) -> int:
-        """The LSN after the last byte from ``lsn`` to ``stop`` that is not zero; ``lsn`` if none is."""
+        """Return the LSN after the last nonzero byte in the range, or `lsn` if all are zero."""
         while lsn < stop:
             start = max(lsn, stop - chunk)
             data = read_or_zeros(self._pread, stop - start, file_position(self._base, start))
-            # Mostly it is all space, which is compared much faster than it is stripped.
+            # Most chunks are all zeros, and comparing is much faster than stripping.
             if data != bytes(len(data)):
                 return start + len(data.rstrip(b"\0"))
             stop = start
@@ -167,9 +166,12 @@ def _record_at(window: _Window, lsn: int, stop: int) -> Record:
 
 
 def candidates(data: bytes, lsn: int, end: int) -> Iterator[int]:
-    """Where in one stretch, ``data``, a header would find its own LSN; that of ``lsn`` comes first."""
+    """Yield the LSNs in one 64 KiB range whose header field matches their position.
+
+    `data` begins at the LSN field of a record at `lsn`.
+    """
     end = min(end, _LSN_MAX)
-    if lsn >= end:  # a file may be named after any number of 20 digits
+    if lsn >= end:  # a 20-digit file name can exceed 64 bits
         return
     lower_bytes = 8 - _UPPER_BYTES
     upper = lsn.to_bytes(8, "little")[lower_bytes:]
@@ -180,9 +182,9 @@ def candidates(data: bytes, lsn: int, end: int) -> Iterator[int]:
         if candidate < end and data[start : start + 8] == candidate.to_bytes(8, "little"):
             yield candidate
         following = at + 1
-        if data.startswith(_SPACE, start):
-            # An LSN of this stretch is not zero in its lower bytes: it begins where space ends.
-            written = _WRITTEN.search(data, start + len(_SPACE))
+        if data.startswith(_ZEROS, start):
+            # Skip the run of zeros: a matching LSN has a nonzero low byte.
+            written = _NONZERO.search(data, start + len(_ZEROS))
             if written is None:
                 return
             following = written.start() + 1

@@ -1,4 +1,4 @@
-"""Writing the last segment: an append point in a file, with space allocated ahead of it."""
+"""Appending to the active segment, with preallocation."""
 
 from __future__ import annotations
 
@@ -17,24 +17,22 @@ _REWRITE_BYTES = 1 << 20
 
 
 def allocation(need: int, step: int, limit: int, spendable: int) -> int:
-    """How many bytes to allocate when ``need`` are missing: a whole step, or just enough if space is short.
+    """Return the bytes to preallocate: a full `step`, or only `need` if space is short.
 
     Raises:
-        DiskFull: not even ``need`` bytes may be spent.
+        DiskFull: fewer than `need` bytes are available.
     """
     assert 0 < need <= limit
-    wish = min(max(step, need), limit)
-    if wish <= spendable:
-        return wish
+    preferred = min(max(step, need), limit)
+    if preferred <= spendable:
+        return preferred
     if need <= spendable:
         return need
-    raise DiskFull(
-        f"{need} bytes needed, {max(spendable, 0)} may be used: free some, then try again"
-    )
+    raise DiskFull(f"{need} bytes needed, {max(spendable, 0)} available: free disk space and retry")
 
 
 class SegmentWriter:
-    """The only writer of one segment's file. Raises whatever the file raises."""
+    """The sole writer of a segment file. File errors propagate to the caller."""
 
     __slots__ = (
         "_allocated",
@@ -51,30 +49,30 @@ class SegmentWriter:
         self._file = file
         self.base_lsn = base_lsn
         self._options = options
-        # File positions. Invariant: records fill the file up to _end, and the space up to
-        # _allocated is ours; _end <= _allocated <= _size after a reservation.
+        # File positions: records end at _end, reserved space at _allocated.
+        # Invariant after a reservation: _end <= _allocated <= _size.
         self._end = self._allocated = file_position(base_lsn, end_lsn)
         self._step = options.allocate_min_bytes
         self._size = options.segment_bytes
-        # False once the file system turns out not to reserve: then every group checks free space.
+        # False if the file system cannot preallocate; every group then checks free space.
         self._reserves = True
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Bytes that still fit into this segment."""
         return self._size - self._end
 
     def widen(self, nbytes: int) -> None:
-        """Lets an empty segment become as large as one record of ``nbytes`` needs."""
+        """Raise an empty segment's size limit to fit one record of `nbytes`."""
         self._size = max(self._size, self._end + nbytes)
 
     def reserve(self, nbytes: int, spendable: Callable[[], int]) -> None:
-        """Makes sure that the next ``nbytes`` have their place on the disk.
+        """Reserve disk space for the next `nbytes`.
 
         Raises:
-            DiskFull: they have not; nothing changed.
+            DiskFull: nothing changed.
         """
-        assert nbytes <= self.room
+        assert nbytes <= self.capacity
         need = self._end + nbytes - self._allocated
         if need <= 0:
             return
@@ -85,18 +83,18 @@ class SegmentWriter:
         self._step = min(2 * self._step, self._options.allocate_max_bytes)
 
     def write(self, buffers: Sequence[bytes | memoryview], nbytes: int) -> None:
-        """Appends all buffers, ``nbytes`` in all, in one go."""
-        assert 0 < nbytes <= self.room
+        """Append the buffers, `nbytes` in total, in one write."""
+        assert 0 < nbytes <= self.capacity
         self._file.pwrite(buffers, self._end)
         self._end += nbytes
         self._allocated = max(self._allocated, self._end)
 
     def sync(self) -> None:
-        """Returns when everything written is durable."""
+        """Make all writes durable."""
         self._file.fdatasync()
 
     def trim(self) -> None:
-        """Cuts whatever lies behind the last record, and syncs."""
+        """Truncate the file after the last record, and sync."""
         size = self._file.size()
         assert size >= self._end, f"the file lost {self._end - size} bytes while it was open"
         if size > self._end:
@@ -105,18 +103,18 @@ class SegmentWriter:
         self._allocated = self._end
 
     def rewrite(self, from_lsn: int) -> None:
-        """Writes everything from ``from_lsn`` on once more, so that the next sync really syncs it.
+        """Rewrite the bytes from `from_lsn` on, so that the next sync flushes them.
 
-        After a failed fsync Linux shows bytes in its cache that it will never write: a later fsync
-        of the same bytes, even by another process, succeeds and does nothing.
+        After a failed fsync, Linux keeps the unwritten pages cached but marks them clean. A later
+        fsync, even by another process, succeeds without writing them.
         """
         pos = file_position(self.base_lsn, max(from_lsn, self.base_lsn))
         while pos < self._end:
             data = self._file.pread(min(_REWRITE_BYTES, self._end - pos), pos)
-            assert data, "the file ends before its records do"
+            assert data, "the segment file is shorter than its records"
             self._file.pwrite([data], pos)
             pos += len(data)
 
     def close(self) -> None:
-        """Closes the file, as it is."""
+        """Close the file without syncing."""
         self._file.close()

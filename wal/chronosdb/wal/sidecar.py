@@ -1,4 +1,4 @@
-"""A segment's sparse index on disk. Losing it costs a scan, never a record."""
+"""Sidecar files, which cache a segment's sparse index and can be rebuilt by a scan."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def write_sidecar(
     disk: Disk, directory: str, base_lsn: int, index: SparseIndex, end_lsn: int
 ) -> None:
-    """Stores the index of a segment. Call it only when the segment is durable up to ``end_lsn``.
+    """Store a segment's index. The segment must be durable up to `end_lsn`.
 
     Raises:
         DiskFull: nothing changed.
@@ -25,7 +25,7 @@ def write_sidecar(
 def read_sidecar(
     disk: Disk, directory: str, base_lsn: int, interval_bytes: int
 ) -> tuple[SparseIndex, int] | None:
-    """The index and how far its segment was durable; None if missing or damaged."""
+    """Return a segment's index and durable end LSN; None if the sidecar is missing or corrupt."""
     path = layout.sidecar_path(directory, base_lsn)
     try:
         return SparseIndex.decode(disk.read_file(path), base_lsn, interval_bytes)

@@ -1,8 +1,8 @@
-"""Taking records back: cutting the end off a log, or beginning it anew somewhere else.
+"""Crash-safe log truncation and reset.
 
-Either takes many steps, of which a crash may undo some. So a name is made durable first that says what
-the log is from then on; what it contradicts is rubbish, whichever part of it a crash brings back, and the
-next open for writing does what is left to do. The name goes, durably, before anything is written again.
+Both take several steps, so a marker file that states the outcome is made durable first. Files that
+contradict the marker are ignored, and the next writable open finishes the work. The marker is
+durably removed before new records are written.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
 
 
 def mark_cut(disk: Disk, directory: str, end_lsn: int) -> None:
-    """Notes that the log ends at ``end_lsn``; durable once the directory is synced.
+    """Record that the log ends at `end_lsn`. Durable once the directory is synced.
 
     Raises:
         DiskFull: nothing changed.
     """
-    with full_disk_is_clean("note where the log is cut"):
+    with full_disk_is_clean("create the log's truncation mark"):
         disk.open(layout.cut_mark_path(directory, end_lsn), create=True).close()
 
 
 def remove_above(disk: Disk, directory: str, files: Inventory) -> None:
-    """Removes the files above the cut, if there is one; the mark is made durable first."""
+    """Sync the truncation mark, if any, and then remove the files above it."""
     if files.cut_marks:
         disk.fsync_dir(directory)
         for name in files.above:
@@ -40,7 +40,10 @@ def remove_above(disk: Disk, directory: str, files: Inventory) -> None:
 
 
 def clear_cut_marks(disk: Disk, directory: str, files: Inventory) -> None:
-    """Ends a cut: what lay above is durably gone. Else the mark might take what is written next."""
+    """Durably remove the truncation marks, so that they cannot affect later appends.
+
+    The truncated data must already be durably removed.
+    """
     if files.cut_marks:
         for name in files.cut_marks:
             disk.unlink(layout.join(directory, name))
@@ -48,7 +51,7 @@ def clear_cut_marks(disk: Disk, directory: str, files: Inventory) -> None:
 
 
 def begin_reset(disk: Disk, directory: str, header: SegmentHeader) -> None:
-    """Makes durable that the log is the empty segment with this header, and nothing else.
+    """Durably stage an empty segment that replaces the whole log.
 
     Raises:
         DiskFull: nothing changed.
@@ -58,11 +61,11 @@ def begin_reset(disk: Disk, directory: str, header: SegmentHeader) -> None:
 
 
 def finish_reset(disk: Disk, directory: str, log_id: bytes | None) -> None:
-    """Removes all else, and gives the new segment its name; does nothing if no reset was begun.
+    """Finish a pending reset, if any: remove the old files and rename the staged segment.
 
     Raises:
-        LogDamaged: the new segment is; nothing was changed.
-        WrongLog: it is of another log than ``log_id`` (None accepts any); nothing was changed.
+        LogCorrupt: the staged segment is corrupt; nothing was changed.
+        WrongLog: its id differs from `log_id` (None accepts any); nothing was changed.
     """
     files = take_inventory(disk, directory)
     if files.reset is None:
@@ -86,9 +89,9 @@ def _check_reset(disk: Disk, directory: str, name: str, log_id: bytes | None) ->
     try:
         header = SegmentHeader.decode(disk.read_file(path))
     except ValueError as error:
-        raise _damaged(directory, f"{path}: {error}") from error
+        raise _corrupt(directory, f"{path}: {error}") from error
     if header.start.lsn != start_lsn:
-        raise _damaged(directory, f"{path}: its header says that it begins at {header.start.lsn}")
+        raise _corrupt(directory, f"{path}: the header has the wrong base lsn {header.start.lsn}")
     if log_id is not None and header.log_id != log_id:
         raise WrongLog(
             f"{path} belongs to the log {header.log_id.hex()}, not to {log_id.hex()}: "
@@ -97,5 +100,5 @@ def _check_reset(disk: Disk, directory: str, name: str, log_id: bytes | None) ->
     return start_lsn
 
 
-def _damaged(directory: str, problem: str) -> LogCorrupt:
+def _corrupt(directory: str, problem: str) -> LogCorrupt:
     return LogCorrupt(Recovery(directory, 0, 0, 0, 0, (problem,)))

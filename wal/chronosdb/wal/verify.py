@@ -1,4 +1,4 @@
-"""Reading every byte of a log and reporting all that is wrong with it. Changes nothing."""
+"""Read-only verification of every byte of a log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from chronosdb.wal import layout
 from chronosdb.wal.errors import LogMissing
 from chronosdb.wal.index import SparseIndex
-from chronosdb.wal.inspection import examine, line_up, read_header
+from chronosdb.wal.inspection import check_sealed_size, examine, read_header
 from chronosdb.wal.inventory import take_inventory
 from chronosdb.wal.recovery import TailContent, Verdict
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 PROBLEMS_MAX = 1000
 
 _CHUNK_BYTES = 1 << 20
-# Any interval reads any sidecar: it only says how densely new entries are made.
+# The interval affects only new index entries, so any value can read any sidecar.
 _INTERVAL_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong."""
+    """One instance of corruption in a log."""
 
     path: str
     lsn: int
@@ -45,7 +45,7 @@ class Problem:
 
 @dataclass(slots=True)
 class VerifyReport:
-    """Everything that verify saw. ``ok`` means that no durable byte is gone or wrong."""
+    """The result of verifying a log."""
 
     directory: str
     segments: int = 0
@@ -53,20 +53,20 @@ class VerifyReport:
     start_lsn: int = 0
     end_lsn: int = 0
     torn_bytes: int = 0
-    """Bytes at the end that no sync ever covered: normal after a crash, cut at the next start."""
+    """The number of unsynced tail bytes. Normal after a crash; the next start truncates them."""
     problems: list[Problem] = field(default_factory=list)
-    """The first PROBLEMS_MAX."""
+    """The first PROBLEMS_MAX problems found."""
     problems_total: int = 0
     notes: list[str] = field(default_factory=list)
-    """Harmless: what the next start repairs by itself."""
+    """Harmless findings that are repaired automatically."""
 
     @property
     def ok(self) -> bool:
-        """Whether the log is whole."""
+        """Whether all durable data is intact."""
         return self.problems_total == 0
 
     def add(self, path: str, lsn: int, why: str) -> None:
-        """Reports a problem."""
+        """Record a problem."""
         self.problems_total += 1
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(Problem(path, lsn, why))
@@ -86,10 +86,10 @@ class VerifyReport:
 
 
 def verify(disk: Disk, directory: str, *, durable_lsn: int = 0) -> VerifyReport:
-    """Reads the whole log; after damage it goes on with the next valid record.
+    """Verify the whole log, resuming at the next valid record after any corruption.
 
     Raises:
-        LogMissing: there is no log in ``directory``.
+        LogMissing: there is no log in `directory`.
     """
     report = VerifyReport(directory)
     files = take_inventory(disk, directory)
@@ -100,16 +100,18 @@ def verify(disk: Disk, directory: str, *, durable_lsn: int = 0) -> VerifyReport:
         for name in (*files.dropped, *files.cut_marks, *files.above, *files.temporary)
     ]
     if files.reset:
-        report.notes.append(f"{layout.join(directory, files.reset)}: the next start begins here")
+        report.notes.append(
+            f"{layout.join(directory, files.reset)}: the next start finishes this reset"
+        )
     elif files.bases:
-        _Walk(disk, report, durable_lsn, files).run(files.bases)
+        _Verifier(disk, report, durable_lsn, files).run(files.bases)
     elif report.ok:
         raise LogMissing(f"there is no log in {directory}")
     return report
 
 
-class _Walk:
-    """One way through all segments."""
+class _Verifier:
+    """One verification pass over all segments."""
 
     def __init__(
         self, disk: Disk, report: VerifyReport, durable_lsn: int, files: Inventory
@@ -119,7 +121,7 @@ class _Walk:
         self._durable_lsn = durable_lsn
         self._files = files
         self._log_id: bytes | None = None
-        # What the next record must carry; None where damage has hidden it.
+        # The expected start of the next record; None after a gap.
         self._point: Point | None = None
 
     def run(self, bases: Sequence[int]) -> None:
@@ -127,13 +129,13 @@ class _Walk:
         report.segments = len(bases)
         report.start_lsn = report.end_lsn = bases[0]
         for base, next_base in pairwise(bases):
-            self._enter(base)
+            self._check_header(base)
             self._sealed(base, next_base)
-        self._enter(bases[-1])
+        self._check_header(bases[-1])
         self._last(bases[-1])
 
-    def _enter(self, base: int) -> None:
-        """Checks a segment's header against what came before it."""
+    def _check_header(self, base: int) -> None:
+        """Check a segment's header against the previous segment."""
         path = layout.segment_path(self._report.directory, base)
         try:
             header = read_header(self._disk, self._report.directory, base)
@@ -141,36 +143,38 @@ class _Walk:
             self._report.add(path, base, str(error))
             return
         if self._log_id not in {None, header.log_id}:
-            self._report.add(path, base, f"it is of another log, {header.log_id.hex()}")
+            self._report.add(
+                path, base, f"the segment belongs to another log, {header.log_id.hex()}"
+            )
         if self._point not in {None, header.start}:
-            self._report.add(path, base, "it does not continue the segment before it")
+            self._report.add(path, base, "this segment does not continue the segment before it")
         self._log_id = header.log_id
         self._point = header.start
 
     def _sealed(self, base: int, next_base: int) -> None:
         directory = self._report.directory
         path = layout.segment_path(directory, base)
-        if problem := line_up(self._disk, directory, base, next_base):
+        if problem := check_sealed_size(self._disk, directory, base, next_base):
             self._report.add(path, base, problem)
         if self._durable_end(base) != next_base:
             self._report.notes.append(
-                f"{path}: its index is missing or damaged; a reader rebuilds it"
+                f"{path}: the index is missing or corrupt; the next lookup rebuilds it"
             )
         with self._reader(base) as (reader, _):
             self._records(path, reader.walk(base, next_base, _CHUNK_BYTES))
 
     def _last(self, base: int) -> None:
-        """Walks the last segment, whose end may be torn without being damaged."""
+        """Verify the last segment, allowing for a torn tail."""
         path = layout.segment_path(self._report.directory, base)
         with self._reader(base) as (reader, file_end):
-            stop = self._judged_end(path, reader, self._files.end(file_end))
+            stop = self._check_tail(path, reader, self._files.end(file_end))
             written_end = reader.written_end(base, stop, _CHUNK_BYTES)
             items = reader.walk(base, stop, _CHUNK_BYTES)
-            # A gap of zeros up to the end of the file is only space allocated ahead.
+            # Trailing zeros are preallocated space.
             self._records(path, (item for item in items if item.lsn < written_end))
 
-    def _judged_end(self, path: str, reader: SegmentReader, stop: int) -> int:
-        """Where the records end if what lies behind may be cut, else the end of the file."""
+    def _check_tail(self, path: str, reader: SegmentReader, stop: int) -> int:
+        """Return the end of the valid records, or the end of the file if the tail is corrupt."""
         start = self._point
         if start is None:
             return stop
@@ -180,7 +184,7 @@ class _Walk:
         if ending.verdict(durable_lsn) is not Verdict.DAMAGED:
             self._report.torn_bytes = ending.written_end - ending.lsn
             return ending.lsn
-        if ending.behind is TailContent.NOTHING:
+        if ending.content is TailContent.NOTHING:
             self._report.add(path, ending.lsn, ending.damage(durable_lsn) or ending.why)
         return stop
 
@@ -203,7 +207,7 @@ class _Walk:
 
     @contextmanager
     def _reader(self, base: int) -> Iterator[tuple[SegmentReader, int]]:
-        """A reader of a segment, and the LSN at which its file ends."""
+        """Open a segment; yield its reader and the LSN at which its file ends."""
         path = layout.segment_path(self._report.directory, base)
         file = self._disk.open(path, create=False, writable=False)
         try:

@@ -1,4 +1,4 @@
-"""What a log holds at one moment: the immutable picture that its writer publishes and readers take."""
+"""Immutable snapshots of a log's segments, published by the writer for readers."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A segment as readers know it."""
+    """A segment's start point and in-memory index."""
 
     start: Point
     index: SparseIndex | None
-    """While the segment is the last one. Once it is sealed, its sidecar is read when needed."""
+    """Set only for the last segment. A sealed segment's index is loaded on demand."""
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What a log holds, at one moment."""
+    """A log's segments and tail at one moment."""
 
     # Invariant: not empty; in LSN order; the last one ends at the tail.
     segments: tuple[Segment, ...]
     # Invariant: every record before it is written.
     tail: Point
     cuts: int = 0
-    """How often records at the end were taken back: who reads on in an older view may meet others."""
+    """The number of truncations and resets, which lets readers detect a stale view."""
 
     def at(self, lsn: int) -> int:
-        """Number of the segment that holds ``lsn``; -1 if the log begins behind it."""
+        """Return the index of the segment that holds `lsn`, or -1 if `lsn` precedes the log."""
         return bisect_right(self.segments, lsn, key=lambda segment: segment.start.lsn) - 1
 
     def end(self, i: int) -> Point:
-        """Where segment ``i`` ends."""
+        """Return the end of segment `i`."""
         return self.segments[i + 1].start if i + 1 < len(self.segments) else self.tail
