@@ -1,9 +1,9 @@
-"""Replicas through random misfortune, by seed: cuts, power cuts, stalls, changes of voters.
+"""Seeded fault injection for Raft: partitions, power cuts, stalls and voter changes.
 
     python -m tests.raft.chaos --seeds 1000
 
-Checked all the time: what `world.py` says. At the end, when everything is healed: all voters agree, what
-was acknowledged is there, what was refused is not.
+`world.py` checks invariants continuously. After healing, all voters must agree, with every
+acknowledged command applied and no refused one.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ VOTERS_MAX = 5
 
 
 class Nemesis:
-    """What happens to the world."""
+    """Generates load and injects random faults."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        #: Half of the lives are hasty: change follows upon change before the last is committed.
-        self.is_hasty = world.rng.random() < 0.5
-        self.deeds = [
+        #: In half of the runs, voter changes arrive faster than they can commit.
+        self.is_rapid = world.rng.random() < 0.5
+        self.faults = [
             (6, self.cut_one_way),
             (6, self.cut_off),
             (10, self.heal),
@@ -44,7 +44,7 @@ class Nemesis:
             (8, self.cut_power),
             (4, self.stall),
             (4, self.reset),
-            (60 if self.is_hasty else 10, self.change_voters),
+            (60 if self.is_rapid else 10, self.change_voters),
             (4, self.transfer),
             (3, self.join),
         ]
@@ -62,15 +62,15 @@ class Nemesis:
             world.submit(name, CreateTopic(label, 1), label)
         world.at(world.rng.uniform(0.02, 0.4), self.load)
 
-    def strike(self) -> None:
+    def inject(self) -> None:
         world = self.world
         if world.calm:
             return
-        weights, deeds = zip(*self.deeds, strict=True)
-        deed = world.rng.choices(deeds, weights)[0]
-        if deed():
-            world.happened[deed.__name__] += 1
-        world.at(world.rng.uniform(0.02, 0.3 if self.is_hasty else 2.0), self.strike)
+        weights, faults = zip(*self.faults, strict=True)
+        fault = world.rng.choices(faults, weights)[0]
+        if fault():
+            world.counts[fault.__name__] += 1
+        world.at(world.rng.uniform(0.02, 0.3 if self.is_rapid else 2.0), self.inject)
 
     def cut_one_way(self) -> bool:
         a, b = self.world.rng.sample(sorted(self.world.disks), 2)
@@ -114,7 +114,7 @@ class Nemesis:
         world.at(down_s, lambda: world.boot_again(name))
 
     def cut_power(self) -> bool:
-        """At one of the next calls to some disks, with a torn write."""
+        """Schedule a power cut with a torn write on some nodes."""
         world = self.world
         for name in sorted(world.replicas):
             if world.rng.random() < 0.5:
@@ -180,11 +180,11 @@ class Nemesis:
 
 
 def run(seed: int, voters: int = 3) -> World:
-    """One life of a cluster; raises AssertionError if a promise was broken."""
+    """Simulate one cluster; raise AssertionError if an invariant is violated."""
     world = World(seed, voters)
     nemesis = Nemesis(world)
     world.at(0.5, nemesis.load)
-    world.at(2.0, nemesis.strike)
+    world.at(2.0, nemesis.inject)
     world.run(SECONDS)
     world.calm = True
     nemesis.heal()
@@ -204,37 +204,37 @@ def _check(world: World) -> None:
     for name, replica in sorted(world.replicas.items()):
         if name in leader.voters:
             assert replica.view == leader.view, f"{name} has not caught up"
-    there = set(leader.view.topics)
+    topics = set(leader.view.topics)
     for label, outcomes in world.outcomes.items():
         if any(isinstance(o, Result) and o.created for o in outcomes):
-            assert label in there, f"{label} was acknowledged and is lost"
+            assert label in topics, f"{label} was acknowledged and is lost"
         elif all(isinstance(o, RefusedError) for o in outcomes):
-            assert label not in there, f"{label} was refused and is there"
+            assert label not in topics, f"{label} was refused but applied"
 
 
 def main() -> int:
-    """Run many seeds and say what happened."""
+    """Run many seeds and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--seeds", type=int, default=200)
     parser.add_argument("--first", type=int, default=0)
     arguments = parser.parse_args()
-    happened: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     failed: dict[int, str] = {}
-    for seed in track(range(arguments.first, arguments.first + arguments.seeds), "lives"):
+    for seed in track(range(arguments.first, arguments.first + arguments.seeds), "runs"):
         try:
             world = run(seed, voters=3 if seed % 2 else 5)
-        except Exception as error:  # noqa: BLE001 - the summary names it, with its seed
+        except Exception as error:  # noqa: BLE001 - reported in the summary
             failed[seed] = f"{type(error).__name__}: {error}"
         else:
-            happened += world.happened
-            happened["acknowledged"] += sum(
+            counts += world.counts
+            counts["acknowledged"] += sum(
                 any(isinstance(o, Result) for o in found) for found in world.outcomes.values()
             )
-            happened["changes of voters"] += sum(
+            counts["changes of voters"] += sum(
                 isinstance(o, Result) and o.ok for o in world.outcomes.get("voters", [])
             )
-            happened["terms"] += len(world.leaders)
-    sys.stdout.write(f"{arguments.seeds} lives, {len(failed)} bad; {dict(happened)}\n")
+            counts["terms"] += len(world.leaders)
+    sys.stdout.write(f"{arguments.seeds} runs, {len(failed)} failed; {dict(counts)}\n")
     for seed, why in failed.items():
         sys.stdout.write(f"  seed {seed}: {why}\n")
     return 1 if failed else 0

@@ -1,4 +1,4 @@
-"""A file system in memory that can lose what was not synced, tear a write, and fail at a call."""
+"""In-memory storage that can lose unsynced data, tear writes and fail at a chosen call."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 class PowerCutError(OSError):
-    """The n-th call to the disk found the power gone; so does every later one."""
+    """A disk call at or after a simulated power cut."""
 
 
 class MemoryStorage:
@@ -23,13 +23,13 @@ class MemoryStorage:
         self._landed = landed
 
     def after_power_cut(self) -> MemoryStorage:
-        """What a machine finds that starts again: the durable bytes only."""
+        """Return a copy with only the durable bytes."""
         survivor = MemoryStorage()
         survivor.files = {path: _Inode(inode.durable) for path, inode in self.files.items()}
         return survivor
 
     def after_kill(self) -> MemoryStorage:
-        """What a process finds that starts again: the page cache survives."""
+        """Return a copy that includes the page cache."""
         survivor = MemoryStorage()
         survivor.files = {path: _Inode(inode.cached) for path, inode in self.files.items()}
         return survivor
@@ -113,5 +113,5 @@ class MemoryFile:
     def _write(self, data: bytes, pos: int) -> None:
         assert not self.closed
         old = self._inode.cached
-        assert pos <= len(old), "a hole"
+        assert pos <= len(old), "write past the end of the file"
         self._inode.cached = old[:pos] + data + old[pos + len(data) :]

@@ -1,4 +1,4 @@
-"""Drives replicas under a fake clock: one alone, or a cluster over an in-memory network."""
+"""Standalone and clustered replicas with a fake clock and an in-memory network."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ TICK_S = 0.05
 
 
 def settled(outcome: Outcome) -> Result:
-    """The result of a command that must have been applied."""
+    """Assert that a command was applied, and return its result."""
     assert isinstance(outcome, Result), outcome
     return outcome
 
 
 class FakeClock:
-    """Seconds that pass only when told to."""
+    """A manually advanced clock, in seconds."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -71,7 +71,7 @@ class Single:
         self.replica.submit(Request(self.client, self.seq, self.seq, command), on_result)
 
     def do(self, command: Command) -> Result:
-        """Submit a command and give its result, which one tick must bring."""
+        """Submit a command, tick once and return the result."""
         outcomes: list[Outcome] = []
         self.send(command, outcomes.append)
         self.tick()
@@ -96,7 +96,7 @@ class Network:
         if self.cut & {sender, peer}:
             return False
         queue = self._queues[sender, peer]
-        assert len(queue) < 1_000, f"{sender} says the same to {peer} again and again"
+        assert len(queue) < 1_000, f"{sender} is flooding {peer} with messages"
         queue.append(msgpack.packb(message))
         return True
 
@@ -156,7 +156,7 @@ class Cluster:
                 self.replicas[other].connected(name)
 
     def stop(self, name: str) -> None:
-        """A crash: nothing is closed, nothing is told."""
+        """Crash a node without closing its files."""
         self.network.cut.add(name)
         del self.replicas[name]
         for replica in self.replicas.values():
@@ -183,7 +183,7 @@ class Cluster:
         return 1
 
     def leader(self) -> Replica:
-        """The one leader there must be."""
+        """Return the leader; fail unless there is exactly one."""
         (leader,) = [r for r in self.replicas.values() if r.is_leader]
         return leader
 

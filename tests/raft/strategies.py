@@ -1,4 +1,4 @@
-"""Requests as hypothesis makes them: few names, so that commands meet each other."""
+"""Hypothesis strategies for requests. Few names are used, so that commands interact."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ _settings = st.dictionaries(
 
 
 def commands() -> st.SearchStrategy[Command]:
-    """Any command, sound or not."""
+    """Generate valid and invalid commands."""
     return st.one_of(
         st.builds(
             CreateTopic,
@@ -123,7 +123,7 @@ def commands() -> st.SearchStrategy[Command]:
 
 
 def requests() -> st.SearchStrategy[Request]:
-    """Any command under a request id that may well have been used before."""
+    """Generate requests whose ids often repeat."""
     return st.builds(
         Request, st.sampled_from(["c", "d"]), st.integers(1, 60), st.integers(0, 1_000), commands()
     )

@@ -1,4 +1,4 @@
-"""Which member of an ordered group reads which partition: by command, and bounded."""
+"""Partition assignments of ordered groups."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from chronosdb.raft import (
 from tests.raft.test_state import Machine, copied
 
 
-def test_members_are_assigned_by_who_knows_the_last_assignment() -> None:
-    """Two who assign at the same time cannot both succeed."""
+def test_assignment_requires_the_current_generation():
     m = Machine()
     m.do(CreateTopic("t", 3))
     m.do(PutGroup("t", "g", "ordered"))
@@ -32,8 +31,7 @@ def test_members_are_assigned_by_who_knows_the_last_assignment() -> None:
     assert m.state.view.groups["t", "g"].generation > group.generation
 
 
-def test_the_owners_of_all_groups_fit_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A name is there once for each partition. Groups that are deleted make room, also after a restart."""
+def test_the_total_size_of_owner_names_is_limited(monkeypatch):
     monkeypatch.setattr(limits, "OWNERS_BYTES_TOTAL_MAX", 2 * 3 * (10 + 2))
     m = Machine()
     m.do(CreateTopic("t", 3))
@@ -63,8 +61,7 @@ def test_the_owners_of_all_groups_fit_a_snapshot(monkeypatch: pytest.MonkeyPatch
         (("m" * 129,), (0, 0, 0)),
     ],
 )
-def test_an_assignment_must_make_sense(members: tuple[str, ...], owners: tuple[int, ...]) -> None:
-    """Every member owns something, every partition has a line."""
+def test_invalid_assignments_are_rejected(members, owners):
     m = Machine()
     m.do(CreateTopic("t", 3))
     m.do(PutGroup("t", "g", "ordered"))

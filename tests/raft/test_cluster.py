@@ -1,4 +1,4 @@
-"""Three voters over an in-memory network: the seams fit, the guards work, nothing acked is lost."""
+"""Three voters over an in-memory network."""
 
 from __future__ import annotations
 
@@ -33,8 +33,7 @@ def _name(cluster: Cluster, replica: Replica) -> str:
     return next(name for name, r in cluster.replicas.items() if r is replica)
 
 
-def test_one_leads_and_all_follow() -> None:
-    """An election ends with one leader, everyone ready, and commands on every node."""
+def test_one_leader_is_elected_and_replicates_commands():
     cluster = Cluster(dict(_storages()))
     cluster.run(5)
     assert cluster.do(CreateTopic("orders", 3)).created
@@ -46,8 +45,7 @@ def test_one_leads_and_all_follow() -> None:
         assert "orders" in replica.view.topics
 
 
-def test_a_lost_leader_is_replaced_and_comes_back_level() -> None:
-    """Acked before the crash is there after it, also on the node that crashed."""
+def test_a_crashed_leader_is_replaced_and_catches_up():
     storages = _storages()
     cluster = Cluster(dict(storages))
     cluster.run(5)
@@ -64,8 +62,7 @@ def test_a_lost_leader_is_replaced_and_comes_back_level() -> None:
     assert set(cluster.leader().view.topics) == {"before", "meanwhile"}
 
 
-def test_a_follower_far_behind_gets_a_snapshot() -> None:
-    """What it needs was compacted away; the snapshot brings it level, durably."""
+def test_a_follower_far_behind_gets_a_snapshot():
     storages = _storages()
     options = Options(compact_entries=5)
     cluster = Cluster(dict(storages), options)
@@ -85,8 +82,7 @@ def test_a_follower_far_behind_gets_a_snapshot() -> None:
     assert cluster.replicas[behind].view == cluster.leader().view
 
 
-def test_a_snapshot_for_which_there_is_no_room_comes_heartbeat_by_heartbeat() -> None:
-    """The leader waits for none: it says so once, and does what else there is to do."""
+def test_a_large_snapshot_is_sent_without_blocking_the_leader():
     cluster = Cluster(dict(_storages()), Options(compact_entries=20))
     cluster.run(5)
     cluster.do(CreateTopic("orders", 1))
@@ -100,8 +96,8 @@ def test_a_snapshot_for_which_there_is_no_room_comes_heartbeat_by_heartbeat() ->
     assert cluster.replicas[behind].view == cluster.leader().view
 
 
-def test_a_follower_deletes_only_what_a_new_leader_contradicts() -> None:
-    """A long log comes in several messages: what the first leaves out may be committed."""
+def test_a_follower_deletes_only_conflicting_entries():
+    """A long log takes several messages; entries missing from the first may be committed."""
     cluster = Cluster(dict(_storages()))
     cluster.run(5)
     for n in range(3):
@@ -116,8 +112,7 @@ def test_a_follower_deletes_only_what_a_new_leader_contradicts() -> None:
     assert follower._core._journal.entries == before
 
 
-def test_a_leader_cut_off_says_that_the_outcome_is_unknown() -> None:
-    """No waiter is left in silence when leadership is lost."""
+def test_an_isolated_leader_reports_an_unknown_outcome():
     cluster = Cluster(dict(_storages()))
     cluster.run(5)
     leader = cluster.leader()
@@ -128,8 +123,7 @@ def test_a_leader_cut_off_says_that_the_outcome_is_unknown() -> None:
     assert isinstance(outcomes[0], OutcomeUnknownError)
 
 
-def test_bad_messages_change_nothing() -> None:
-    """Nonsense is refused at the door, and the replica works on."""
+def test_bad_messages_change_nothing():
     cluster = Cluster(dict(_storages()))
     cluster.run(5)
     leader = cluster.leader()
@@ -141,9 +135,9 @@ def test_bad_messages_change_nothing() -> None:
     assert cluster.do(CreateTopic("orders", 1)).created
 
 
-@pytest.mark.parametrize("looks", range(1, 6))
-def test_patience_that_ends_within_a_tick_begins_no_election(looks: int) -> None:
-    """Time passes with each look at the clock; the others are asked first, whoever looks."""
+@pytest.mark.parametrize("reads", range(1, 6))
+def test_a_timeout_within_a_tick_does_not_bypass_pre_vote(reads):
+    """The clock advances on every read, so the deadline passes mid-tick."""
     network, times = Network(NAMES), count(0.0, 0.001)
     replica = Replica(
         MemoryStorage(),
@@ -155,17 +149,16 @@ def test_patience_that_ends_within_a_tick_begins_no_election(looks: int) -> None
         rng=random.Random(1),
     )
     replica.connected("b")
-    replica._core._library.election_deadline_s = next(times) + (looks + 0.5) * 0.001
+    replica._core._library.election_deadline_s = next(times) + (reads + 0.5) * 0.001
     replica.tick()
-    said = network.take("a", "b")
-    assert said is None or said["type"] == "pre_vote"
+    sent = network.take("a", "b")
+    assert sent is None or sent["type"] == "pre_vote"
     assert replica.term == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_crashes_in_any_order_lose_nothing_acknowledged(seed: int) -> None:
-    """Random power cuts of one node at a time, with compaction; then all agree on all acked."""
+def test_crashes_in_any_order_lose_nothing_acknowledged(seed):
     rng = random.Random(seed)
     storages = _storages()
     cluster = Cluster(dict(storages), Options(compact_entries=8))

@@ -1,4 +1,4 @@
-"""The bytes of commands: round trips, and strictness towards everything else."""
+"""Command encoding: round trips and strict decoding."""
 
 from __future__ import annotations
 
@@ -20,15 +20,13 @@ GOOD = [SCHEMA, "c", 1, 5, "create_topic", ["orders", 4, {"max_attempts": 3}]]
 
 @given(requests())
 @settings(max_examples=100, deadline=None)
-def test_a_request_decodes_to_itself(request: Request) -> None:
-    """Encoding loses nothing."""
+def test_a_request_decodes_to_itself(request):
     assert decode(encode(request)) == request
 
 
 @given(st.binary(max_size=200))
 @settings(max_examples=200, deadline=None)
-def test_any_bytes_decode_or_are_unsupported(blob: bytes) -> None:
-    """Decoding raises one error and no other."""
+def test_any_bytes_decode_or_are_unsupported(blob):
     with suppress(UnsupportedCommandError):
         decode(blob)
 
@@ -63,16 +61,14 @@ def test_any_bytes_decode_or_are_unsupported(blob: bytes) -> None:
         (5, ["orders", 4, {b"a": 1}]),
     ],
 )
-def test_one_wrong_part_is_unsupported(place: int, value: object) -> None:
-    """Types are exact, bounds hold, ops and schemas are known."""
+def test_one_invalid_field_is_unsupported(place, value):
     decode(msgpack.packb(GOOD))
     bad = [*GOOD[:place], value, *GOOD[place + 1 :]]
     with pytest.raises(UnsupportedCommandError):
         decode(msgpack.packb(bad))
 
 
-def test_a_change_of_a_time_without_elections_is_read() -> None:
-    """It ends before the word that says that its leader leads anew."""
+def test_an_old_partition_change_without_anew_is_decoded():
     change = ["t", 0, 7, "n1", ["n1"], ["n1"], False]
     (read,) = _decoded("alter_partitions", [[change]]).changes
     assert read == PartitionChange("t", 0, 7, "n1", ("n1",), ("n1",))
@@ -95,8 +91,7 @@ def test_a_change_of_a_time_without_elections_is_read() -> None:
         ("set_replication", ["t", 1.0]),
     ],
 )
-def test_lists_are_as_strict(op: str, args: list[object]) -> None:
-    """Down to what is in them."""
+def test_list_items_are_type_checked(op, args):
     with pytest.raises(UnsupportedCommandError):
         _decoded(op, args)
 
@@ -108,14 +103,12 @@ def _decoded(op: str, args: list[object]) -> Any:
 @pytest.mark.parametrize(
     "blob", [msgpack.packb(GOOD) + b"\x00", b"\x91" * 2_000, b"\xd7\xff" + b"\xff" * 8]
 )
-def test_trailing_bytes_deep_nesting_and_timestamps_are_unsupported(blob: bytes) -> None:
-    """What msgpack itself refuses, or turns into something odd, is refused alike."""
+def test_trailing_bytes_deep_nesting_and_timestamps_are_unsupported(blob):
     with pytest.raises(UnsupportedCommandError):
         decode(blob)
 
 
-def test_encoding_asserts_what_decoding_demands() -> None:
-    """A request that no replica could read is a bug where it is made."""
+def test_encoding_rejects_an_invalid_envelope():
     with pytest.raises(AssertionError):
         encode(Request("", 1, 0, CreateTopic("orders", 1)))
     with pytest.raises(AssertionError):

@@ -1,4 +1,4 @@
-"""The guards on messages, one fault of the library each."""
+"""The message guards, each of which works around one PySyncObj bug."""
 
 from __future__ import annotations
 
@@ -39,15 +39,14 @@ def _append(term: int, previous: tuple[int, int], *terms: int) -> Message:
 
 
 def _seen(message: Message, log: Log, term: int = 3) -> tuple[int, int, list[int]]:
-    """What PySyncObj is shown: where it truncates, and what it adds."""
+    """Return the guarded message's previous index, previous term and entry indexes."""
     guarded = guards.incoming(message, term, log)
     assert guarded is not None
     check({**guarded, "entries": list(guarded["entries"])})
     return guarded["prevLogIdx"], guarded["prevLogTerm"], [e[1] for e in guarded["entries"]]
 
 
-def test_g1_an_acknowledgement_carries_its_term() -> None:
-    """One from an earlier reign counts for nothing."""
+def test_g1_an_acknowledgement_carries_its_term():
     ack = {"type": "next_node_idx", "next_node_idx": 9, "reset": False, "success": True}
     sent = guards.outgoing(ack, term=4, commit_index=2)
     assert sent == {**ack, "term": 4}
@@ -66,36 +65,30 @@ def test_g1_an_acknowledgement_carries_its_term() -> None:
         (Log(1, 1, 3, 3), _append(3, (2, 1)), (4, 3, [])),
         # an old message of that leader truncates nothing either
         (Log(1, 1, 3, 3), _append(3, (1, 1), 1, 3), (4, 3, [])),
-        # behind what matches the library truncates another leader's tail; the journal restores it
+        # the library truncates another leader's tail after the match; the journal restores it
         (Log(1, 1, 2, 2), _append(3, (1, 1), 1), (2, 1, [])),
         (Log(1, 1, 2, 2), _append(3, (2, 1)), (2, 1, [])),
         # a plain append stays as it is
         (Log(1, 1), _append(3, (2, 1), 3, 3), (2, 1, [3, 4])),
     ],
 )
-def test_g2_nothing_that_matches_is_truncated(
-    log: Log, message: Message, expected: tuple[int, int, list[int]]
-) -> None:
-    """Each row: our log, the message, and what the library may see of it."""
+def test_g2_nothing_that_matches_is_truncated(log, message, expected):
     assert _seen(message, log) == expected
 
 
 @pytest.mark.parametrize("previous", [(9, 1), (2, 7)])
-def test_g2_a_message_that_does_not_fit_is_left_to_the_library(previous: tuple[int, int]) -> None:
-    """It asks for earlier entries."""
+def test_g2_a_log_mismatch_is_left_to_the_library(previous):
     message = _append(3, previous, 3)
     assert guards.incoming(message, 3, Log(1, 1)) is message
 
 
-def test_g2_an_old_leaders_message_is_left_to_the_library() -> None:
-    """It drops it."""
+def test_g2_an_old_leaders_message_is_left_to_the_library():
     message = _append(2, (1, 1), 2)
     assert guards.incoming(message, 3, Log(1, 1)) is message
 
 
 @pytest.mark.parametrize("chunk", [(b"x", True, False, 0), None, (b"x", True, True, 0)])
-def test_g2b_a_snapshot_commits_nothing_on_its_way(chunk: object) -> None:
-    """It says nothing about the log here; the last chunk neither, since it may be ignored."""
+def test_g2b_a_snapshot_chunk_commits_nothing(chunk):
     message = {"type": "append_entries", "term": 3, "commit_index": 7, "serialized": chunk}
     guarded = guards.incoming(message, 3, Log(1))
     assert guarded is not None
@@ -105,16 +98,12 @@ def test_g2b_a_snapshot_commits_nothing_on_its_way(chunk: object) -> None:
 @pytest.mark.parametrize(
     ("reset", "success", "expected"), [(True, False, 5), (False, True, 9), (False, False, 9)]
 )
-def test_g4_a_follower_goes_back_to_what_is_committed(
-    reset: bool, success: bool, expected: int
-) -> None:
-    """At once, where the library would take one step per heartbeat."""
+def test_g4_a_follower_rewinds_to_its_commit_index(reset, success, expected):
     ack = {"type": "next_node_idx", "next_node_idx": 9, "reset": reset, "success": success}
     assert guards.outgoing(ack, term=1, commit_index=4)["next_node_idx"] == expected
 
 
-def test_other_messages_pass_unchanged() -> None:
-    """Votes need no guard."""
+def test_other_messages_pass_unchanged():
     vote = {"type": "request_vote", "term": 3, "last_log_index": 5, "last_log_term": 2}
     assert guards.outgoing(vote, 3, 1) is vote
     assert guards.incoming(vote, 3, Log()) is vote
@@ -142,7 +131,6 @@ def test_other_messages_pass_unchanged() -> None:
         {**_append(1, (1, 1)), "entries": [(b"\x00", 2, 3), (b"\x00", 3, 2)]},
     ],
 )
-def test_what_is_no_raft_message_is_refused(message: Message) -> None:
-    """Exact fields, exact types, dense entries of the two kinds we write."""
+def test_invalid_messages_are_rejected(message):
     with pytest.raises(BadMessageError):
         check(message)

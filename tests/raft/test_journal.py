@@ -1,4 +1,4 @@
-"""The durable log: every crash state, truncation that loses nothing, atomic compaction."""
+"""Journal durability, truncation and compaction under crashes."""
 
 from __future__ import annotations
 
@@ -33,8 +33,7 @@ def _indices(storage: MemoryStorage) -> list[int]:
     return [e.idx for e in Journal.open(storage, "j").entries]
 
 
-def test_synced_entries_survive_a_power_cut_and_others_do_not() -> None:
-    """`sync` is the promise, `append` is not."""
+def test_synced_entries_survive_a_power_cut_and_others_do_not():
     storage = MemoryStorage()
     journal = _journal(storage)
     journal.append(_entry(4))
@@ -43,8 +42,7 @@ def test_synced_entries_survive_a_power_cut_and_others_do_not() -> None:
     assert _indices(storage.after_power_cut()) == [1, 2, 3, 4]
 
 
-def test_a_group_torn_at_any_byte_leaves_a_prefix() -> None:
-    """And the journal goes on from there."""
+def test_a_group_torn_at_any_byte_leaves_a_prefix():
     base = _journal(MemoryStorage())
     records, end = encode_group([_entry(4), _entry(5)], base._end)
     for landed in range(end - base._end + 1):
@@ -63,8 +61,7 @@ def test_a_group_torn_at_any_byte_leaves_a_prefix() -> None:
         assert _indices(survivor.after_power_cut())[-1] == whole + 1
 
 
-def test_a_group_whose_first_page_was_lost_is_a_torn_tail() -> None:
-    """Pages reach the disk in any order; what was never synced proves nothing."""
+def test_a_group_whose_first_page_was_lost_is_a_torn_tail():
     storage = MemoryStorage()
     journal = _journal(storage)
     end = journal._end
@@ -76,8 +73,7 @@ def test_a_group_whose_first_page_was_lost_is_a_torn_tail() -> None:
     assert _indices(storage) == [1, 2, 3]
 
 
-def test_damage_before_a_later_sync_is_an_error_at_every_byte() -> None:
-    """I14: a later group proves that the earlier one was durable, so it is not torn."""
+def test_corruption_before_a_later_sync_is_detected_at_every_byte():
     storage = MemoryStorage()
     journal = _journal(storage)
     end = journal._end
@@ -90,11 +86,10 @@ def test_damage_before_a_later_sync_is_an_error_at_every_byte() -> None:
         )
         with pytest.raises(StorageDamagedError):
             Journal.open(storage, "j")
-    assert storage.files["j"].durable == data  # nothing was cut
+    assert storage.files["j"].durable == data  # nothing was truncated
 
 
-def test_damage_in_a_compacted_file_is_an_error_also_at_its_end() -> None:
-    """The file was written whole: no part of it can be torn."""
+def test_a_truncated_compacted_file_is_corrupt():
     image = journal_image([_entry(7), _entry(8)])
     for length in range(len(image)):
         with pytest.raises(StorageDamagedError):
@@ -102,15 +97,13 @@ def test_damage_in_a_compacted_file_is_an_error_also_at_its_end() -> None:
     assert scan(image, "j").end == len(image)
 
 
-def test_a_record_moved_elsewhere_is_not_taken_for_a_good_one() -> None:
-    """The checksum is seeded with the position."""
+def test_a_misplaced_record_is_invalid():
     image = journal_image([_entry(1)])
     record = image[24:]
     assert scan(image + record, "j").entries == [_entry(1)]
 
 
-def test_a_command_that_looks_like_a_record_is_only_a_command() -> None:
-    """Neither in good bytes nor behind a torn place."""
+def test_a_command_that_looks_like_a_record_is_only_a_command():
     inner = b"".join(encode_group([_entry(9)], 5_000)[0])
     image = journal_image([Entry(inner, 1, 1)])
     assert scan(image, "j").entries == [Entry(inner, 1, 1)]
@@ -119,16 +112,15 @@ def test_a_command_that_looks_like_a_record_is_only_a_command() -> None:
 
 
 @pytest.mark.parametrize("index", [1, 5, 100])
-def test_a_gap_in_the_indices_is_damage(index: int) -> None:
-    """Good bytes in an impossible order."""
+def test_an_index_gap_is_corruption(index):
     image = journal_image([_entry(2), _entry(3)])
     records, _ = encode_group([_entry(index)], len(image))
     with pytest.raises(StorageDamagedError, match="does not follow"):
         scan(image + records[0], "j")
 
 
-def test_truncated_entries_added_again_were_never_gone() -> None:
-    """PySyncObj does that to committed entries: a crash at any point must find all of them."""
+def test_truncated_and_readded_entries_stay_durable():
+    """PySyncObj truncates and re-adds committed entries; a crash must not lose them."""
     storage = MemoryStorage()
     journal = _journal(storage, range(1, 8))
     size = len(storage.files["j"].durable)
@@ -142,8 +134,7 @@ def test_truncated_entries_added_again_were_never_gone() -> None:
     assert len(storage.files["j"].durable) == size
 
 
-def test_what_was_truncated_and_not_replaced_is_taken_back() -> None:
-    """Memory and file agree again, at no cost; what was replaced is gone."""
+def test_restore_returns_entries_that_were_not_replaced():
     storage = MemoryStorage()
     journal = _journal(storage, range(1, 6))
     journal.truncate_from(1)
@@ -156,8 +147,7 @@ def test_what_was_truncated_and_not_replaced_is_taken_back() -> None:
     assert journal.last_index == 3
 
 
-def test_a_conflicting_entry_replaces_all_that_follow_in_one_write() -> None:
-    """Truncation and append cannot be torn apart."""
+def test_a_conflicting_entry_replaces_all_that_follow_in_one_write():
     storage = MemoryStorage()
     journal = _journal(storage, range(1, 6))
     journal.truncate_from(2)
@@ -168,8 +158,7 @@ def test_a_conflicting_entry_replaces_all_that_follow_in_one_write() -> None:
     assert [(e.idx, e.term) for e in reopened.entries] == [(1, 1), (2, 1), (3, 2)]
 
 
-def test_compaction_keeps_what_was_truncated_and_may_come_back() -> None:
-    """The rewritten file must hold no less than the old one."""
+def test_compaction_keeps_restorable_entries():
     storage = MemoryStorage()
     journal = _journal(storage, range(1, 8))
     journal.truncate_from(5)
@@ -178,8 +167,7 @@ def test_compaction_keeps_what_was_truncated_and_may_come_back() -> None:
     assert _indices(storage.after_power_cut()) == [3, 4, 5, 6, 7]
 
 
-def test_compaction_is_atomic() -> None:
-    """Old file or new file, whenever the power goes."""
+def test_compaction_is_atomic():
     for landed, expected in ((0, [1, 2, 3]), (1, [2, 3])):
         storage = MemoryStorage(fail_at=5, landed=landed)
         journal = _journal(storage)
@@ -189,8 +177,7 @@ def test_compaction_is_atomic() -> None:
         assert _indices(storage.after_power_cut()) == expected
 
 
-def test_it_aligns_with_its_snapshot() -> None:
-    """Entries behind the snapshot are kept; a journal that cannot be aligned is damaged or old."""
+def test_align_keeps_entries_after_the_snapshot():
     storage = MemoryStorage()
     journal = _journal(storage, range(1, 8))
     journal.align(_entry(3), _entry(4))
@@ -202,16 +189,14 @@ def test_it_aligns_with_its_snapshot() -> None:
     assert _indices(storage.after_power_cut()) == [20, 21]
 
 
-def test_a_snapshot_of_another_term_replaces_the_journal() -> None:
-    """What disagrees with a snapshot was never committed."""
+def test_a_snapshot_of_another_term_replaces_the_journal():
     storage = MemoryStorage()
     journal = _journal(storage, range(1, 8))
     journal.align(_entry(3), _entry(4, term=2))
     assert [(e.idx, e.term) for e in Journal.open(storage, "j").entries] == [(3, 1), (4, 2)]
 
 
-def test_after_a_failed_sync_it_refuses_everything() -> None:
-    """I15: a second fsync can lie."""
+def test_a_failed_sync_rejects_further_writes():
     journal = _journal(MemoryStorage(fail_at=5))
     journal.append(_entry(4))
     with pytest.raises(PowerCutError):
@@ -221,8 +206,7 @@ def test_after_a_failed_sync_it_refuses_everything() -> None:
             call()
 
 
-def test_close_writes_nothing() -> None:
-    """Its owner may be closing it because the disk is full: a second error would hide the first."""
+def test_close_writes_nothing():
     storage = MemoryStorage()
     journal = _journal(storage, range(1, 4))
     calls = storage.calls
@@ -232,8 +216,8 @@ def test_close_writes_nothing() -> None:
     assert Journal.open(storage, "j").last_index == 3
 
 
-def test_a_sync_that_failed_is_made_good_by_the_next_start() -> None:
-    """The kernel takes the bytes for clean, keeps them for a while, and a sync alone would pass over them."""
+def test_open_rewrites_the_tail_after_an_fsync_error():
+    """The kernel marks the unwritten pages clean, so another sync alone would skip them."""
     disk = MemoryDisk()
     disk.mkdir("d")
     journal = Journal.create(disk, "d/j")
@@ -252,15 +236,14 @@ def test_a_sync_that_failed_is_made_good_by_the_next_start() -> None:
     assert [e.idx for e in Journal.open(disk, "d/j").entries] == [1, 2, 3]
 
 
-def test_another_format_version_is_refused() -> None:
-    """With both versions named."""
+def test_another_format_version_is_refused():
     rest = struct.pack("<IQ", 9, 24)
     with pytest.raises(StorageDamagedError, match="format 9, this version reads 1"):
         scan(b"CHRONJRN" + struct.pack("<I", crc32(rest)) + rest, "j")
 
 
 class JournalModel(RuleBasedStateMachine):
-    """The journal against a list, through crashes at any moment."""
+    """Compares the journal with a list, across crashes."""
 
     def __init__(self) -> None:
         super().__init__()

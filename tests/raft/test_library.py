@@ -1,4 +1,4 @@
-"""The contract with PySyncObj: every private name and habit that library.py and facades.py rely on."""
+"""Contract tests for the PySyncObj internals that library.py and facades.py rely on."""
 
 from __future__ import annotations
 
@@ -41,13 +41,11 @@ PRIVATE = {
 }
 
 
-def test_the_pinned_version_is_installed() -> None:
-    """Anything else must be audited first; core.py refuses to import with it."""
+def test_the_pinned_version_is_installed():
     assert VERSION == library.PINNED == "0.3.17"
 
 
-def test_another_version_is_refused_at_import() -> None:
-    """In a process of its own, since the answer is remembered."""
+def test_another_version_is_refused_at_import():
     code = "import pysyncobj.version as v; v.VERSION = '0.3.18'; import chronosdb.raft"
     run = subprocess.run(
         [sys.executable, "-c", code],
@@ -60,8 +58,7 @@ def test_another_version_is_refused_at_import() -> None:
     assert "ImportError: pysyncobj 0.3.18 is installed" in run.stderr
 
 
-def test_only_core_knows_the_library() -> None:
-    """One file imports it, the same one has its private names."""
+def test_only_the_wrapper_uses_the_library():
     sources = {path.name: path.read_text() for path in (PART / "chronosdb").rglob("*.py")}
     for pattern in (r"(import|from) pysyncobj", "_SyncObj__"):
         assert {name for name, text in sources.items() if re.search(pattern, text)} == {
@@ -69,8 +66,8 @@ def test_only_core_knows_the_library() -> None:
         }
 
 
-def test_a_stock_object_has_the_private_names_we_set() -> None:
-    """With the types we put there, and none of the globals that a replica here bound before."""
+def test_a_stock_object_has_the_private_names_we_set():
+    """Load a fresh module, because replicas rebind the imported module's globals."""
     spec = importlib.util.find_spec("pysyncobj.syncobj")
     assert spec is not None
     assert spec.loader is not None
@@ -86,14 +83,12 @@ def test_a_stock_object_has_the_private_names_we_set() -> None:
 
 
 @pytest.mark.parametrize("name", ["monotonicTime", "random", "pickle", "createJournal"])
-def test_the_library_has_the_globals_we_bind(name: str) -> None:
-    """And reads them by that name."""
+def test_the_library_has_the_globals_we_bind(name):
     assert hasattr(syncobj, name)
     assert f"{name}." in inspect.getsource(syncobj) or f"{name}(" in inspect.getsource(syncobj)
 
 
-def test_the_states_are_as_we_read_them() -> None:
-    """Numbers that are copied because their names are private or in a class of the library."""
+def test_copied_constants_match_the_library():
     assert syncobj._RAFT_STATE.LEADER == library._LEADER
     assert SERIALIZER_STATE.NOT_SERIALIZING == facades.NOT_SERIALIZING
     assert SERIALIZER_STATE.SUCCESS == facades.SERIALIZED
@@ -101,8 +96,7 @@ def test_the_states_are_as_we_read_them() -> None:
     assert (kinds.REGULAR, kinds.NO_OP) == messages._ENTRY_KINDS
 
 
-def test_every_fail_reason_has_one_meaning() -> None:
-    """Definite and unknown outcomes are told apart for all reasons the library has."""
+def test_every_fail_reason_has_one_meaning():
     reasons = {v for k, v in vars(FAIL_REASON).items() if not k.startswith("_")}
     assert reasons == {FAIL_REASON.SUCCESS, *library._MEANING}
     unknown = {
@@ -117,8 +111,7 @@ def test_every_fail_reason_has_one_meaning() -> None:
     ("facade", "library"),
     [(facades.JournalFacade, LibraryJournal), (facades.SnapshotFacade, Serializer)],
 )
-def test_the_facades_have_all_methods_of_what_they_stand_for(facade: type, library: type) -> None:
-    """Except `_destroy`: the replica closes its own files."""
+def test_the_facades_implement_all_public_methods(facade, library):
     wanted = {n for n, f in vars(library).items() if callable(f) and not n.startswith("_")}
     assert wanted
     for name in wanted:
@@ -127,35 +120,32 @@ def test_the_facades_have_all_methods_of_what_they_stand_for(facade: type, libra
         assert len(ours) == len(theirs), name
 
 
-def test_there_is_exactly_one_replicated_method_and_it_has_number_0() -> None:
-    """Numbers are dealt by name; a second method would renumber old journals."""
+def test_there_is_exactly_one_replicated_method_and_it_has_number_0():
+    """Ids are assigned by name, so a second method could invalidate old journals."""
     raft = Single(MemoryStorage()).replica._core._library._raft
     assert raft._methodToID == {"cmd_v0": 0}
 
 
-def test_the_commit_index_is_told_before_anything_is_applied() -> None:
-    """That is where durable-before-committed hangs: the order in the library's source."""
+def test_the_commit_index_is_set_before_entries_are_applied():
+    """The journal syncs in setRaftCommitIndex, so durability depends on this order."""
     source = inspect.getsource(SyncObj._onTick)
-    told = source.index("setRaftCommitIndex")
-    assert told < source.index("self.__applyLogEntries()", told)
-    assert source.index("_checkCommandsToApply") > told
+    commit_at = source.index("setRaftCommitIndex")
+    assert commit_at < source.index("self.__applyLogEntries()", commit_at)
+    assert source.index("_checkCommandsToApply") > commit_at
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\xc1", b"\x80\x04.", b"\x92\x01\x91\xc4\x00", b"\x92\x00\x91\xa0"]
 )
-def test_the_codec_turns_what_it_cannot_read_into_an_empty_command(data: bytes) -> None:
-    """It never raises: an entry that did would stop every replica."""
+def test_malformed_data_decodes_to_an_empty_command(data):
     assert codec.loads(data) == (0, (b"",))
 
 
-def test_the_codec_reads_what_it_writes() -> None:
-    """One call of the one method."""
+def test_codec_round_trip():
     assert codec.loads(codec.dumps((0, (b"blob",)))) == (0, (b"blob",))
 
 
-def test_a_random_source_is_all_the_randomness_there_is() -> None:
-    """Equal seeds, equal election timeouts."""
+def test_equal_seeds_give_equal_election_timeouts():
     deadlines = set()
     for _ in range(3):
         single = Single(MemoryStorage())

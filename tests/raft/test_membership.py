@@ -1,4 +1,4 @@
-"""Who votes, as the log has it: entry by entry, back and forth, and across snapshots."""
+"""Tracking voters through appends, truncations and snapshots."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ def _change(index: int, base: int, *voters: str) -> Entry:
     return _entry(index, ChangeVoters(voters, base))
 
 
-def test_a_change_counts_from_its_entry_on() -> None:
-    """Committed or not."""
+def test_a_change_takes_effect_when_appended():
     m = Membership(FIRST, [_change(2, 0, "a", "b", "c")])
     m.append(_change(3, 2, "a", "b", "c", "d"))
     m.append(_entry(4, CreateTopic("change_voters", 1)))
@@ -37,8 +36,7 @@ def test_a_change_counts_from_its_entry_on() -> None:
     assert m.as_of(1) == FIRST
 
 
-def test_a_truncated_change_never_was() -> None:
-    """The voters are those of the entry before."""
+def test_truncation_undoes_a_change():
     m = Membership(FIRST, [_change(2, 0, "a", "b", "c"), _change(3, 2, "a", "b")])
     m.truncate_from(3)
     assert m.current == Voters(2, ("a", "b", "c"))
@@ -46,8 +44,7 @@ def test_a_truncated_change_never_was() -> None:
     assert m.current == FIRST
 
 
-def test_a_snapshot_takes_the_place_of_the_log() -> None:
-    """Entries that it contains say nothing new."""
+def test_a_snapshot_resets_the_voters():
     m = Membership(FIRST, [_change(2, 0, "a", "b", "c")])
     m.restart(Voters(8, ("x", "y")))
     m.append(_change(8, 2, "a", "b"))
@@ -69,8 +66,7 @@ def test_a_snapshot_takes_the_place_of_the_log() -> None:
         (tuple("abcdefgh"), 2),
     ],
 )
-def test_a_change_that_breaks_the_rule_has_no_effect(voters: tuple[str, ...], base: int) -> None:
-    """Of another base, unsorted, empty, or more than one node at a time."""
+def test_an_invalid_change_has_no_effect(voters, base):
     m = Membership(FIRST, [_change(2, 0, "a", "b", "c")])
     m.append(_change(3, base, *voters))
     assert m.current.index == 2
@@ -78,8 +74,7 @@ def test_a_change_that_breaks_the_rule_has_no_effect(voters: tuple[str, ...], ba
 
 
 @pytest.mark.parametrize("command", [b"\x00change_voters", b"\x01", b"\x00\xc1change_voters"])
-def test_entries_that_cannot_be_read_change_nothing(command: bytes) -> None:
-    """They do not stop the reader."""
+def test_entries_that_cannot_be_read_change_nothing(command):
     m = Membership(FIRST, [Entry(command, 2, 1)])
     assert m.current == FIRST
 
@@ -92,13 +87,7 @@ _lists = st.lists(st.sampled_from("abcd"), min_size=1, max_size=4, unique=True)
     st.integers(0, 12),
 )
 @settings(deadline=None)
-def test_the_reader_of_the_log_and_the_state_machine_always_agree(
-    changes: list[tuple[tuple[str, ...], int]], split: int
-) -> None:
-    """One obeys at once and the other when it is committed, but both by one rule.
-
-    The state may come from a snapshot in between; the reader may have lost and read entries again.
-    """
+def test_membership_and_the_state_machine_agree(changes, split):
     state, reader = ClusterState(), Membership(Voters(0, ("a",)))
     for index, (voters, base) in enumerate(changes, start=1):
         change = ChangeVoters(voters, base)

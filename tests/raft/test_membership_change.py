@@ -1,4 +1,4 @@
-"""Voters of a running cluster change: joiners catch up first, leaders stay, nothing is lost."""
+"""Voter changes, leadership transfers and snapshots in a running cluster."""
 
 from __future__ import annotations
 
@@ -46,27 +46,25 @@ def _change(world: World, *voters: str) -> Outcome:
     return _do(world, ChangeVoters(tuple(sorted(voters)), leader.voters_base))
 
 
-def _founded(seed: int = 1) -> World:
+def _bootstrapped(seed: int = 1) -> World:
     world = _world(seed=seed)
     _change(world, *world.first)
     return world
 
 
-def test_the_first_change_writes_down_who_votes() -> None:
-    """It may change nothing, since it is the first that joiners learn of voters."""
+def test_the_first_change_must_record_the_initial_voters():
     world = _world()
     outcome = _change(world, *world.first, "n9")
     assert isinstance(outcome, RefusedError)
-    assert "writes down n0, n1, n2" in str(outcome)
+    assert "initial voters: n0, n1, n2" in str(outcome)
     _change(world, *world.first)
     for replica in world.replicas.values():
         assert replica.view.voters == world.first
         assert replica.view.voters_base == replica.voters_base > 0
 
 
-def test_a_new_node_is_level_before_it_votes() -> None:
-    """What it needs was compacted away: it gets a snapshot, then a vote, and counts."""
-    world = _founded()
+def test_a_new_node_catches_up_before_it_votes():
+    world = _bootstrapped()
     for n in range(20):
         _do(world, CreateTopic(f"t{n}", 1))
     refused = _change(world, *world.first, "n3")
@@ -80,9 +78,8 @@ def test_a_new_node_is_level_before_it_votes() -> None:
     assert world.replicas["n3"].voters == ("n0", "n1", "n2", "n3")
 
 
-def test_a_learner_never_stands_for_election() -> None:
-    """Even if everyone else is gone."""
-    world = _founded()
+def test_a_learner_never_stands_for_election():
+    world = _bootstrapped()
     world.boot("n3")
     world.run(world.now_s + 2)
     term = world.replicas["n3"].term
@@ -93,9 +90,8 @@ def test_a_learner_never_stands_for_election() -> None:
     assert not world.replicas["n3"].is_leader
 
 
-def test_more_voters_need_a_larger_majority_and_fewer_a_smaller() -> None:
-    """The change itself counts for the commits behind it."""
-    world = _founded()
+def test_removing_voters_shrinks_the_quorum():
+    world = _bootstrapped()
     name, _ = _leader(world)
     gone = next(n for n in world.first if n != name)
     world.crash(gone)
@@ -107,39 +103,36 @@ def test_more_voters_need_a_larger_majority_and_fewer_a_smaller() -> None:
     assert not isinstance(_do(world, CreateTopic("alone", 1)), RefusedError)
 
 
-def test_a_leader_cannot_take_its_own_vote() -> None:
-    """It would count itself in a majority that it is no part of."""
-    world = _founded()
+def test_a_leader_cannot_remove_its_own_vote():
+    world = _bootstrapped()
     name, _ = _leader(world)
     outcome = _change(world, *(n for n in world.first if n != name))
     assert "transfer the leadership first" in str(outcome)
 
 
-def test_a_leadership_is_transferred_at_once() -> None:
-    """No election timeout passes, and the old leader follows."""
-    world = _founded()
+def test_a_leadership_is_transferred_at_once():
+    world = _bootstrapped()
     name, leader = _leader(world)
-    heir = next(n for n in world.first if n != name)
-    leader.transfer(heir)
+    target = next(n for n in world.first if n != name)
+    leader.transfer(target)
     world.run(world.now_s + 0.3)
-    assert _leader(world)[0] == heir
+    assert _leader(world)[0] == target
     with pytest.raises(RefusedError):
         leader.transfer(name)
 
 
-def test_leadership_goes_to_a_level_voter_only() -> None:
-    """Anyone else could not win."""
-    world = _founded()
+def test_leadership_transfer_requires_a_caught_up_voter():
+    world = _bootstrapped()
     world.boot("n3")
     world.run(world.now_s + 1)
     _, leader = _leader(world)
-    for nobody in ("n3", "n9"):
-        with pytest.raises(RefusedError, match="no other voter, or not level"):
-            leader.transfer(nobody)
+    for non_voter in ("n3", "n9"):
+        with pytest.raises(RefusedError, match="another voter that has caught up"):
+            leader.transfer(non_voter)
 
 
 def _isolated_leader_changes(world: World) -> tuple[str, Replica, tuple[str, ...]]:
-    """A leader appends a change that nobody else gets to see."""
+    """Isolate the leader and make it append a voter change."""
     name, leader = _leader(world)
     for other in world.first:
         if other != name:
@@ -152,9 +145,8 @@ def _isolated_leader_changes(world: World) -> tuple[str, Replica, tuple[str, ...
     return name, leader, rest
 
 
-def test_a_change_waits_until_the_one_before_is_committed() -> None:
-    """Or the voters of now and of then might have no node in common."""
-    world = _founded()
+def test_a_change_waits_until_the_one_before_is_committed():
+    world = _bootstrapped()
     name, leader, _ = _isolated_leader_changes(world)
     outcomes: list[Outcome] = []
     again = ChangeVoters((name,), leader.voters_base)
@@ -163,9 +155,8 @@ def test_a_change_waits_until_the_one_before_is_committed() -> None:
     assert "not committed yet" in str(outcomes[0])
 
 
-def test_a_change_that_was_overruled_never_was() -> None:
-    """Its entry is truncated, and the voters are those of before."""
-    world = _founded()
+def test_an_overruled_change_is_undone():
+    world = _bootstrapped()
     name, leader, _ = _isolated_leader_changes(world)
     world.run(world.now_s + 6)
     world.cut.clear()
@@ -178,9 +169,8 @@ def test_a_change_that_was_overruled_never_was() -> None:
     assert _leader(world)[1].view == leader.view
 
 
-def test_a_snapshot_has_the_voters_as_of_its_end() -> None:
-    """Not those of an entry behind it, which may never be committed."""
-    world = _founded()
+def test_a_snapshot_has_the_voters_as_of_its_end():
+    world = _bootstrapped()
     name, leader, rest = _isolated_leader_changes(world)
     leader._core._library._raft.forceLogCompaction()
     leader.tick()
@@ -189,9 +179,8 @@ def test_a_snapshot_has_the_voters_as_of_its_end() -> None:
     assert snapshot.voters == world.first
 
 
-def test_only_voters_votes_count() -> None:
-    """A node that is none may answer, since it was one when it was asked."""
-    world = _founded()
+def test_only_voters_votes_count():
+    world = _bootstrapped()
     leader_name, leader = _leader(world)
     name, other = (n for n in world.first if n != leader_name)
     replica = world.replicas[name]
@@ -207,18 +196,17 @@ def test_only_voters_votes_count() -> None:
     assert replica.is_leader
 
 
-def test_a_restarted_node_obeys_a_change_that_may_not_be_committed() -> None:
-    """Its log has it, and Raft counts by the log."""
-    world = _founded()
+def test_a_restarted_node_uses_an_uncommitted_change():
+    world = _bootstrapped()
     name, _, rest = _isolated_leader_changes(world)
     world.crash(name)
     world.boot(name)
     assert world.replicas[name].voters == rest
 
 
-def test_a_snapshot_that_comes_late_takes_nothing_back() -> None:
-    """G6: a leader sent it twice, and the follower had gone on, and said so, meanwhile."""
-    world = _founded()
+def test_a_snapshot_that_comes_late_discards_no_entries():
+    """G6: the duplicate arrives after the follower has acknowledged later entries."""
+    world = _bootstrapped()
     for n in range(20):
         _do(world, CreateTopic(f"t{n}", 1))
     name, leader = _leader(world)
@@ -234,9 +222,9 @@ def test_a_snapshot_that_comes_late_takes_nothing_back() -> None:
     assert replica._core._journal.last_index >= before
 
 
-def test_a_snapshot_that_is_ignored_commits_nothing() -> None:
-    """G2b: this node's last entry may be another than the one that the leader has committed."""
-    world = _founded()
+def test_a_snapshot_that_is_ignored_commits_nothing():
+    """G2b: the follower's last entry may differ from the one that the leader committed."""
+    world = _bootstrapped()
     for n in range(20):
         _do(world, CreateTopic(f"t{n}", 1))
     name, leader = _leader(world)
@@ -256,9 +244,8 @@ def test_a_snapshot_that_is_ignored_commits_nothing() -> None:
 
 
 @pytest.mark.parametrize("chunks", [[(1, 2)], [(0, 1), (2, 3)], [(0, 1), (0, 1)]])
-def test_a_snapshot_with_a_gap_is_not_put_together(chunks: list[tuple[int, int]]) -> None:
-    """A chunk was lost with its connection; the next whole one counts."""
-    world = _founded()
+def test_a_snapshot_with_a_missing_chunk_is_not_installed(chunks):
+    world = _bootstrapped()
     for n in range(20):
         _do(world, CreateTopic(f"t{n}", 1))
     name, leader = _leader(world)
@@ -284,9 +271,8 @@ def test_a_snapshot_with_a_gap_is_not_put_together(chunks: list[tuple[int, int]]
     assert len(fresh.view.topics) > 10
 
 
-def test_a_stalled_follower_asks_for_no_votes() -> None:
-    """That it heard of no leader while it stood still says nothing about the leader."""
-    world = _founded()
+def test_a_stalled_follower_asks_for_no_votes():
+    world = _bootstrapped()
     leader_name, _ = _leader(world)
     follower = next(n for n in world.first if n != leader_name)
     asked: list[tuple[str, str]] = []
@@ -295,7 +281,7 @@ def test_a_stalled_follower_asks_for_no_votes() -> None:
         asked.append((peer, message["type"]))
         return True
 
-    world.send = note  # type: ignore[assignment, method-assign]
+    world.send = note
     world.now_s += 5
     world.replicas[follower].resume()
     world.replicas[follower].tick()
@@ -306,9 +292,8 @@ def test_a_stalled_follower_asks_for_no_votes() -> None:
     assert asked == [(name, "pre_vote") for name in others]
 
 
-def test_nodes_that_always_tick_late_elect_nevertheless() -> None:
-    """A stall excuses the leader's silence once, not for ever."""
-    world = _founded()
+def test_nodes_that_always_tick_late_still_elect_a_leader():
+    world = _bootstrapped()
     name, _ = _leader(world)
     world.crash(name)
     for _ in range(40):
@@ -320,7 +305,6 @@ def test_nodes_that_always_tick_late_elect_nevertheless() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
-def test_a_life_full_of_misfortune_keeps_every_promise(seed: int) -> None:
-    """Cuts, crashes, stalls, joins and changes of voters; many more: python -m tests.raft.chaos."""
+def test_invariants_hold_under_random_faults(seed):
     world = chaos.run(seed, voters=3 if seed % 2 else 5)
     assert len(world.outcomes) > 50

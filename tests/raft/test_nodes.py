@@ -1,4 +1,4 @@
-"""Nodes as replicated state: admitted, enrolled, fenced, drained, and removed for good."""
+"""Node admission, enrollment, states and removal."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ from chronosdb.raft.machine.nodes import Nodes
 from tests.raft.test_state import Machine
 
 
-def test_a_node_that_is_admitted_gets_nothing_before_it_was_seen() -> None:
-    """It is fenced until somebody says that it is alive."""
+def test_an_admitted_node_gets_no_replicas_until_alive():
     m = Machine()
     assert m.do(AdmitNode("n1", "h:9001", "r1")).created
     m.do(CreateTopic("early", 1))
@@ -38,8 +37,7 @@ def test_a_node_that_is_admitted_gets_nothing_before_it_was_seen() -> None:
 
 
 @pytest.mark.parametrize("state", ["fenced", "draining"])
-def test_who_is_fenced_or_drained_gets_nothing_new(state: str) -> None:
-    """What it has, it keeps."""
+def test_a_fenced_or_draining_node_gets_no_new_replicas(state):
     m = Machine()
     for node in ("n1", "n2"):
         m.do(RegisterNode(node, "h:1", 1))
@@ -51,8 +49,7 @@ def test_who_is_fenced_or_drained_gets_nothing_new(state: str) -> None:
     assert topics["new"].replicas == (("n1",),)
 
 
-def test_a_node_of_a_cluster_begins_fenced() -> None:
-    """Until the controller has heard it; one that was alive stays so for as long as it is heard."""
+def test_a_cluster_node_starts_fenced():
     m = Machine()
     assert m.do(RegisterIncarnation("n1", "h:1", 1)).created
     states = [m.state.view.nodes["n1"].state]
@@ -63,8 +60,7 @@ def test_a_node_of_a_cluster_begins_fenced() -> None:
     assert m.do(RegisterIncarnation("n1", "", 3)).status is Status.INVALID
 
 
-def test_a_state_is_for_one_life_of_a_node() -> None:
-    """Who fences a node that has started again meanwhile is too late."""
+def test_a_state_change_requires_the_current_incarnation():
     m = Machine()
     m.do(RegisterNode("n1", "h:1", 2))
     assert m.do(SetNodeState("n1", 1, "fenced")).status is Status.CONFLICT
@@ -73,8 +69,7 @@ def test_a_state_is_for_one_life_of_a_node() -> None:
     assert m.state.view.nodes["n1"].state is NodeState.ALIVE
 
 
-def test_a_directory_is_for_life() -> None:
-    """Another one under the same name has lost its votes, and is refused."""
+def test_a_directory_id_cannot_change():
     m = Machine()
     assert m.do(EnrollNode("n1", "h:1", "one")).ok
     assert m.do(EnrollNode("n1", "h:2", "one")).ok
@@ -82,11 +77,10 @@ def test_a_directory_is_for_life() -> None:
     result = m.do(EnrollNode("n1", "h:1", "two"))
     assert result.status is Status.CONFLICT
     assert "come back under another name" in result.detail
-    assert m.do(EnrollNode("n2", "h:1", "not a birth")).status is Status.INVALID
+    assert m.do(EnrollNode("n2", "h:1", "not an id")).status is Status.INVALID
 
 
-def test_a_removed_node_never_comes_back() -> None:
-    """Whatever is said of it; removing it again is nothing new."""
+def test_a_removed_node_cannot_rejoin():
     m = Machine()
     m.do(RegisterNode("n1", "h:1", 1))
     assert m.do(RemoveNode("n1")).ok
@@ -102,28 +96,25 @@ def test_a_removed_node_never_comes_back() -> None:
     assert m.state.view.nodes["n1"].state is NodeState.LEFT
 
 
-def test_a_node_that_never_enrolled_can_be_shut_out() -> None:
-    """A first voter that died before it was heard of."""
+def test_a_node_that_never_enrolled_can_be_removed():
     m = Machine()
     assert m.do(RemoveNode("n1")).created
     assert m.do(EnrollNode("n1", "h:1", "one")).status is Status.CONFLICT
 
 
-def test_a_node_that_is_needed_cannot_be_removed() -> None:
-    """First its vote goes, then what it holds."""
+def test_a_voter_or_replica_host_cannot_be_removed():
     m = Machine()
     m.do(RegisterNode("n1", "h:1", 1))
     m.do(ChangeVoters(("n1", "n2"), 0))
     m.do(CreateTopic("t", 1))
-    assert "take its vote first" in m.do(RemoveNode("n1")).detail
+    assert "is a voter" in m.do(RemoveNode("n1")).detail
     m.do(ChangeVoters(("n2",), m.state.view.voters_base))
     assert "holds partitions of topic 't'" in m.do(RemoveNode("n1")).detail
     m.do(DeleteTopic("t"))
     assert m.do(RemoveNode("n1")).ok
 
 
-def test_nodes_survive_a_snapshot_and_those_of_old_ones_are_read() -> None:
-    """Up to image version 2 a node had three fields, and was alive."""
+def test_nodes_load_from_current_and_old_snapshots():
     nodes = Nodes()
     nodes.apply(AdmitNode("n1", "h:1", "r1"))
     nodes.apply(EnrollNode("n1", "h:1", "one"))

@@ -1,4 +1,4 @@
-"""A directory that version 0.1, which knew one node only, wrote in 2026: it opens, and goes on."""
+"""Compatibility with a metadata directory written by the single-node version 0.1."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ def _opened() -> Single:
     return Single(storage, client="new")
 
 
-def test_everything_is_there() -> None:
-    """What the snapshot has, and what only the journal has."""
+def test_snapshot_and_journal_are_loaded():
     view = _opened().replica.view
     assert set(view.topics) == {"orders", "late"}
     orders = view.topics["orders"]
@@ -33,14 +32,12 @@ def test_everything_is_there() -> None:
     assert (node.address, node.incarnation, node.state) == ("h:9001", 2, NodeState.ALIVE)
 
 
-def test_its_partitions_are_where_they_were() -> None:
-    """Then nobody spoke of replicas: the leader was the only one."""
+def test_each_leader_becomes_the_only_replica():
     for topic in _opened().replica.view.topics.values():
         assert topic.replicas == topic.isrs == tuple((leader,) for leader in topic.leaders)
 
 
-def test_it_goes_on() -> None:
-    """Its one node votes, and may start again."""
+def test_new_commands_are_applied():
     single = _opened()
     assert single.replica.voters == ("n1",)
     assert single.do(CreateTopic("new", 2)).created
@@ -49,8 +46,7 @@ def test_it_goes_on() -> None:
     assert single.replica.view.topics["orders"].epochs == (4, 4, 4)
 
 
-def test_a_request_of_then_is_answered_as_then() -> None:
-    """Clients are remembered across the versions."""
+def test_cached_results_survive_the_upgrade():
     single = _opened()
     single.client, single.seq = "old", 1
     assert single.do(CreateTopic("orders", 3)).created

@@ -1,4 +1,4 @@
-"""Partitions' replicas, leaders and in-sync sets: changed under a version, never unsafely."""
+"""Changes to partition replicas, leaders and in-sync sets."""
 
 from __future__ import annotations
 
@@ -31,19 +31,18 @@ class Cluster(Machine):
             self.do(RegisterNode(node, "h:1", 1))
         self.do(CreateTopic("t", 2, {"replication": 3}))
 
-    def as_it_is(self, partition: int = 0) -> PartitionChange:
+    def current(self, partition: int = 0) -> PartitionChange:
         t = self.state.view.topics["t"]
         p = partition
         return PartitionChange("t", p, t.versions[p], t.leaders[p], t.replicas[p], t.isrs[p])
 
     def alter(self, **change: object) -> Result:
-        return self.do(AlterPartitions((replace(self.as_it_is(), **change),)))  # type: ignore[arg-type]
+        return self.do(AlterPartitions((replace(self.current(), **change),)))
 
 
-def test_an_election_raises_the_epoch_and_nothing_else_does() -> None:
-    """Each leadership has a number of its own."""
+def test_an_election_raises_the_epoch_and_nothing_else_does():
     c = Cluster()
-    first, second, third = c.as_it_is().replicas
+    first, second, third = c.current().replicas
     assert c.alter(isr=(first, second)).ok
     assert c.state.view.topics["t"].epochs == (1, 1)
     assert c.alter(leader=second, isr=(second,)).ok
@@ -55,18 +54,16 @@ def test_an_election_raises_the_epoch_and_nothing_else_does() -> None:
     assert set(topic.replicas[0]) == {first, second, third}
 
 
-def test_a_change_of_what_has_changed_since_is_refused() -> None:
-    """Two who decide at the same time cannot both succeed."""
+def test_a_change_with_a_stale_version_is_rejected():
     c = Cluster()
-    before = c.as_it_is()
+    before = c.current()
     assert c.do(AlterPartitions((before,))).ok
     assert c.do(AlterPartitions((before,))).status is Status.CONFLICT
 
 
-def test_all_partitions_are_changed_or_none() -> None:
-    """One that does not fit refuses the whole command."""
+def test_all_partitions_are_changed_or_none():
     c = Cluster()
-    good, stale = c.as_it_is(0), replace(c.as_it_is(1), version=0)
+    good, stale = c.current(0), replace(c.current(1), version=0)
     view = c.state.view
     assert c.do(AlterPartitions((good, stale))).status is Status.CONFLICT
     assert c.state.view == view
@@ -74,24 +71,22 @@ def test_all_partitions_are_changed_or_none() -> None:
     assert c.do(AlterPartitions(())).status is Status.INVALID
 
 
-def test_only_who_was_in_sync_may_lead() -> None:
-    """Unless someone says that the others are gone for good."""
+def test_only_in_sync_replicas_may_lead_unless_unclean():
     c = Cluster()
-    first, second, third = c.as_it_is().replicas
+    first, second, third = c.current().replicas
     assert c.alter(isr=(first, second)).ok
     assert c.alter(leader=third, isr=(third,)).status is Status.INVALID
     assert c.alter(leader=third, isr=(second, third)).status is Status.INVALID
     assert c.alter(leader=NO_LEADER, isr=(third,)).status is Status.INVALID
     epoch = c.state.view.topics["t"].epochs[0]
     assert c.alter(leader=third, isr=(third,), unclean=True).ok
-    promised = epoch + 1  # perhaps, to an election that failed
-    assert c.state.view.topics["t"].epochs[0] > promised
+    fenced_epoch = epoch + 1  # a failed election may have persisted this epoch
+    assert c.state.view.topics["t"].epochs[0] > fenced_epoch
 
 
-def test_a_partition_may_be_without_a_leader() -> None:
-    """Its in-sync set says who may become it."""
+def test_a_partition_may_be_without_a_leader():
     c = Cluster()
-    first, second, _ = c.as_it_is().replicas
+    first, second, _ = c.current().replicas
     assert c.alter(leader=NO_LEADER, isr=(first, second)).ok
     assert c.state.view.topics["t"].leaders[0] == NO_LEADER
     assert c.alter(leader=second, isr=(second,)).ok
@@ -111,15 +106,13 @@ def test_a_partition_may_be_without_a_leader() -> None:
         {"leader": "n9"},
     ],
 )
-def test_what_makes_no_sense_is_invalid(change: dict[str, object]) -> None:
-    """Also as unclean."""
+def test_invalid_changes_are_rejected_even_if_unclean(change):
     c = Cluster()
     assert c.alter(**change).status is Status.INVALID
     assert c.alter(**change, unclean=True).status is Status.INVALID
 
 
-def test_who_is_elected_again_leads_under_a_new_epoch() -> None:
-    """What was on its way under the old one must not count."""
+def test_reelection_starts_a_new_epoch():
     c = Cluster()
     assert c.alter(anew=True).ok
     topic = c.state.view.topics["t"]
@@ -129,12 +122,11 @@ def test_who_is_elected_again_leads_under_a_new_epoch() -> None:
     assert c.state.view.topics["t"].epochs == (3, 1)
 
 
-def test_a_node_that_begins_a_new_life_leads_nothing() -> None:
-    """Under epochs that are over; what others lead, and who is in sync, stays."""
+def test_a_new_incarnation_leads_nothing():
     c = Cluster()
     before = c.state.view.topics["t"]
     first, other = before.leaders[0], next(n for n in before.isrs[0] if n != before.leaders[0])
-    assert c.do(AlterPartitions((replace(c.as_it_is(1), leader=other),))).ok
+    assert c.do(AlterPartitions((replace(c.current(1), leader=other),))).ok
     assert c.do(RegisterIncarnation(first, "h:2", 2)).ok
     after = c.state.view.topics["t"]
     assert after.leaders == (NO_LEADER, other)
@@ -148,11 +140,10 @@ def test_a_node_that_begins_a_new_life_leads_nothing() -> None:
     assert c.do(RegisterIncarnation(first, "h:2", 1)).status is Status.CONFLICT
 
 
-def test_a_partition_has_a_target_until_it_is_there() -> None:
-    """The leader is told whom to let go once all that stay are in sync; a target costs no version."""
+def test_a_target_remains_until_reassignment_completes():
     c = Cluster()
     c.do(RegisterNode("n4", "h:1", 1))
-    first, second, third = c.as_it_is().replicas
+    first, second, third = c.current().replicas
     target = (first, second, "n4")
     assert c.do(PlanMoves((Move("t", 0, target),))).ok
     topic = c.state.view.topics["t"]
@@ -180,8 +171,7 @@ def test_a_partition_has_a_target_until_it_is_there() -> None:
         (Move("t", 0, ("n1", "n1")), Status.INVALID),
     ],
 )
-def test_a_move_must_lead_somewhere(move: Move, status: Status) -> None:
-    """And one that does not spoils all of them."""
+def test_an_invalid_move_rejects_the_whole_batch(move, status):
     c = Cluster()
     view = c.state.view
     good = Move("t", 1, ("n1",))
@@ -190,11 +180,10 @@ def test_a_move_must_lead_somewhere(move: Move, status: Status) -> None:
     assert c.state.view == view
 
 
-def test_a_move_can_be_called_off() -> None:
-    """By a target of nobody, by one that is where it is already, or by removing a node of it."""
+def test_a_move_can_be_cancelled():
     c = Cluster()
     c.do(RegisterNode("n4", "h:1", 1))
-    here = c.as_it_is().replicas
+    here = c.current().replicas
     for last in (Move("t", 0, ()), Move("t", 0, here)):
         c.do(PlanMoves((Move("t", 0, ("n4",)),)))
         assert c.state.view.topics["t"].target(0) == ("n4",)
@@ -205,28 +194,26 @@ def test_a_move_can_be_called_off() -> None:
     assert c.state.view.topics["t"].targets == ((), (here[0],))
 
 
-def test_there_must_be_such_a_partition() -> None:
-    """Of such a topic."""
+def test_an_unknown_partition_is_not_found():
     c = Cluster()
     assert c.alter(partition=2).status is Status.NOT_FOUND
     assert c.alter(partition=-1).status is Status.NOT_FOUND
     assert c.alter(topic="u").status is Status.NOT_FOUND
 
 
-def test_replicas_move_and_the_node_can_go() -> None:
-    """First a new one joins and catches up, then the old one leaves."""
+def test_a_node_can_be_removed_after_reassignment():
     c = Cluster()
     c.do(RegisterNode("n4", "h:1", 1))
     for p in (0, 1):
-        now = c.as_it_is(p)
-        heir = next(node for node in now.isr if node != "n1")
+        now = c.current(p)
+        successor = next(node for node in now.isr if node != "n1")
         stay = tuple(node for node in now.isr if node != "n1")
         steps = [
             {"replicas": (*now.replicas, "n4")},
             {"isr": (*now.isr, "n4")},
-            {"leader": heir, "isr": (*stay, "n4"), "replicas": (*stay, "n4")},
+            {"leader": successor, "isr": (*stay, "n4"), "replicas": (*stay, "n4")},
         ]
         for step in steps:
-            change = replace(c.as_it_is(p), **step)  # type: ignore[arg-type]
+            change = replace(c.current(p), **step)
             assert c.do(AlterPartitions((change,))).ok
     assert c.do(RemoveNode("n1")).ok

@@ -1,4 +1,4 @@
-"""Pre-vote: who may begin an election, and who says no."""
+"""Granting and counting pre-votes."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from chronosdb.raft.consensus.pre_vote import PreVote, answer
 VOTERS = ("a", "b", "c", "d", "e")
 
 
-def test_a_majority_of_the_voters_wins_it() -> None:
-    """Oneself counts; others' answers count once, and those of non-voters not at all."""
+def test_winning_needs_a_majority_of_distinct_voters():
     pre_vote = PreVote()
-    question = pre_vote.begin("a", 5, (10, 4))
-    check(question)
-    yes = answer(question, 4, (10, 4), leader_is_heard=False)
+    request = pre_vote.begin("a", 5, (10, 4))
+    check(request)
+    yes = answer(request, 4, (10, 4), leader_is_heard=False)
     check(yes)
     assert not pre_vote.is_won("b", yes, VOTERS)
     assert not pre_vote.is_won("b", yes, VOTERS)
@@ -35,16 +34,12 @@ def test_a_majority_of_the_voters_wins_it() -> None:
         (5, (10, 4), False, False),
     ],
 )
-def test_who_would_not_vote_says_no(
-    term: int, last: tuple[int, int], heard: bool, granted: bool
-) -> None:
-    """Its log is behind ours, its term is old, or there is a leader."""
-    question = PreVote().begin("a", 5, (10, 4))
-    assert answer(question, term, last, leader_is_heard=heard)["granted"] is granted
+def test_a_stale_log_old_term_or_live_leader_denies_the_pre_vote(term, last, heard, granted):
+    request = PreVote().begin("a", 5, (10, 4))
+    assert answer(request, term, last, leader_is_heard=heard)["granted"] is granted
 
 
-def test_answers_to_another_question_do_not_count() -> None:
-    """Of an earlier term, or after it was given up."""
+def test_responses_to_another_round_are_ignored():
     pre_vote = PreVote()
     old = answer(pre_vote.begin("a", 5, (10, 4)), 4, (10, 4), leader_is_heard=False)
     new = answer(pre_vote.begin("a", 6, (10, 4)), 4, (10, 4), leader_is_heard=False)

@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 
 from chronosdb.raft import CreateTopic, Options
+from chronosdb.wal import OsDisk
 from tests.raft.harness import Single
-from tests.raft.os_storage import OsStorage
 
 ROOT = Path(__file__).parents[2]
 OPTIONS = Options(compact_entries=50)
 
 
 def main(directory: str) -> None:
-    """Create topics for ever and print each once it is acknowledged."""
-    single = Single(OsStorage(), client=f"p{os.getpid()}", options=OPTIONS, path=directory)
+    """Create topics until killed, printing each once it is acknowledged."""
+    single = Single(OsDisk(), client=f"p{os.getpid()}", options=OPTIONS, path=directory)
     done = len(single.replica.view.topics)
     while True:
         assert single.do(CreateTopic(f"t{done}", 1)).created
@@ -31,20 +31,19 @@ def main(directory: str) -> None:
 
 
 @pytest.mark.slow
-def test_kill_9_loses_nothing_acknowledged(tmp_path: Path) -> None:
-    """Six lives in one directory, compacting all the time; every printed topic is there after."""
+def test_kill_9_loses_nothing_acknowledged(tmp_path):
     rng = random.Random(3)
     acked: set[str] = set()
     for _ in range(6):
-        acked |= _one_life(tmp_path, lines=rng.randrange(20, 120))
-        single = Single(OsStorage(), client="check", options=OPTIONS, path=str(tmp_path))
+        acked |= _run_and_kill(tmp_path, lines=rng.randrange(20, 120))
+        single = Single(OsDisk(), client="check", options=OPTIONS, path=str(tmp_path))
         assert acked <= set(single.replica.view.topics)
         assert len(single.replica.view.topics) <= len(acked) + 10
         single.replica.close()
     assert len(acked) > 100
 
 
-def _one_life(directory: Path, lines: int) -> set[str]:
+def _run_and_kill(directory: Path, lines: int) -> set[str]:
     folders = [str(ROOT / part) for part in (".", "raft")]
     with subprocess.Popen(
         [sys.executable, "-m", "tests.raft.test_process", str(directory)],
@@ -57,7 +56,7 @@ def _one_life(directory: Path, lines: int) -> set[str]:
         acked = {process.stdout.readline().strip() for _ in range(lines)}
         process.send_signal(signal.SIGKILL)
         acked |= {line.strip() for line in process.stdout if line.endswith("\n")}
-    assert "" not in acked, "the child died by itself"
+    assert "" not in acked, "the child exited before it was killed"
     return acked
 
 

@@ -1,4 +1,4 @@
-"""One voter on its own: leadership, durability, refusals, fail-stop, compaction."""
+"""A standalone replica: leadership, durability, refusals, fail-stop and compaction."""
 
 from __future__ import annotations
 
@@ -27,16 +27,14 @@ from tests.raft.fake_storage import MemoryStorage
 from tests.raft.harness import Cluster, Single, settled
 
 
-def test_it_leads_and_is_ready_after_one_tick() -> None:
-    """A cluster of one has nobody to wait for."""
+def test_a_sole_voter_leads_and_is_ready_after_one_tick():
     single = Single(MemoryStorage())
     assert single.replica.is_leader
     assert single.replica.leader == "n1"
     assert single.replica.ready
 
 
-def test_one_tick_commits_a_command() -> None:
-    """No heartbeat period lies between a command and its result, even if the clock stands still."""
+def test_one_tick_commits_a_command():
     single = Single(MemoryStorage())
     outcomes: list[Outcome] = []
     single.send(CreateTopic("orders", 4), outcomes.append)
@@ -46,8 +44,7 @@ def test_one_tick_commits_a_command() -> None:
     assert single.replica.view.topics["orders"].partitions == 4
 
 
-def test_it_wants_a_tick_only_when_there_is_something_to_do() -> None:
-    """The owner may sleep otherwise."""
+def test_a_tick_is_requested_only_for_pending_work():
     single = Single(MemoryStorage())
     wants = [single.replica.wants_tick_soon]
     single.send(Noop(), lambda _: None)
@@ -57,8 +54,7 @@ def test_it_wants_a_tick_only_when_there_is_something_to_do() -> None:
     assert wants == [False, True, False]
 
 
-def test_a_result_is_durable_when_it_arrives() -> None:
-    """A power cut right inside the callback takes nothing back (I1)."""
+def test_a_result_is_durable_when_it_arrives():
     storage = MemoryStorage()
     single = Single(storage)
     images: list[MemoryStorage] = []
@@ -67,8 +63,7 @@ def test_a_result_is_durable_when_it_arrives() -> None:
     assert "orders" in Single(images[0]).replica.view.topics
 
 
-def test_a_thousand_commands_survive_a_power_cut_without_close() -> None:
-    """Everything answered is there again, and nothing else."""
+def test_a_thousand_commands_survive_a_power_cut_without_close():
     storage = MemoryStorage()
     single = Single(storage)
     for n in range(1_000):
@@ -79,8 +74,7 @@ def test_a_thousand_commands_survive_a_power_cut_without_close() -> None:
     assert again.replica.applied_index > before.version
 
 
-def test_many_commands_in_flight_share_one_fsync() -> None:
-    """Group commit: the cost is per tick, not per command."""
+def test_many_commands_in_flight_share_one_fsync():
     storage = MemoryStorage()
     single = Single(storage)
     outcomes: list[Outcome] = []
@@ -92,8 +86,7 @@ def test_many_commands_in_flight_share_one_fsync() -> None:
     assert storage.calls - calls == 2  # one write, one fdatasync
 
 
-def test_an_idle_replica_touches_no_disk() -> None:
-    """Ticking alone writes nothing."""
+def test_an_idle_replica_touches_no_disk():
     storage = MemoryStorage()
     single = Single(storage)
     calls = storage.calls
@@ -102,20 +95,18 @@ def test_an_idle_replica_touches_no_disk() -> None:
     assert storage.calls == calls
 
 
-def test_a_retry_after_a_restart_gets_the_first_answer() -> None:
-    """Request ids outlive the process."""
+def test_a_retry_after_a_restart_gets_the_original_result():
     storage = MemoryStorage()
     assert Single(storage).do(CreateTopic("orders", 1)).created
     again = Single(storage.after_power_cut())  # numbers its requests from 1 again
     assert again.do(CreateTopic("orders", 1)).created
 
 
-def test_epochs_rise_with_each_start() -> None:
-    """A node that registers and bumps at each start leads everything under a new epoch."""
+def test_epochs_rise_with_each_start():
     storage = MemoryStorage()
-    for life in (1, 2, 3):
-        single = Single(storage, client=f"life{life}")
-        assert single.do(RegisterNode("n1", "127.0.0.1:9001", life)).ok
+    for incarnation in (1, 2, 3):
+        single = Single(storage, client=f"c{incarnation}")
+        assert single.do(RegisterNode("n1", "127.0.0.1:9001", incarnation)).ok
         assert single.do(BumpEpochs("n1")).ok
         assert single.do(CreateTopic("orders", 2)).ok
         storage = storage.after_power_cut()
@@ -124,8 +115,7 @@ def test_epochs_rise_with_each_start() -> None:
     assert topic.epochs == (3, 3)
 
 
-def test_too_large_a_command_is_refused() -> None:
-    """Refused is definite: it never reaches the log."""
+def test_too_large_a_command_is_refused():
     single = Single(MemoryStorage())
     outcomes: list[Outcome] = []
     single.send(CreateTopic("x" * 70_000, 1), outcomes.append)
@@ -134,8 +124,7 @@ def test_too_large_a_command_is_refused() -> None:
     assert single.do(Noop()).ok
 
 
-def test_too_many_commands_in_flight_are_refused() -> None:
-    """The bound holds per tick, and frees itself."""
+def test_too_many_commands_in_flight_are_refused():
     single = Single(MemoryStorage(), options=Options(in_flight_max=3))
     outcomes: list[Outcome] = []
     for _ in range(5):
@@ -145,8 +134,7 @@ def test_too_many_commands_in_flight_are_refused() -> None:
     assert single.do(Noop()).ok
 
 
-def test_a_follower_refuses_at_once() -> None:
-    """Without a leader nothing is queued, forwarded or lost."""
+def test_a_follower_refuses_at_once():
     cluster = Cluster({"a": MemoryStorage(), "b": MemoryStorage(), "c": MemoryStorage()})
     outcomes: list[Outcome] = []
     cluster.replicas["a"].submit(Request("c", 1, 1, Noop()), outcomes.append)
@@ -154,8 +142,7 @@ def test_a_follower_refuses_at_once() -> None:
     assert isinstance(outcomes[0], RefusedError)
 
 
-def test_a_callback_that_raises_reaches_the_ticker_and_breaks_nothing() -> None:
-    """What the caller throws is the caller's; Raft state is at rest and the command applied once."""
+def test_a_callback_exception_propagates_without_stopping_the_replica():
     single = Single(MemoryStorage())
 
     def fail(_: Outcome) -> None:
@@ -168,10 +155,9 @@ def test_a_callback_that_raises_reaches_the_ticker_and_breaks_nothing() -> None:
     assert not single.do(CreateTopic("orders", 1)).created
 
 
-def test_a_disk_error_stops_the_replica_for_good() -> None:
-    """I15: waiters hear that the outcome is unknown, and nothing works any more."""
+def test_a_disk_error_stops_the_replica_permanently():
     calls = _calls_of_an_empty_start()
-    single = Single(MemoryStorage(fail_at=calls + 2))  # its fdatasync
+    single = Single(MemoryStorage(fail_at=calls + 2))  # the command's fdatasync
     outcomes: list[Outcome] = []
     single.send(CreateTopic("orders", 1), outcomes.append)
     with pytest.raises(MetadataFailedError):
@@ -190,8 +176,7 @@ def _calls_of_an_empty_start() -> int:
     return storage.calls
 
 
-def test_close_tells_who_still_waits() -> None:
-    """A closed replica leaves nobody hanging; closing twice is harmless."""
+def test_close_notifies_waiting_commands():
     single = Single(MemoryStorage())
     outcomes: list[Outcome] = []
     single.send(Noop(), outcomes.append)
@@ -200,8 +185,7 @@ def test_close_tells_who_still_waits() -> None:
     assert isinstance(outcomes[0], OutcomeUnknownError)
 
 
-def test_the_journal_stays_small() -> None:
-    """20,000 commands leave a file bounded by the compaction threshold, and a complete state."""
+def test_the_journal_stays_small():
     storage = MemoryStorage()
     single = Single(storage, options=Options(compact_entries=500))
     outcomes: list[Outcome] = []
@@ -216,8 +200,8 @@ def test_the_journal_stays_small() -> None:
     assert again.do(RegisterNode("n1", "10.0.0.2:1", 20_000)).ok
 
 
-def test_no_acknowledged_command_is_lost_around_a_compaction() -> None:
-    """PySyncObj would drop what was committed between a snapshot and the journal's truncation."""
+def test_no_acknowledged_command_is_lost_around_a_compaction():
+    """PySyncObj would drop entries committed between a snapshot and the compaction."""
     options = Options(compact_entries=5)
     storage = MemoryStorage()
     single = Single(storage, options=options)
@@ -228,8 +212,7 @@ def test_no_acknowledged_command_is_lost_around_a_compaction() -> None:
 
 
 @pytest.mark.parametrize("landed", [0, 1, 20, 10_000])
-def test_a_power_cut_at_every_disk_call_loses_nothing_acknowledged(landed: int) -> None:
-    """At each call in turn the power goes, the write half done or not; then the node comes back."""
+def test_a_power_cut_at_every_disk_call_loses_nothing_acknowledged(landed):
     options = Options(compact_entries=6)
     done = False
     fail_at = 0
@@ -261,8 +244,7 @@ def _topics_until_power_cut(
 
 
 @pytest.mark.parametrize("name", ["ballot", "journal", "snapshot"])
-def test_a_damaged_file_refuses_to_open(name: str) -> None:
-    """Never a silently empty node: every flipped byte of what must be durable is an error."""
+def test_a_corrupt_file_fails_to_open(name):
     storage = MemoryStorage()
     single = Single(storage, options=Options(compact_entries=4))
     for n in range(8):
@@ -270,15 +252,14 @@ def test_a_damaged_file_refuses_to_open(name: str) -> None:
     single.do(Noop())
     good = storage.files[f"d/{name}"].durable
     for position in range(min(len(good), 120)):
-        damaged = storage.after_power_cut()
+        corrupt = storage.after_power_cut()
         image = good[:position] + bytes([good[position] ^ 0x10]) + good[position + 1 :]
-        damaged.files[f"d/{name}"].cached = image
+        corrupt.files[f"d/{name}"].cached = image
         with pytest.raises(StorageDamagedError, match=f"d/{name}"):
-            Single(damaged)
+            Single(corrupt)
 
 
-def test_a_snapshot_of_a_later_version_refuses_to_open() -> None:
-    """A downgrade is told what it met, and where."""
+def test_a_snapshot_of_a_later_version_refuses_to_open():
     storage = MemoryStorage()
     single = Single(storage, options=Options(compact_entries=4))
     for _ in range(8):
@@ -291,8 +272,7 @@ def test_a_snapshot_of_a_later_version_refuses_to_open() -> None:
 
 
 @pytest.mark.parametrize("name", ["ballot", "journal", "snapshot"])
-def test_a_missing_file_refuses_to_open(name: str) -> None:
-    """A node that lost its vote, its log or its state must not take part again."""
+def test_a_missing_file_refuses_to_open(name):
     storage = MemoryStorage()
     single = Single(storage, options=Options(compact_entries=4))
     for n in range(8):
@@ -306,31 +286,28 @@ def test_a_missing_file_refuses_to_open(name: str) -> None:
 @pytest.mark.parametrize(
     "blob", [b"", b"\x00", b"\xc1", b"\x96\xff\xff", b"\xdd\xff\xff\xff\xff", b"\x91" * 2_000]
 )
-def test_hostile_commands_are_answered_unsupported_and_harm_nothing(blob: bytes) -> None:
-    """Whatever bytes a command has, apply answers; the next command works as ever."""
+def test_malformed_commands_are_unsupported(blob):
     single = Single(MemoryStorage())
-    answers: list[Outcome] = []
-    single.replica._core.propose(blob, answers.append)
+    results: list[Outcome] = []
+    single.replica._core.propose(blob, results.append)
     single.tick()
-    assert settled(answers[0]).status is Status.UNSUPPORTED
+    assert settled(results[0]).status is Status.UNSUPPORTED
     assert single.do(CreateTopic("orders", 1)).created
 
 
-def test_an_entry_that_is_no_call_of_ours_is_skipped() -> None:
-    """Also the library's own framing may be garbage: here a pickle."""
+def test_an_entry_with_invalid_framing_is_skipped():
     single = Single(MemoryStorage())
-    answers: list[object] = []
+    results: list[object] = []
     single.replica._core._library._raft._applyCommand(
-        b"\x80\x04.", lambda r, _: answers.append(r), 0
+        b"\x80\x04.", lambda r, _: results.append(r), 0
     )
     single.tick()
-    assert isinstance(answers[0], Result)
-    assert answers[0].status is Status.UNSUPPORTED
+    assert isinstance(results[0], Result)
+    assert results[0].status is Status.UNSUPPORTED
     assert single.do(CreateTopic("orders", 1)).created
 
 
-def test_pickle_is_never_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not for commands, not for the journal, not for snapshots."""
+def test_pickle_is_never_used(monkeypatch):
 
     def forbidden(*_: object, **__: object) -> None:
         raise AssertionError("pickle was used")
@@ -344,8 +321,7 @@ def test_pickle_is_never_used(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(Single(storage.after_power_cut()).replica.view.topics) == 12
 
 
-def test_two_replicas_in_one_process_keep_their_own_clocks() -> None:
-    """The library's globals are bound at each entry, so simulated clusters do not mix."""
+def test_two_replicas_in_one_process_keep_their_own_clocks():
     first, second = Single(MemoryStorage()), Single(MemoryStorage())
     second.clock.now_s = 1e9
     second.tick()
@@ -353,8 +329,7 @@ def test_two_replicas_in_one_process_keep_their_own_clocks() -> None:
     assert first.replica._core._library._raft.getStatus()["uptime"] < 10
 
 
-def test_the_view_is_shared_until_something_changes() -> None:
-    """Readers may compare identities; a command that changes nothing builds nothing."""
+def test_the_view_is_shared_until_something_changes():
     single = Single(MemoryStorage())
     single.do(CreateTopic("orders", 1))
     view = single.replica.view

@@ -1,4 +1,4 @@
-"""Schedules in the metadata: generations are never reused, progress never goes back."""
+"""Schedule generations, progress and limits."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Machine:
         return self.state.apply(Request("c", self.index, 0, command), self.index)
 
     def put(self, name: str = "s", *, now_ms: int = 100, **changes: Any) -> Result:
-        """A schedule; `changes` replace fields of it."""
+        """Put a default schedule with `changes` applied."""
         fields: dict[str, Any] = {"topic": "t", "definition": b"hourly", "paused": False}
         return self.do(PutSchedule(name, now_ms=now_ms, **fields | changes))
 
@@ -53,8 +53,7 @@ def machine() -> Machine:
     return Machine()
 
 
-def test_putting_an_equal_schedule_again_changes_nothing(machine: Machine) -> None:
-    """A client may retry: generation and progress stay."""
+def test_putting_an_equal_schedule_again_changes_nothing(machine):
     first = machine.put()
     machine.do(AdvanceSchedules({f"s/{first.id}": 500}))
     view = machine.state.view
@@ -64,10 +63,7 @@ def test_putting_an_equal_schedule_again_changes_nothing(machine: Machine) -> No
 
 
 @pytest.mark.parametrize("change", [{"definition": b"daily"}, {"paused": True}, {"topic": "u"}])
-def test_a_changed_schedule_is_a_new_generation_that_begins_now(
-    machine: Machine, change: dict[str, Any]
-) -> None:
-    """Nothing of the earlier one's progress counts."""
+def test_a_changed_schedule_is_a_new_generation_that_begins_now(machine, change):
     machine.do(CreateTopic("u", 1))
     first = machine.put()
     machine.do(AdvanceSchedules({f"s/{first.id}": 5_000}))
@@ -77,8 +73,7 @@ def test_a_changed_schedule_is_a_new_generation_that_begins_now(
     assert (schedule.put_ms, schedule.done_ms) == (900, 900)
 
 
-def test_a_generation_is_never_reused(machine: Machine) -> None:
-    """Not after deleting, and not after deleting the topic."""
+def test_a_generation_is_never_reused(machine):
     generations = [machine.put().id]
     machine.do(DeleteSchedule("s"))
     generations.append(machine.put().id)
@@ -89,8 +84,7 @@ def test_a_generation_is_never_reused(machine: Machine) -> None:
     assert generations == sorted(set(generations))
 
 
-def test_a_pause_keeps_what_is_done_and_resuming_begins_anew(machine: Machine) -> None:
-    """What the pause stopped is not made up; pausing or resuming twice is doing it once."""
+def test_pause_keeps_progress_and_resume_skips_missed_occurrences(machine):
     first = machine.put()
     machine.do(PauseSchedule("s"))
     machine.do(PauseSchedule("s"))
@@ -100,8 +94,7 @@ def test_a_pause_keeps_what_is_done_and_resuming_begins_anew(machine: Machine) -
     assert machine.schedules["s"] == ScheduleInfo("s", "t", b"hourly", False, resumed.id, 100, 700)
 
 
-def test_progress_is_of_one_generation_and_never_goes_back(machine: Machine) -> None:
-    """Late marks are ignored, also for schedules that are gone or never were."""
+def test_progress_is_per_generation_and_never_decreases(machine):
     first = machine.put()
     second = machine.put(definition=b"daily")
     for mark in (f"s/{first.id}", "gone/1", "s", "/", f"s/0{second.id}"):
@@ -121,10 +114,7 @@ def test_progress_is_of_one_generation_and_never_goes_back(machine: Machine) -> 
         ({"now_ms": -1}, Status.INVALID),
     ],
 )
-def test_what_cannot_be_a_schedule_is_refused(
-    machine: Machine, change: dict[str, Any], status: Status
-) -> None:
-    """And leaves nothing behind."""
+def test_an_invalid_schedule_is_rejected(machine, change, status):
     result = machine.put(**change)
     assert result.status is status
     assert result.detail
@@ -134,17 +124,13 @@ def test_what_cannot_be_a_schedule_is_refused(
 @pytest.mark.parametrize(
     "command", [PauseSchedule("s"), ResumeSchedule("s", 1), DeleteSchedule("s")]
 )
-def test_what_is_not_there_is_not_found(machine: Machine, command: Command) -> None:
-    """The answer names it."""
+def test_a_missing_schedule_is_not_found(machine, command):
     result = machine.do(command)
     assert result.status is Status.NOT_FOUND
     assert "'s'" in result.detail
 
 
-def test_schedules_are_bounded_in_number_and_in_bytes(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Deleting makes room; replacing one counts only what it grows by."""
+def test_schedules_are_bounded_in_number_and_in_bytes(machine, monkeypatch):
     monkeypatch.setattr(limits, "SCHEDULES_MAX", 2)
     monkeypatch.setattr(limits, "SCHEDULE_BYTES_TOTAL_MAX", 20)
     machine.put("a", definition=bytes(10))
@@ -156,8 +142,7 @@ def test_schedules_are_bounded_in_number_and_in_bytes(
     assert machine.put("c", definition=bytes(10)).ok
 
 
-def test_the_largest_command_fits() -> None:
-    """A full definition, and a full set of marks of the longest names."""
+def test_the_largest_command_fits():
     name = "x" * limits.SCHEDULE_NAME_CHARS_MAX
     largest = limits.INTEGER_MAX
     marks = {
@@ -170,14 +155,12 @@ def test_the_largest_command_fits() -> None:
         assert len(blob) <= limits.COMMAND_BYTES_MAX
 
 
-def test_the_longest_event_id_fits() -> None:
-    """An event's id is made of name, generation and time: at most 128 bytes."""
+def test_the_longest_event_id_fits():
     longest = f"{'x' * limits.SCHEDULE_NAME_CHARS_MAX}/{limits.INTEGER_MAX}/{253_402_300_799_999}"
     assert len(longest) <= 128
 
 
-def test_an_image_from_before_schedules_is_read() -> None:
-    """Version 1 ended with the clients; version 2 with the schedules."""
+def test_an_image_from_before_schedules_is_read():
     state = ClusterState()
     _, *before = state.to_plain()
     state.restore([1, *before[:-3]])

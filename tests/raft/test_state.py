@@ -1,8 +1,8 @@
-"""The state machine: deterministic, idempotent, total, and equal after a snapshot."""
+"""The metadata state machine: determinism, idempotence, validation and snapshots."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import msgpack
 import pytest
@@ -35,7 +35,7 @@ from tests.raft.strategies import requests
 
 
 class Machine:
-    """A state with a client that numbers its requests and a log that numbers its entries."""
+    """A ClusterState that numbers requests and log entries automatically."""
 
     def __init__(self) -> None:
         self.state = ClusterState()
@@ -47,7 +47,7 @@ class Machine:
 
 
 def _epochs(before: ClusterView, after: ClusterView) -> Iterator[tuple[int, int]]:
-    """Of each partition that is in both."""
+    """Yield the (old, new) epoch of each partition in both views."""
     for name, topic in before.topics.items():
         later = after.topics.get(name)
         if later is not None and later.id == topic.id:
@@ -62,8 +62,7 @@ def copied(state: ClusterState) -> ClusterState:
 
 @given(st.lists(requests(), max_size=60), st.data())
 @settings(max_examples=60, deadline=None)
-def test_replicas_agree_also_across_a_snapshot(log: list[Request], data: st.DataObject) -> None:
-    """Same log, same results, same bytes; a replica may start from a snapshot at any point."""
+def test_replicas_agree_across_a_snapshot(log, data):
     split = data.draw(st.integers(0, len(log)))
     one, two = ClusterState(), ClusterState()
     for index, request in enumerate(log, start=1):
@@ -77,8 +76,7 @@ def test_replicas_agree_also_across_a_snapshot(log: list[Request], data: st.Data
 
 @given(st.lists(requests(), max_size=40))
 @settings(max_examples=60, deadline=None)
-def test_a_repeated_request_gets_its_first_answer_and_changes_nothing(log: list[Request]) -> None:
-    """Exactly once by (client_id, seq), for every command."""
+def test_a_repeated_request_gets_its_first_result_and_changes_nothing(log):
     state = ClusterState()
     for index, request in enumerate(log):
         first = state.apply(request, 2 * index + 1)
@@ -90,8 +88,7 @@ def test_a_repeated_request_gets_its_first_answer_and_changes_nothing(log: list[
 
 @given(st.lists(requests(), max_size=60))
 @settings(max_examples=60, deadline=None)
-def test_invariants_hold_after_every_command(log: list[Request]) -> None:
-    """Only `ok` changes the view; ids are unique; groups have topics; time never goes back."""
+def test_invariants_hold_after_every_command(log):
     state = ClusterState()
     for index, request in enumerate(log, start=1):
         before, clock_ms = state.view, state.clock_ms
@@ -111,8 +108,7 @@ def test_invariants_hold_after_every_command(log: list[Request]) -> None:
         assert state._topics._partition_count == sum(t.partitions for t in view.topics.values())
 
 
-def test_creating_a_topic_is_idempotent() -> None:
-    """Equal is ok and not created; different is a conflict that names the difference."""
+def test_creating_a_topic_is_idempotent():
     m = Machine()
     first = m.do(CreateTopic("orders", 4, {"max_attempts": 3}))
     assert first == Result(Status.OK, created=True, id=1)
@@ -125,16 +121,14 @@ def test_creating_a_topic_is_idempotent() -> None:
     assert m.do(CreateTopic("orders", 4)).status is Status.CONFLICT
 
 
-def test_a_topic_id_is_never_reused() -> None:
-    """Not even for the same name: logs on disk are found by id."""
+def test_a_topic_id_is_never_reused():
     m = Machine()
     assert m.do(CreateTopic("orders", 1)).id == 1
     assert m.do(DeleteTopic("orders")).id == 1
     assert m.do(CreateTopic("orders", 1)).id == 2
 
 
-def test_a_late_deletion_spares_a_topic_that_was_made_anew() -> None:
-    """It was meant for another one of that name."""
+def test_a_late_deletion_spares_a_recreated_topic():
     m = Machine()
     for _ in range(2):
         m.do(CreateTopic("orders", 1))
@@ -143,8 +137,7 @@ def test_a_late_deletion_spares_a_topic_that_was_made_anew() -> None:
     assert m.do(DeleteTopic("orders", 2)).ok
 
 
-def test_deleting_a_topic_takes_its_groups_along() -> None:
-    """And only its own."""
+def test_deleting_a_topic_deletes_only_its_groups():
     m = Machine()
     for topic in ("a", "b"):
         m.do(CreateTopic(topic, 1))
@@ -155,8 +148,7 @@ def test_deleting_a_topic_takes_its_groups_along() -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a b", "a/b", "é", "a\n", "x" * 250])
-def test_bad_names_are_invalid(name: str) -> None:
-    """For topics and groups alike; the message is short whatever the name."""
+def test_bad_names_are_invalid(name):
     m = Machine()
     m.do(CreateTopic("orders", 1))
     for result in (m.do(CreateTopic(name, 1)), m.do(PutGroup("orders", name, "shared"))):
@@ -164,21 +156,18 @@ def test_bad_names_are_invalid(name: str) -> None:
         assert len(result.detail) < 250
 
 
-def test_the_longest_name_is_fine() -> None:
-    """The bound itself is allowed."""
+def test_the_longest_name_is_fine():
     assert Machine().do(CreateTopic("x" * 249, 1_024)).created
 
 
 @pytest.mark.parametrize("partitions", [-1, 0, 1_025])
-def test_bad_partition_counts_are_invalid(partitions: int) -> None:
-    """The message says what is allowed."""
+def test_bad_partition_counts_are_invalid(partitions):
     result = Machine().do(CreateTopic("orders", partitions))
     assert result.status is Status.INVALID
     assert "between 1 and 1024" in result.detail
 
 
-def test_an_unknown_setting_is_named_with_the_known_ones() -> None:
-    """A typo is told, not swallowed."""
+def test_an_unknown_setting_is_named_with_the_known_ones():
     result = Machine().do(CreateTopic("orders", 1, {"retention": 5}))
     assert result.status is Status.INVALID
     assert "'retention'" in result.detail
@@ -188,20 +177,17 @@ def test_an_unknown_setting_is_named_with_the_known_ones() -> None:
 @pytest.mark.parametrize(
     "setting", [("replication", 0), ("replication", 8), ("max_attempts", 0), ("backoff_ms", -1)]
 )
-def test_a_setting_out_of_bounds_is_invalid(setting: tuple[str, int]) -> None:
-    """Each key has its own bounds."""
+def test_a_setting_out_of_bounds_is_invalid(setting):
     result = Machine().do(CreateTopic("orders", 1, dict([setting])))
     assert result.status is Status.INVALID
     assert setting[0] in result.detail
 
 
-def test_a_group_needs_its_topic() -> None:
-    """There is nothing to consume from."""
+def test_a_group_needs_its_topic():
     assert Machine().do(PutGroup("orders", "g", "shared")).status is Status.NOT_FOUND
 
 
-def test_putting_a_group_again_replaces_its_settings_but_not_its_mode() -> None:
-    """The mode decides what positions mean to its members; it cannot change under them."""
+def test_putting_a_group_again_replaces_its_settings_but_not_its_mode():
     m = Machine()
     m.do(CreateTopic("orders", 1))
     assert m.do(PutGroup("orders", "g", "ordered")).created
@@ -212,8 +198,7 @@ def test_putting_a_group_again_replaces_its_settings_but_not_its_mode() -> None:
     assert m.do(PutGroup("orders", "g2", "shared", {"replication": 3})).status is Status.INVALID
 
 
-def test_deleting_a_group() -> None:
-    """Once; the second time there is none."""
+def test_deleting_a_group():
     m = Machine()
     m.do(CreateTopic("orders", 1))
     m.do(PutGroup("orders", "g", "ordered"))
@@ -221,8 +206,7 @@ def test_deleting_a_group() -> None:
     assert m.do(DeleteGroup("orders", "g")).status is Status.NOT_FOUND
 
 
-def test_a_node_registers_moves_and_is_fenced_by_its_next_life() -> None:
-    """A lower incarnation is somebody who should be dead."""
+def test_registration_rejects_stale_incarnations_and_invalid_fields():
     m = Machine()
     assert m.do(RegisterNode("n1", "h:1", 1)).created
     assert m.do(RegisterNode("n1", "h:2", 2)) == Result(Status.OK)
@@ -233,8 +217,7 @@ def test_a_node_registers_moves_and_is_fenced_by_its_next_life() -> None:
     assert m.do(RegisterNode("n2", "h:1", -1)).status is Status.INVALID
 
 
-def test_partitions_are_spread_over_the_nodes() -> None:
-    """Each on as many as the topic wants; all in sync, the first leads."""
+def test_partitions_are_spread_over_the_nodes():
     m = Machine()
     for node in ("n3", "n2", "n1"):
         m.do(RegisterNode(node, "h:1", 1))
@@ -248,8 +231,7 @@ def test_partitions_are_spread_over_the_nodes() -> None:
     assert topic.versions == (m.index,) * 60
 
 
-def test_the_cluster_says_how_many_copies_a_topic_has_that_does_not() -> None:
-    """Its own setting goes before; more than there are nodes cannot be had."""
+def test_the_cluster_setting_is_the_default_replication_factor():
     m = Machine()
     for node in ("n1", "n2"):
         m.do(RegisterNode(node, "h:1", 1))
@@ -264,8 +246,7 @@ def test_the_cluster_says_how_many_copies_a_topic_has_that_does_not() -> None:
     assert m.do(PutClusterSettings({"colour": 1})).status is Status.INVALID
 
 
-def test_a_topic_waits_until_enough_nodes_can_hold_it() -> None:
-    """Those that are down or being drained get nothing new; one that is there needs no node."""
+def test_creating_a_topic_needs_enough_available_nodes():
     m = Machine()
     for node in ("n1", "n2"):
         m.do(RegisterNode(node, "h:1", 1))
@@ -273,15 +254,14 @@ def test_a_topic_waits_until_enough_nodes_can_hold_it() -> None:
     m.do(SetNodeState("n2", 1, "draining"))
     refused = m.do(asked)
     assert (refused.status, "t" in m.state.view.topics) == (Status.NOT_NOW, False)
-    assert "1 of the nodes can take copies now, and 2 must" in refused.detail
+    assert "needs 2 available nodes to survive a disk loss, but has 1" in refused.detail
     m.do(SetNodeState("n2", 1, "alive"))
     assert m.do(asked).created
     m.do(SetNodeState("n2", 1, "fenced"))
     assert m.do(asked).ok
 
 
-def test_a_bump_raises_the_epochs_a_node_leads_and_takes_what_nobody_leads() -> None:
-    """Others' partitions are left alone."""
+def test_bump_epochs_covers_own_and_leaderless_partitions():
     m = Machine()
     m.do(CreateTopic("early", 1))
     assert m.state.view.topics["early"].leaders == (NO_LEADER,)
@@ -297,8 +277,7 @@ def test_a_bump_raises_the_epochs_a_node_leads_and_takes_what_nobody_leads() -> 
     assert m.do(BumpEpochs("n9")).status is Status.NOT_FOUND
 
 
-def test_time_is_the_latest_any_command_carried() -> None:
-    """A submitter whose clock is behind does not turn it back."""
+def test_the_clock_is_the_highest_command_timestamp():
     m = Machine()
     m.do(CreateTopic("a", 1), ts_ms=500)
     m.do(CreateTopic("b", 1), ts_ms=300)
@@ -306,8 +285,7 @@ def test_time_is_the_latest_any_command_carried() -> None:
     assert m.state.view.topics["b"].created_ms == 500
 
 
-def test_the_number_of_topics_is_limited() -> None:
-    """10,000 fit, one more does not, and a deletion makes room."""
+def test_the_number_of_topics_is_limited():
     m = Machine()
     for n in range(limits.TOPICS_MAX):
         assert m.do(CreateTopic(f"t{n}", 1)).created
@@ -317,8 +295,7 @@ def test_the_number_of_topics_is_limited() -> None:
     assert m.do(CreateTopic("more", 1)).created
 
 
-def test_the_number_of_partitions_is_limited() -> None:
-    """Also in all topics together."""
+def test_the_number_of_partitions_is_limited():
     m = Machine()
     for n in range(limits.PARTITIONS_MAX // 1_000):
         assert m.do(CreateTopic(f"t{n}", 1_000)).created
@@ -332,10 +309,7 @@ def test_the_number_of_partitions_is_limited() -> None:
         ("NODES_MAX", lambda n: RegisterNode(f"n{n}", "h:1", 1)),
     ],
 )
-def test_groups_and_nodes_are_limited(
-    monkeypatch: pytest.MonkeyPatch, limit: str, make: Callable[[int], Command]
-) -> None:
-    """With the bound lowered to three, for speed."""
+def test_groups_and_nodes_are_limited(monkeypatch, limit, make):
     monkeypatch.setattr(limits, limit, 3)
     m = Machine()
     m.do(CreateTopic("orders", 1))
@@ -343,15 +317,13 @@ def test_groups_and_nodes_are_limited(
     assert m.do(make(0)).ok
 
 
-def test_a_bug_in_a_handler_is_an_answer_not_an_exception(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One bad entry must not stop every replica at every restart."""
+def test_a_handler_bug_becomes_an_internal_result(monkeypatch):
     m = Machine()
     monkeypatch.setattr(m.state, "_dispatch", lambda _: 1 // 0)
     assert m.state.apply_blob(encode(Request("c", 1, 1, Noop())), 1).status is Status.INTERNAL
 
 
-def test_running_out_of_memory_is_not_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """That would be one replica's answer alone."""
+def test_memory_errors_propagate(monkeypatch):
     m = Machine()
 
     def no_memory(_: Command) -> Result:
@@ -362,8 +334,7 @@ def test_running_out_of_memory_is_not_an_answer(monkeypatch: pytest.MonkeyPatch)
         m.state.apply_blob(encode(Request("c", 1, 1, Noop())), 1)
 
 
-def test_a_topic_can_want_another_number_of_copies() -> None:
-    """What it has changes later; more than there are nodes it cannot want, fewer than it keeps not."""
+def test_set_replication_changes_only_the_setting():
     m = Machine()
     for node in ("n1", "n2"):
         m.do(RegisterNode(node, "h:1", 1))
@@ -388,17 +359,13 @@ def test_a_topic_can_want_another_number_of_copies() -> None:
         ({"min_insync": 2}, "min_insync=2 is more"),
     ],
 )
-def test_a_topic_cannot_keep_more_in_sync_than_it_has(
-    settings: dict[str, int], problem: str
-) -> None:
-    """Nor answer in a way that nobody knows."""
+def test_invalid_acks_and_min_insync_are_rejected(settings, problem):
     result = Machine().do(CreateTopic("t", 1, settings))
     assert result.status is Status.INVALID
     assert problem in result.detail
 
 
-def test_an_image_of_version_three_is_read() -> None:
-    """Then nothing moved, and no group was assigned."""
+def test_an_image_of_version_three_is_read():
     m = Machine()
     m.do(RegisterNode("n1", "h:1", 1))
     m.do(CreateTopic("t", 2))
@@ -412,7 +379,6 @@ def test_an_image_of_version_three_is_read() -> None:
     assert read.view == m.state.view
 
 
-def test_another_version_of_the_image_is_refused() -> None:
-    """A downgrade fails loudly."""
+def test_another_version_of_the_image_is_refused():
     with pytest.raises(ValueError, match="state version 99"):
         ClusterState().restore([99, *ClusterState().to_plain()[1:]])

@@ -1,4 +1,4 @@
-"""The three files of a metadata directory, and the bytes FORMAT.md shows."""
+"""The files of a metadata directory, and the examples in FORMAT.md."""
 
 from __future__ import annotations
 
@@ -28,11 +28,10 @@ def _full() -> MemoryStorage:
 
 
 @pytest.mark.parametrize("present", list(product([False, True], repeat=3)))
-def test_what_is_found_decides(present: tuple[bool, bool, bool]) -> None:
-    """Every row of the table in store.py."""
+def test_every_combination_of_missing_files(present):
     storage = _full()
-    for name, there in zip(("ballot", "journal", "snapshot"), present, strict=True):
-        if not there:
+    for name, exists in zip(("ballot", "journal", "snapshot"), present, strict=True):
+        if not exists:
             del storage.files[f"d/{name}"]
     opens = {(False, False, False), (True, False, False), (True, True, False), (True, True, True)}
     if present in opens:
@@ -46,8 +45,7 @@ def test_what_is_found_decides(present: tuple[bool, bool, bool]) -> None:
         assert storage.files == before
 
 
-def test_a_vote_is_remembered() -> None:
-    """Also over a power cut, and it cannot be changed within its term."""
+def test_a_vote_is_durable_and_fixed_within_its_term():
     storage = MemoryStorage()
     hard_state = HardState.create(storage, "b")
     hard_state.record(3, "n2")
@@ -58,8 +56,7 @@ def test_a_vote_is_remembered() -> None:
             hard_state.record(term, vote)
 
 
-def test_a_vote_that_did_not_reach_the_disk_was_not_given() -> None:
-    """The caller hears of the error before it can tell anybody of the vote."""
+def test_a_failed_write_does_not_record_the_vote():
     storage = MemoryStorage(fail_at=2)
     hard_state = HardState.create(storage, "b")
     with pytest.raises(OSError, match="b"):
@@ -67,33 +64,29 @@ def test_a_vote_that_did_not_reach_the_disk_was_not_given() -> None:
     assert hard_state.term == 0
 
 
-def test_a_snapshot_reads_back() -> None:
-    """Entries come back as such, which the library insists on."""
+def test_a_snapshot_reads_back():
     assert decode_snapshot(encode_snapshot(SNAPSHOT), "s") == SNAPSHOT
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x90", b"\x94\x01\x02\x03\x04"])
-def test_a_sealed_file_with_something_else_inside_is_damaged(payload: bytes) -> None:
-    """The checksum is right and the content is not: still an error, never an empty state."""
+def test_a_valid_checksum_with_invalid_content_is_corrupt(payload):
     with pytest.raises(StorageDamagedError, match="not a snapshot"):
         decode_snapshot(seal(b"CHRONSNP", 1, payload), "s")
 
 
-def test_unsealing_names_file_and_fault() -> None:
-    """Wrong kind, wrong version, cut short."""
+def test_unsealing_names_file_and_fault():
     image = seal(b"CHRONBAL", 1, b"payload")
     assert unseal(b"CHRONBAL", 1, image, "b") == b"payload"
     for data, fault in ((image[:10], "too short"), (image[:-1], "checksum"), (b"", "too short")):
         with pytest.raises(StorageDamagedError, match=f"b: .*{fault}"):
             unseal(b"CHRONBAL", 1, data, "b")
-    with pytest.raises(StorageDamagedError, match="not a file of this kind"):
+    with pytest.raises(StorageDamagedError, match="wrong file type"):
         unseal(b"CHRONSNP", 1, image, "b")
     with pytest.raises(StorageDamagedError, match="format 1, this version reads 2"):
         unseal(b"CHRONBAL", 2, image, "b")
 
 
-def test_the_worked_examples_of_the_format_document_are_true() -> None:
-    """FORMAT.md shows a ballot and a journal in hex; they are what the code writes."""
+def test_the_examples_in_the_format_document_match():
     text = (Path(__file__).parents[2] / "raft" / "FORMAT.md").read_text()
     blocks = re.findall(r"```hex\n(.*?)```", text, re.DOTALL)
     shown = [bytes.fromhex(re.sub(r"#.*", "", block)) for block in blocks]

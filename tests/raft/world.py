@@ -1,6 +1,7 @@
-"""Replicas on disks and links that can fail, under one clock: all that happens follows from one number.
+"""A deterministic simulation of Raft replicas with faulty disks and links.
 
-Checked all the time: one leader a term, equal states at equal log positions, no way back.
+It continuously checks for one leader per term, equal states at equal indexes, and no lost applied
+entries.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ TICK_S = 0.05
 
 
 class SmallBatches(Options):
-    """A bound that the small commands here reach. None is as long: the library must not split it."""
+    """Allows a batch limit that small commands reach, but that no single command exceeds."""
 
     def __post_init__(self) -> None:
         assert self.batch_bytes > 200, self
@@ -48,11 +49,11 @@ class Endpoint:
         return self._world.send(self._name, peer, message)
 
     def has_capacity(self, peer: str) -> bool:
-        return self._world.on_the_way[self._name, peer] < 64
+        return self._world.in_flight[self._name, peer] < 64
 
 
 class World:
-    """Nodes, their disks, and the links between them; one number decides everything."""
+    """Simulated nodes, disks and links, all driven by one seed."""
 
     def __init__(self, seed: int, voters: int) -> None:
         self.rng = random.Random(seed)
@@ -66,10 +67,10 @@ class World:
         self.replicas: dict[str, Replica] = {}
         self.stalled: dict[str, float] = {}
         self.cut: set[tuple[str, str]] = set()
-        #: Rises with each connection of a pair: what was sent on an older one is lost.
+        #: A connection counter per pair. Messages on older connections are lost.
         self.epoch: dict[tuple[str, str], int] = defaultdict(int)
         self.arrival_s: dict[tuple[str, str], float] = defaultdict(float)
-        self.on_the_way: dict[tuple[str, str], int] = defaultdict(int)
+        self.in_flight: dict[tuple[str, str], int] = defaultdict(int)
         self.first = tuple(f"n{i}" for i in range(voters))
         self.next_name = voters
         self.seq = 0
@@ -77,11 +78,11 @@ class World:
         self.leaders: dict[int, str] = {}
         #: The state at each log position, as a checksum.
         self.states: dict[int, int] = {}
-        #: How far each life of a node has come.
+        #: The applied index of each replica instance.
         self.applied: dict[Replica, int] = {}
-        #: How far each node has come in any of its lives.
+        #: The highest applied index of each node, across restarts.
         self.reached: dict[str, int] = defaultdict(int)
-        self.happened: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
         self.calm = False
         for name in self.first:
             self.boot(name)
@@ -97,7 +98,7 @@ class World:
         self.now_s = until_s
 
     def boot(self, name: str) -> None:
-        """Start a node on the disk it has; one that is not of the first voters joins them."""
+        """Start a node on its existing disk; as a learner unless it is an initial voter."""
         disk = self.disks.setdefault(name, MemoryStorage())
         learner = name not in self.first
         peers = tuple(n for n in self.first if n != name)
@@ -127,9 +128,9 @@ class World:
             self.epoch[name, other] += 1
 
     def lose_power(self, name: str) -> None:
-        """The disk failed in the middle of something: what was sent before is on its way."""
-        assert self.disks[name].calls >= (self.disks[name]._fail_at or 0) > 0, "failed by itself"
-        self.happened["power lost within a call"] += 1
+        """Crash a node whose disk hit an injected fault, and schedule its restart."""
+        assert self.disks[name].calls >= (self.disks[name]._fail_at or 0) > 0, "unexpected failure"
+        self.counts["power lost within a call"] += 1
         self.crash(name)
         self.at(self.rng.uniform(0.1, 2.0), lambda: self.boot_again(name))
 
@@ -154,28 +155,28 @@ class World:
             return False
         arrival_s = max(self.now_s + self.rng.uniform(*self.delays_s), self.arrival_s[pair] + 1e-6)
         self.arrival_s[pair] = arrival_s
-        self.on_the_way[pair] += 1
+        self.in_flight[pair] += 1
         blob = msgpack.packb(message)
         self.at(arrival_s - self.now_s, partial(self.deliver, pair, self.epoch[pair], blob))
         return True
 
     def deliver(self, pair: tuple[str, str], epoch: int, blob: bytes) -> None:
         sender, peer = pair
-        self.on_the_way[pair] -= 1
+        self.in_flight[pair] -= 1
         replica = self.replicas.get(peer)
         if replica is None or epoch != self.epoch[pair]:
             return
-        if self.stalled.get(peer, 0.0) > self.now_s:  # It waits in the socket.
-            self.on_the_way[pair] += 1
+        if self.stalled.get(peer, 0.0) > self.now_s:  # The message waits in the socket.
+            self.in_flight[pair] += 1
             later_s = self.stalled[peer] - self.now_s + 1e-9
             self.at(later_s, partial(self.deliver, pair, epoch, blob))
             return
         try:
             replica.deliver(sender, msgpack.unpackb(blob))
-            self.look(peer, replica)
+            self.check(peer, replica)
             if replica.wants_tick_soon:
                 replica.tick()
-                self.look(peer, replica)
+                self.check(peer, replica)
         except MetadataFailedError:
             self.lose_power(peer)
 
@@ -187,20 +188,20 @@ class World:
                 replica.resume()
             try:
                 replica.tick()
-                self.look(name, replica)
+                self.check(name, replica)
             except MetadataFailedError:
                 self.lose_power(name)
         self.at(TICK_S, partial(self.tick, name, replica))
 
-    def look(self, name: str, replica: Replica) -> None:
-        """The invariants that hold at any time."""
+    def check(self, name: str, replica: Replica) -> None:
+        """Check the invariants that must always hold."""
         if replica.is_leader:
             first = self.leaders.setdefault(replica.term, name)
             assert first == name, f"term {replica.term} has two leaders: {first} and {name}"
         index = replica.applied_index
         self.reached[name] = max(self.reached[name], index)
         end = replica._core._journal.last_index
-        assert end >= self.reached[name], f"{name} lost what it had applied, from entry {end + 1}"
+        assert end >= self.reached[name], f"{name} lost applied entries from index {end + 1}"
         before = self.applied.get(replica, 0)
         assert index >= before, f"{name} went back from entry {before} to {index}"
         if index == before:

@@ -1,7 +1,7 @@
 """ChronosDB's metadata: a replicated, deterministic state machine of topics, groups and nodes.
 
-`Replica` is the way in; `Request` with a command goes in, a `Result` comes out, `ClusterView` is
-what readers see. Holds no event loop, socket, thread, clock or randomness: see raft/README.md.
+Submit a `Request` to a `Replica` to get a `Result`; read the state through `ClusterView`. The
+caller supplies the event loop, network, clock and randomness. See raft/README.md.
 """
 
 from chronosdb.raft.consensus.library import Random

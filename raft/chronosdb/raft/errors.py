@@ -1,4 +1,4 @@
-"""Everything this part raises. What a *command* did is a `Result`, never an exception."""
+"""Errors of the metadata layer. An applied command reports failure in its `Result` instead."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ class RaftError(Exception):
 
 
 class RefusedError(RaftError):
-    """The command was definitely not applied, and never will be: it is safe to do anything next."""
+    """The command was not applied and never will be."""
 
 
 class NotLeadingError(RefusedError):
-    """Refused because this node does not lead, or not for sure: ask `leader`, if it is known."""
+    """This node is not an established Raft leader. Retry at `leader`, if it is known."""
 
     def __init__(self, why: str, leader: str | None = None) -> None:
         super().__init__(why)
@@ -24,16 +24,16 @@ class OutcomeUnknownError(RaftError):
 
 
 class MetadataFailedError(RaftError):
-    """The replica has stopped for good (I15); the cause is chained. Restart the process."""
+    """The replica has stopped permanently (I15); see `__cause__`. Restart the process."""
 
 
 class StorageDamagedError(RaftError):
-    """A file of the metadata directory is damaged or missing; nothing was changed on disk."""
+    """A metadata file is corrupt or missing; nothing was changed on disk."""
 
 
 class BadMessageError(RaftError):
-    """A peer sent something that is no Raft message: close its connection."""
+    """A peer sent an invalid Raft message. Close its connection."""
 
 
 class UnsupportedCommandError(RaftError):
-    """Bytes that this version cannot read as a command; `apply` turns it into a result."""
+    """This version cannot decode a command. The state machine converts this to a Result."""

@@ -1,7 +1,7 @@
-"""Every bound of the metadata layer.
+"""Limits of the metadata layer.
 
-They are part of the replicated rules: replicas that disagree on one of them would disagree on a
-command's result. Change them only together with the command schema.
+Replicas with different limits would apply commands differently. Change a limit only together with
+the command schema.
 """
 
 from __future__ import annotations
@@ -13,42 +13,41 @@ PARTITIONS_MAX = 100_000
 GROUPS_MAX = 100_000
 NODES_MAX = 1_000
 ADDRESS_CHARS_MAX = 255
-#: More make commits slower and elections rarer to succeed, and no cluster safer.
+#: More voters would slow commits and elections without making a cluster safer.
 VOTERS_MAX = 7
 REPLICAS_MAX = 7
-#: While a partition moves: those that stay or go, and those that come.
+#: During a reassignment a partition has both its old and its new replicas.
 REPLICAS_TOTAL_MAX = 2 * REPLICAS_MAX
-#: Partitions that one command may change: it then fits COMMAND_BYTES_MAX, unless nodes have long names.
+#: Partitions per command. This fits COMMAND_BYTES_MAX unless node names are long.
 PARTITION_CHANGES_MAX = 64
-#: Of an ordered group, as far as they own partitions; and what each is called.
+#: Members that own partitions in one ordered group.
 MEMBERS_MAX = 1_024
 MEMBER_CHARS_MAX = 128
-#: All owners of all groups together, a name for each partition, are in every snapshot.
+#: Every snapshot holds one owner name per partition of every ordered group.
 OWNERS_BYTES_TOTAL_MAX = 64 * 1024 * 1024
-#: What tells one data directory of a node from another of the same name.
 DIRECTORY_ID_CHARS_MAX = 32
 SCHEDULES_MAX = 10_000
-#: An event's id is the schedule's name, its generation and a time, and must not pass 128 bytes.
+#: An event id (schedule name, generation and time) must fit 128 bytes.
 SCHEDULE_NAME_CHARS_MAX = 80
-#: A payload of 16 KiB and what goes with it.
+#: A 16 KiB payload plus the rest of the definition.
 SCHEDULE_BYTES_MAX = 24 * 1024
-#: All of them together are in memory and in every snapshot.
+#: All schedules are held in memory and in every snapshot.
 SCHEDULE_BYTES_TOTAL_MAX = 64 * 1024 * 1024
-#: Schedules whose progress one command may note: it then fits COMMAND_BYTES_MAX.
+#: Schedule progress updates per command. This fits COMMAND_BYTES_MAX.
 SCHEDULE_MARKS_MAX = 256
 CLIENT_ID_CHARS_MAX = 128
 
 #: The largest integer that survives a trip through JSON; bounds times, sequences and settings.
 INTEGER_MAX = 2**53 - 1
 
-#: Clients whose answers are remembered; the one heard from least recently is forgotten first.
-#: A client here is one life of a node, which submits for all its users.
+#: Clients whose results are cached; the least recently used is evicted first. A client is one
+#: incarnation of a node, which submits commands for all its users.
 SESSIONS_MAX = 256
-#: Answers remembered per client, hence the commands one client may have in flight.
+#: Cached results per client, and therefore the limit on its commands in flight.
 RESULTS_PER_SESSION_MAX = 256
 
 #: Each command is held in memory, on every disk and in every message: keep them small.
 COMMAND_BYTES_MAX = 64 * 1024
-#: A command with the library's framing around it; a longer record is damage, not data.
+#: A command plus the library's framing. A longer journal record is corrupt.
 ENTRY_BYTES_MAX = COMMAND_BYTES_MAX + 64
 SNAPSHOT_BYTES_MAX = 256 * 1024 * 1024

@@ -1,4 +1,4 @@
-"""Metadata without a running replica: images for backups, and the directory of a stopped node."""
+"""Metadata access without a running replica, for backups and stopped nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What can be tuned. Times are seconds, because PySyncObj's are."""
+"""Raft settings. Times are in seconds, as in PySyncObj."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from chronosdb.raft.limits import ENTRY_BYTES_MAX, RESULTS_PER_SESSION_MAX
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """The defaults suit a LAN and a loop that may stall for some hundred milliseconds."""
+    """Raft timeouts and limits. The defaults suit a LAN and stalls of a few hundred ms."""
 
-    #: A follower that hears nothing for a random time between the two starts an election.
+    #: The election timeout is chosen at random between these bounds.
     election_min_s: float = 1.0
     election_max_s: float = 2.0
-    #: How often a leader lets its followers hear from it.
     heartbeat_s: float = 0.2
-    #: A leader without answers from a majority for that long steps down.
+    #: A leader steps down after this long without responses from a majority.
     leader_fallback_s: float = 2.0
     #: A snapshot is taken when the journal holds more entries than this ...
     compact_entries: int = 5_000
@@ -24,7 +23,7 @@ class Options:
     compact_interval_s: float = 3_600.0
     #: Bytes of entries in one message; a command always fits whole.
     batch_bytes: int = 1024 * 1024
-    #: Commands submitted and not yet answered; more are refused.
+    #: The limit on commands awaiting a result; more are refused.
     in_flight_max: int = RESULTS_PER_SESSION_MAX
 
     def __post_init__(self) -> None:
@@ -32,7 +31,7 @@ class Options:
         assert self.leader_fallback_s > self.heartbeat_s, self
         assert self.compact_entries >= 2, self
         assert self.compact_interval_s > 0, self
-        # The library splits a longer entry over messages, and gets that wrong.
+        # The library splits an oversized entry across messages incorrectly.
         assert self.batch_bytes > ENTRY_BYTES_MAX, self
-        # Or a retry after a change of leaders could find its answer forgotten already.
+        # Otherwise a retry after a leader change could find its result already evicted.
         assert 1 <= self.in_flight_max <= RESULTS_PER_SESSION_MAX, self

@@ -1,8 +1,7 @@
-"""Who waits for which command, and what to tell them.
+"""Exactly-once delivery of command outcomes to their callbacks.
 
-PySyncObj calls back from the middle of its work, at times twice or never, and takes an exception
-from a callback for a reason to apply again. So its callbacks only note outcomes here, each waiter
-hears exactly one, and hears it when PySyncObj is at rest.
+PySyncObj may invoke a callback mid-operation, twice or never, and reapplies a command if the
+callback raises. Outcomes are therefore queued here and delivered after the library returns.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ OnResult: TypeAlias = Callable[[Outcome], None]
 
 
 class Outcomes:
-    """Waiters by ticket, and outcomes to be told."""
+    """Callbacks that await an outcome, and outcomes that await delivery."""
 
     def __init__(self) -> None:
         #: Invariant: in the order of submission.
@@ -30,27 +29,27 @@ class Outcomes:
 
     @property
     def waiting(self) -> int:
-        """How many commands have no outcome yet."""
+        """The number of commands without an outcome."""
         return len(self._waiting)
 
     def expect(self, on_result: OnResult) -> OnResult:
-        """A function that notes the outcome for `on_result`; only its first call counts."""
+        """Return a function that queues an outcome for `on_result`. Only its first call counts."""
         ticket = self._next_ticket
         self._next_ticket += 1
         self._waiting[ticket] = on_result
         return partial(self._settle, ticket)
 
     def settle_at_once(self, on_result: OnResult, outcome: Outcome) -> None:
-        """Note an outcome that is known without waiting."""
+        """Queue an outcome that is already known."""
         self._settled.append((on_result, outcome))
 
     def settle_all_unknown(self, why: str) -> None:
-        """Everyone still waiting hears that the outcome is not known."""
+        """Queue an OutcomeUnknownError for every waiting command."""
         for ticket in list(self._waiting):
             self._settle(ticket, OutcomeUnknownError(why))
 
-    def tell(self) -> None:
-        """Call back for every outcome noted. What a callback raises is its caller's to fix."""
+    def notify(self) -> None:
+        """Invoke the callbacks of all queued outcomes. Their exceptions propagate."""
         while self._settled:
             on_result, outcome = self._settled.popleft()
             on_result(outcome)

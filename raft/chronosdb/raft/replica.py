@@ -1,7 +1,7 @@
-"""The replica: one node's part in the replicated metadata, driven from outside.
+"""One node's replica of the metadata, driven by its owner.
 
-The owner calls `tick` about every 50 ms and at once when `wants_tick_soon`; everything happens in
-there, on the owner's thread. Disk calls block: a tick that commits costs one fdatasync.
+The owner calls `tick` about every 50 ms, and immediately when `wants_tick_soon` is set. All work
+runs on the owner's thread. Disk calls block: a tick that commits costs one fdatasync.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ from chronosdb.raft.outcomes import OnResult, Outcomes
 
 
 class Replica:
-    """Opens or creates the metadata in `directory`, which must exist.
+    """A metadata replica, opened or created in an existing `directory`.
 
-    `clock` gives monotonic seconds; `rng` spreads election timeouts. `peers` are the other voters
-    the cluster begins with; what the log says of voters goes before that. A `learner` is not one of
-    them: it is sent the log by the leader, and may be given a vote later. The only voter leads from
-    its first tick on. Raises StorageDamagedError or OSError if it cannot open.
+    `clock` returns monotonic seconds; `rng` randomizes election timeouts. `peers` are the other
+    initial voters; voter changes in the log override them. A `learner` receives the log but does
+    not vote until promoted. A sole voter leads from its first tick.
+
+    Raises:
+        StorageDamagedError, OSError: the metadata cannot be opened.
     """
 
     def __init__(
@@ -50,15 +52,15 @@ class Replica:
     ) -> None:
         assert node_id not in peers, (node_id, peers)
         assert transport is not None or not peers, "peers need a transport"
-        assert peers or not learner, "a learner needs someone to learn from"
+        assert peers or not learner, "a learner needs peers"
         self._node_id = node_id
         self._options = options or Options()
         self._state = ClusterState()
         self._outcomes = Outcomes()
-        #: Once set, nothing works any more but `close` (I15).
+        #: Once set, only `close` may be called (I15).
         self._failure: Exception | None = None
         self._closed = False
-        self._stirred = True
+        self._has_work = True
         self._store = Store.open(storage, directory)
         try:
             self._core = Core(
@@ -78,12 +80,12 @@ class Replica:
 
     @property
     def view(self) -> ClusterView:
-        """What this replica has applied: what is committed, perhaps not yet all of it."""
+        """The applied metadata, which may lag behind the latest commit."""
         return self._state.view
 
     @property
     def applied_index(self) -> int:
-        """The log index up to which the view is complete. Never goes back in one life."""
+        """The index of the last applied entry. Never decreases while the replica is open."""
         return self._core.applied_index
 
     @property
@@ -93,17 +95,17 @@ class Replica:
 
     @property
     def is_leader(self) -> bool:
-        """Whether `submit` may work here. Two nodes can think so for a moment; one can commit."""
+        """Whether this node considers itself the leader. Two may briefly; only one can commit."""
         return self._core.is_leader
 
     @property
     def leader(self) -> str | None:
-        """The leader last heard of, to redirect to; None if unknown."""
+        """The last known leader, or None."""
         return self._core.leader
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether it leads, or was spoken to by a leader lately. One that starts waits for that first."""
+        """Whether this node leads, or has started or had leader contact within the timeout."""
         return self._core.has_leader_contact
 
     @property
@@ -113,38 +115,40 @@ class Replica:
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """Who votes, as far as the log here goes: perhaps not committed yet."""
+        """The voters according to the local log, possibly not yet committed."""
         return self._core.voters.names
 
     @property
     def voters_base(self) -> int:
-        """The log entry that made them so: the `base` of the next `ChangeVoters`."""
+        """The log index of the last voter change: the `base` for the next `ChangeVoters`."""
         return self._core.voters.index
 
     @property
     def is_standalone(self) -> bool:
-        """Whether it may sleep until it is asked for something: nobody else votes."""
+        """Whether this node is the only voter, and so needs no ticks while idle."""
         return self._core.voters.names == (self._node_id,)
 
     @property
     def term(self) -> int:
-        """The latest term heard of."""
+        """The current Raft term."""
         return self._core.term
 
     @property
     def wants_tick_soon(self) -> bool:
-        """Whether something came in since the last tick, or that tick left work behind."""
-        return self._stirred
+        """Whether there is new input or unfinished work for `tick`."""
+        return self._has_work
 
     def submit(self, request: Request, on_result: OnResult) -> None:
-        """Have a request applied; exactly one outcome reaches `on_result`, from within a `tick`.
+        """Submit a request. A later `tick` calls `on_result` exactly once.
 
-        A `Result`: it is committed and durable, and this is its answer. `RefusedError`: it was not
-        applied and never will be. `OutcomeUnknownError`: retry it under the same request id.
-        Raises MetadataFailedError if the replica has stopped.
+        A `Result` means that the request is committed and durable. `RefusedError` means that it
+        will never be applied. After `OutcomeUnknownError`, retry with the same request id.
+
+        Raises:
+            MetadataFailedError: the replica has stopped.
         """
         self._raise_if_stopped()
-        self._stirred = True
+        self._has_work = True
         blob = encode(request)
         outcome = self._state.result_of(request) or self._refusal(request, len(blob))
         if outcome is None:
@@ -153,13 +157,14 @@ class Replica:
             self._outcomes.settle_at_once(on_result, outcome)
 
     def behind(self, peer: str) -> int | None:
-        """Log entries that a peer lacks, if this node leads and is connected to it."""
+        """Return a peer's lag in entries; None unless this node leads and is connected to it."""
         return self._core.behind(peer)
 
     def transfer(self, peer: str) -> None:
-        """Ask another voter to lead from now on; whether it does shows soon, in `leader`.
+        """Start a leadership transfer to `peer`. Watch `leader` for the outcome.
 
-        Raises RefusedError if this node does not lead, or that one does not vote or is not level.
+        Raises:
+            RefusedError: this node is not the leader, or `peer` is not a caught-up voter.
         """
         self._raise_if_stopped()
         refusal = self._core.transfer(peer)
@@ -167,86 +172,92 @@ class Replica:
             raise refusal
 
     def tick(self) -> None:
-        """Do all that is to be done now, then tell outcomes.
+        """Do all pending work, then invoke result callbacks, whose exceptions propagate.
 
-        Raises MetadataFailedError, now and from then on, if anything went wrong inside: Raft state
-        may be half changed, and a second fsync can lie. What `on_result` raises passes through.
+        Raises:
+            MetadataFailedError: an internal error occurred, now or earlier. It is permanent: Raft
+                state may be inconsistent, and a retried fsync can falsely report success.
         """
         self._raise_if_stopped()
         try:
-            self._stirred = self._core.step()
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is final
+            self._has_work = self._core.step()
+        except Exception as error:  # noqa: BLE001 - any error is fatal
             self._fail(error)
-        self._outcomes.tell()
+        self._outcomes.notify()
 
     def restrict_vote(self) -> None:
         """Stop trusting the local journal and vote, which may have been rolled back."""
         self._core.restriction = RestrictedVote()
 
     def restore_vote(self) -> None:
-        """Trust them again. Call once a command submitted since the start has been applied here."""
+        """Undo `restrict_vote`, once a command submitted since startup is applied locally."""
         self._core.restriction = None
 
     def resume(self) -> None:
-        """The owner could not tick for a while: nobody's silence meanwhile proves anything."""
+        """Restart the election timer after a local stall, which may have delayed heartbeats."""
         self._core.resume()
 
     def deliver(self, peer: str, message: Message) -> None:
-        """Process a message from a peer; tick soon after. Who is one, the transport knows.
+        """Process a message from a peer that the transport has authenticated. Tick soon after.
 
-        Raises BadMessageError, with nothing changed, if it is no message, and MetadataFailedError
-        as `tick` does.
+        Raises:
+            BadMessageError: the message is invalid; nothing changed.
+            MetadataFailedError: as for `tick`.
         """
         self._raise_if_stopped()
         check(message)
-        self._stirred = True
+        self._has_work = True
         try:
             self._core.deliver(peer, message)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is final
+        except Exception as error:  # noqa: BLE001 - any error is fatal
             self._fail(error)
 
     def connected(self, peer: str) -> None:
-        """The transport can reach a node of the cluster from now on."""
+        """Mark `peer` as reachable."""
         self._core.connected(peer)
 
     def disconnected(self, peer: str) -> None:
-        """The transport lost it."""
+        """Mark `peer` as unreachable."""
         self._core.disconnected(peer)
 
     def close(self) -> None:
-        """Release the files. Who still waits hears that the outcome is unknown.
+        """Close the files and fail waiting commands with OutcomeUnknownError.
 
-        Writes nothing: what was told of is durable, and a disk that fails here would hide the error
-        that the owner is closing for.
+        Nothing is written: acknowledged data is already durable, and a new disk error would hide
+        the one that caused the shutdown.
         """
         if self._closed:
             return
         self._closed = True
-        self._outcomes.settle_all_unknown("the replica was closed")
+        self._outcomes.settle_all_unknown("the metadata replica closed before the commit")
         self._store.journal.close()
-        self._outcomes.tell()
+        self._outcomes.notify()
 
     def _refusal(self, request: Request, size: int) -> RefusedError | None:
         if not self.is_leader:
-            why = f"this node does not lead; the leader is {self.leader or 'unknown'}"
+            why = f"this node is not the Raft leader; the leader is {self.leader or 'unknown'}"
             return NotLeadingError(why, self.leader)
         if isinstance(request.command, ChangeVoters):
             refusal = self._core.voters_refusal(request.command)
             if refusal is not None:
                 return refusal
         if size > COMMAND_BYTES_MAX:
-            return RefusedError(f"a command of {size:,} bytes, over {COMMAND_BYTES_MAX:,}")
+            return RefusedError(
+                f"the metadata command has {size:,} bytes; the limit is {COMMAND_BYTES_MAX:,}"
+            )
         if self._outcomes.waiting >= self._options.in_flight_max:
-            return RefusedError(f"{self._options.in_flight_max} commands in flight; retry later")
+            return RefusedError(
+                f"{self._options.in_flight_max} metadata commands in flight; retry later"
+            )
         return None
 
     def _demoted(self) -> None:
-        self._outcomes.settle_all_unknown("this node lost its leadership meanwhile")
+        self._outcomes.settle_all_unknown("this node lost Raft leadership before the commit")
 
     def _fail(self, error: Exception) -> NoReturn:
         self._failure = error
-        self._outcomes.settle_all_unknown("the replica failed meanwhile")
-        self._outcomes.tell()
+        self._outcomes.settle_all_unknown("the metadata replica failed before the commit")
+        self._outcomes.notify()
         raise MetadataFailedError(f"metadata stopped: {error}") from error
 
     def _raise_if_stopped(self) -> None:

@@ -1,4 +1,4 @@
-"""Peers over a network in memory: order, the newest connection, bounds, and strangers."""
+"""Peer connections over an in-memory network."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.peers.frames import Channel, framed
 from chronosdb.node.peers.handshake import LocalNode
-from chronosdb.node.peers.listener import _STRANGERS_MAX
+from chronosdb.node.peers.listener import _HANDSHAKES_MAX
 from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.outbox import BYTES_MAX
 from chronosdb.node.peers.peers import Peers
@@ -23,16 +23,16 @@ SECRET = b"the secret of the tests"
 
 
 class Node:
-    """One node's peers, and what it heard."""
+    """A node's peer transport and the frames it has received."""
 
     def __init__(self, hosts: MemoryHosts, name: str, others: str, host: str = "") -> None:
         self.host = host or name
         self.network = hosts.at(self.host)
-        self.heard: list[tuple[str, bytes]] = []
+        self.received: list[tuple[str, bytes]] = []
         self.peers = Peers(
             LocalNode("c1", name, f"birth{name}", SECRET), self.network, Random(name)
         )
-        self.peers.handle(Channel.RAFT, lambda peer, body: self.heard.append((peer, body)))
+        self.peers.handle(Channel.RAFT, lambda peer, body: self.received.append((peer, body)))
         self.peers.set_peers({other: PeerInfo(f"{other}:1") for other in others})
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
@@ -55,19 +55,17 @@ async def _two(_clock: MockClock) -> AsyncIterator[tuple[Node, Node, MemoryHosts
         nursery.cancel_scope.cancel()
 
 
-async def test_frames_arrive_in_order_both_ways(autojump_clock: MockClock) -> None:
-    """Small ones and large ones."""
+async def test_frames_arrive_in_order_both_ways(autojump_clock):
     async with _two(autojump_clock) as (a, b, _):
         bodies = [bytes([n]) * (n * 1000) for n in range(200)]
         assert all(a.send("b", body) for body in bodies)
         assert b.send("a", b"hello")
         await trio.sleep(1)
-        assert b.heard == [("a", body) for body in bodies]
-        assert a.heard == [("b", b"hello")]
+        assert b.received == [("a", body) for body in bodies]
+        assert a.received == [("b", b"hello")]
 
 
-async def test_what_is_sent_while_nobody_is_there_is_lost_at_once() -> None:
-    """The sender knows, and does not wait."""
+async def test_frames_to_a_disconnected_peer_are_dropped():
     hosts = MemoryHosts()
     a = Node(hosts, "a", "b")
     async with trio.open_nursery() as nursery:
@@ -77,8 +75,7 @@ async def test_what_is_sent_while_nobody_is_there_is_lost_at_once() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_slow_peer_costs_bounded_memory(autojump_clock: MockClock) -> None:
-    """What does not fit is dropped; what is large is told to wait before that."""
+async def test_a_slow_peer_costs_bounded_memory(autojump_clock):
     async with _two(autojump_clock) as (a, _, hosts):
         hosts.cut("a", "b")
         assert a.peers.has_capacity("b")
@@ -89,10 +86,7 @@ async def test_a_slow_peer_costs_bounded_memory(autojump_clock: MockClock) -> No
         assert BYTES_MAX - 1_000_000 <= sent <= BYTES_MAX
 
 
-async def test_a_network_that_is_back_is_noticed_within_seconds(
-    autojump_clock: MockClock,
-) -> None:
-    """Whatever the cut swallowed, the connection is a new one."""
+async def test_peers_reconnect_within_seconds_of_healing(autojump_clock):
     async with _two(autojump_clock) as (a, b, hosts):
         hosts.isolate("a", ["b"])
         await trio.sleep(60)
@@ -101,92 +95,81 @@ async def test_a_network_that_is_back_is_noticed_within_seconds(
         await trio.sleep(5)
         assert a.send("b", b"again")
         await trio.sleep(1)
-        assert b.heard == [("a", b"again")]
+        assert b.received == [("a", b"again")]
 
 
-async def test_what_takes_long_to_arrive_is_no_silence(autojump_clock: MockClock) -> None:
-    """On a slow line a large frame keeps pings waiting for longer than a dead peer is waited for."""
+async def test_a_slow_large_frame_does_not_time_out_the_connection(autojump_clock):
     async with _two(autojump_clock) as (a, b, hosts):
         hosts.bytes_per_s = 50_000
         bodies = [bytes([n]) * 3_000_000 for n in range(2)]
         assert all(a.send("b", body) for body in bodies)
         await trio.sleep(130)
-        assert b.heard == [("a", body) for body in bodies]
+        assert b.received == [("a", body) for body in bodies]
 
 
-async def test_the_newest_connection_counts_and_an_older_one_is_dead(
-    autojump_clock: MockClock,
-) -> None:
-    """What waited on the older one is never delivered after the newer one began."""
+async def test_only_the_newest_connection_delivers(autojump_clock):
     async with _two(autojump_clock) as (a, b, hosts):
         hosts.isolate("a", ["b"])
         a.send("b", b"of the old connection")
-        # The same node again, from elsewhere: as after a restart that its peer has not noticed.
-        twin = Node(hosts, "a", "b", host="a2")
+        # The node restarts on another host before its peer notices.
+        restarted = Node(hosts, "a", "b", host="a2")
         async with trio.open_nursery() as nursery:
-            await nursery.start(twin.run)
+            await nursery.start(restarted.run)
             await trio.sleep(0.3)
-            twin.send("b", b"of the new one")
+            restarted.send("b", b"of the new one")
             await trio.sleep(0.1)
             hosts.heal()
             await trio.sleep(0.5)
             nursery.cancel_scope.cancel()
-        bodies = [body for _, body in b.heard]
+        bodies = [body for _, body in b.received]
         assert b"of the new one" in bodies
         assert b"of the old connection" not in bodies[bodies.index(b"of the new one") :]
 
 
-async def test_a_peer_that_is_not_known_any_more_is_cut_off(autojump_clock: MockClock) -> None:
-    """Both ways, at once."""
+async def test_a_removed_peer_is_disconnected(autojump_clock):
     async with _two(autojump_clock) as (a, b, _):
         b.peers.set_peers({"a": PeerInfo("a:1", removed=True)})
         await trio.sleep(0.1)
         assert not b.send("a", b"x")
         a.send("b", b"y")
         await trio.sleep(3)
-        assert b.heard == []
+        assert b.received == []
         assert a.peers.expelled is not None
         assert "removed" in str(a.peers.expelled)
 
 
-async def test_a_peer_can_be_cut_off_in_the_middle_of_what_it_says(
-    autojump_clock: MockClock,
-) -> None:
-    """What has arrived of it already is not delivered either."""
+async def test_disconnecting_in_the_middle_of_a_batch_stops_delivery(autojump_clock):
     async with _two(autojump_clock) as (a, b, _):
-        heard = b.heard
+        received = b.received
 
-        def hear(peer: str, body: bytes) -> None:
-            heard.append((peer, body))
+        def receive(peer: str, body: bytes) -> None:
+            received.append((peer, body))
             b.peers.set_peers({})
 
-        b.peers._handlers[Channel.RAFT] = hear
+        b.peers._handlers[Channel.RAFT] = receive
         for n in range(5):
             a.send("b", b"%d" % n)
         await trio.sleep(1)
-        assert heard == [("a", b"0")]
+        assert received == [("a", b"0")]
 
 
-async def test_a_peer_that_makes_no_sense_is_cut_off(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A channel that nobody knows closes the connection, and says so."""
+async def test_an_unknown_channel_closes_the_connection(autojump_clock, caplog):
     caplog.set_level("INFO")
     async with _two(autojump_clock) as (a, b, _):
         a.peers.send("b", 200, b"")
         await trio.sleep(0.5)
-        assert "channel 200 is not known" in caplog.text
-        assert b.heard == []
+        assert "unknown channel 200" in caplog.text
+        assert b.received == []
 
 
 class Marker:
-    """Would be called by whoever unpickled it."""
+    """Fails the test if it is unpickled."""
 
     def __reduce__(self) -> tuple[object, tuple[str]]:
         return (pytest.fail, ("something was unpickled",))
 
 
-HOSTILE = [
+MALFORMED = [
     b"",
     b"\0",
     b"\xff" * 64,
@@ -199,11 +182,8 @@ HOSTILE = [
 ]
 
 
-@pytest.mark.parametrize("data", HOSTILE)
-async def test_strangers_get_nowhere(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, data: bytes
-) -> None:
-    """Their connection ends within seconds; the cluster's works on; nothing is ever unpickled."""
+@pytest.mark.parametrize("data", MALFORMED)
+async def test_invalid_handshakes_are_disconnected(autojump_clock, monkeypatch, data):
     monkeypatch.setattr(pickle, "loads", lambda *_: pytest.fail("pickle.loads was called"))
     async with _two(autojump_clock) as (a, b, hosts):
         stream = await hosts.at("stranger").open_stream("b", 1)
@@ -216,27 +196,25 @@ async def test_strangers_get_nowhere(
                 pass
         a.send("b", b"still here")
         await trio.sleep(1)
-        assert b.heard == [("a", b"still here")]
+        assert b.received == [("a", b"still here")]
 
 
-async def test_only_so_many_strangers_at_once(autojump_clock: MockClock) -> None:
-    """The oldest makes room for one more, and all of them are timed out."""
+async def test_pending_handshakes_are_limited_and_time_out(autojump_clock):
     async with _two(autojump_clock) as (_, b, hosts):
-        streams = [await hosts.at("s").open_stream("b", 1) for _ in range(_STRANGERS_MAX + 1)]
+        streams = [await hosts.at("s").open_stream("b", 1) for _ in range(_HANDSHAKES_MAX + 1)]
         with trio.fail_after(1):
             assert await streams[0].receive_some(1) == b""
-        assert len(b.peers._listener._strangers) == _STRANGERS_MAX
+        assert len(b.peers._listener._handshakes) == _HANDSHAKES_MAX
         with trio.fail_after(6):
             for stream in streams:
                 assert await stream.receive_some(1) == b""
-        assert not b.peers._listener._strangers
+        assert not b.peers._listener._handshakes
 
 
-async def test_why_there_is_no_connection_is_said_once(
+async def test_a_repeated_connection_problem_is_logged_once(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the minute pass
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Not at each of the many attempts."""
     hosts = MemoryHosts()
     a = Node(hosts, "a", "b")
     async with trio.open_nursery() as nursery:
@@ -244,4 +222,4 @@ async def test_why_there_is_no_connection_is_said_once(
         await trio.sleep(60)
         nursery.cancel_scope.cancel()
     assert caplog.text.count("no connection to peer b") == 1
-    assert "cannot be reached: nobody listens" in caplog.text
+    assert "cannot be reached:" in caplog.text

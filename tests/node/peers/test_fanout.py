@@ -1,4 +1,4 @@
-"""What a node makes of the answers of others."""
+"""Fanout's handling of malformed responses."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from chronosdb.wire.errors import ProtocolError
 
 
 class _Peer:
-    """Answers every question with the same bytes."""
+    """Responds to every request with the same bytes."""
 
-    def __init__(self, answer: bytes) -> None:
-        self._answer = answer
+    def __init__(self, response: bytes) -> None:
+        self._response = response
 
     def serve(self, *_: object) -> None:
-        """Nobody asks."""
+        """Ignore handler registration."""
 
     async def request(self, *_: object) -> bytes:
-        return self._answer
+        return self._response
 
 
 _DEEP = b"\x91" * 100_000 + b"\x90"
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"",
         msgspec.msgpack.encode([7, 0, "code", b"\xff", False]),
@@ -38,8 +38,7 @@ _DEEP = b"\x91" * 100_000 + b"\x90"
     ],
     ids=["nothing", "a wrong type", "too deep"],
 )
-async def test_an_answer_that_cannot_be_read_is_an_error_to_whoever_asked(answer: bytes) -> None:
-    """The one kind that everybody who asks expects."""
-    fanout = Fanout("n1", cast("Any", None), cast("RpcEndpoint", _Peer(answer)))
+async def test_a_malformed_response_raises_protocol_error(response):
+    fanout = Fanout("n1", cast("Any", None), cast("RpcEndpoint", _Peer(response)))
     with pytest.raises(ProtocolError):
         await fanout.request("n2", m.DescribeGroup(0, "t", "g"), m.GroupReply)

@@ -1,4 +1,4 @@
-"""Frames are cut right, bounded, and worth nothing to whoever did not seal them."""
+"""Peer frame splitting, size limits and authentication."""
 
 from __future__ import annotations
 
@@ -20,10 +20,7 @@ KEY = b"k" * 32
 
 
 @given(st.lists(st.binary(max_size=50)), st.integers(1, 20))
-def test_frames_come_out_as_they_went_in_however_the_stream_is_cut(
-    bodies: list[bytes], step: int
-) -> None:
-    """Lengths, and bodies, may be split anywhere."""
+def test_frames_are_reassembled_from_any_chunk_size(bodies, step):
     reader, found = FrameReader(), []
     stream = b"".join(map(framed, bodies))
     for start in range(0, len(stream), step):
@@ -36,8 +33,7 @@ def test_frames_come_out_as_they_went_in_however_the_stream_is_cut(
 @pytest.mark.parametrize(
     ("trusted", "most"), [(False, HANDSHAKE_BYTES_MAX), (True, FRAME_BYTES_MAX)]
 )
-def test_a_frame_is_refused_by_its_length_alone(trusted: bool, most: int) -> None:
-    """Before any of it is held: four bytes are enough to know."""
+def test_a_frame_is_refused_by_its_length_alone(trusted, most):
     for length, is_refused in ((most, False), (most + 1, True)):
         reader = FrameReader()
         if trusted:
@@ -55,8 +51,7 @@ def _sealed(*bodies: bytes, key: bytes = KEY) -> list[bytes]:
     return [sealer.seal(1, body)[4:] for body in bodies]
 
 
-def test_what_was_sealed_opens_in_order() -> None:
-    """Channel and body, as given."""
+def test_sealed_frames_open_in_order():
     opener = Opener(KEY)
     assert [opener.open(frame) for frame in _sealed(b"one", b"", b"three")] == [
         (1, b"one"),
@@ -65,8 +60,7 @@ def test_what_was_sealed_opens_in_order() -> None:
     ]
 
 
-def test_a_frame_is_good_for_its_place_only() -> None:
-    """Not a second time, not before another, not without the one before."""
+def test_replayed_skipped_and_reordered_frames_are_rejected():
     one, two = _sealed(b"one", b"two")
     for frames in ((one, one), (two,), (two, one)):
         opener = Opener(KEY)
@@ -75,8 +69,7 @@ def test_a_frame_is_good_for_its_place_only() -> None:
 
 
 @pytest.mark.parametrize("position", range(20))
-def test_a_flipped_bit_anywhere_is_noticed(position: int) -> None:
-    """In the channel, the body, or the code."""
+def test_a_flipped_bit_anywhere_is_noticed(position):
     (frame,) = _sealed(b"one")
     bad = bytearray(frame)
     bad[position] ^= 1
@@ -85,14 +78,12 @@ def test_a_flipped_bit_anywhere_is_noticed(position: int) -> None:
 
 
 @pytest.mark.parametrize("frame", [b"", b"x", b"x" * 16, b"\0" * 17])
-def test_what_is_too_short_or_made_up_is_no_frame(frame: bytes) -> None:
-    """It raises nothing else."""
+def test_short_or_forged_frames_are_rejected(frame):
     with pytest.raises(BadFrame):
         Opener(KEY).open(frame)
 
 
-def test_another_key_opens_nothing() -> None:
-    """That of the other direction, for one."""
+def test_a_frame_with_another_key_is_rejected():
     (frame,) = _sealed(b"one", key=b"o" * 32)
     with pytest.raises(BadFrame):
         Opener(KEY).open(frame)

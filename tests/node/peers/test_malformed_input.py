@@ -1,4 +1,4 @@
-"""The peer port on real sockets, and people who mean harm: bounded memory, nothing unpickled, peers get in."""
+"""Malformed input on a real peer port: memory stays bounded and valid peers can connect."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from chronosdb.node.runtime.environment import TcpNetwork
 from chronosdb.testing.random_source import Random
 
 SECRET = b"the secret of the tests"
-#: What strangers may make a node hold, all together.
+#: The memory limit for all unauthenticated connections together.
 MEMORY_MAX = 4 * 1024 * 1024
 
 
 class Bomb:
-    """Makes a file when it is unpickled."""
+    """Creates a directory if it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -49,8 +49,8 @@ class Port:
         self.peers.set_peers({"a": PeerInfo("")})
         RaftChannel(self.peers, lambda *_: None)
         self.calls = RpcEndpoint(self.peers, Random(2))
-        self.heard = trio.Event()
-        self.peers.handle(100, lambda *_: self.heard.set())
+        self.received = trio.Event()
+        self.peers.handle(100, lambda *_: self.received.set())
         self.number = 0
         #: Closed with the port.
         self.dialled: list[trio.SocketStream] = []
@@ -59,25 +59,25 @@ class Port:
         self.dialled.append(await trio.open_tcp_stream("127.0.0.1", self.number))
         return self.dialled[-1]
 
-    async def introduced(self) -> tuple[trio.SocketStream, Sealer]:
-        """A connection of the peer "a": whatever it says now is sealed."""
+    async def authenticated(self) -> tuple[trio.SocketStream, Sealer]:
+        """Connect and authenticate as peer "a"."""
         stream, reader = await self.dial(), FrameReader()
-        dialling = OutboundHandshake(
-            LocalNode("c1", "a", "birth a", SECRET), "b", _Anybody(), bytes(32)
+        handshake = OutboundHandshake(
+            LocalNode("c1", "a", "birth a", SECRET), "b", _AcceptAll(), bytes(32)
         )
-        await stream.send_all(framed(dialling.hello))
-        await stream.send_all(framed(dialling.prove(await read_frame(stream, reader))))
-        return stream, Sealer(dialling.conclude(await read_frame(stream, reader)).dialler)
+        await stream.send_all(framed(handshake.hello))
+        await stream.send_all(framed(handshake.prove(await read_frame(stream, reader))))
+        return stream, Sealer(handshake.conclude(await read_frame(stream, reader)).dialler)
 
     async def still_works(self) -> None:
-        """A peer gets in, and is heard, within a second."""
+        """Check that a valid peer can connect and deliver a frame within a second."""
         with trio.fail_after(1):
-            stream, sealer = await self.introduced()
+            stream, sealer = await self.authenticated()
             await stream.send_all(sealer.seal(100, b""))
-            await self.heard.wait()
+            await self.received.wait()
 
 
-class _Anybody:
+class _AcceptAll:
     def judge(self, _node: str, _birth: str, _level: int) -> None:
         return None
 
@@ -110,9 +110,10 @@ def _hello(*more: object) -> bytes:
 
 
 def _nested(depth: int) -> bytes:
-    """A hello with one field too many, which is a list in a list in a list…
+    """Return a Hello with an extra field of deeply nested lists.
 
-    The innermost is cut off: from Python 3.12 on, no hello is large enough to exceed the recursion limit.
+    The innermost list is truncated, because from Python 3.12 on no Hello is large enough to exceed
+    the recursion limit.
     """
     plain = _hello(None)
     return plain[:-1] + b"\x91" * (depth + 1)
@@ -134,26 +135,24 @@ def _nested(depth: int) -> bytes:
     ids=["4 GiB", "8 MiB", "1,025 bytes", "nothing", "a length inside", "depth", "no proof",
          "4 GiB after the hello", "three hellos"],
 )  # fmt: skip
-async def test_strangers_are_shown_the_door(data: bytes) -> None:
-    """At once, and the port works on."""
+async def test_a_malformed_handshake_closes_the_connection(data):
     async with _port() as port:
-        stranger = await port.dial()
-        await stranger.send_all(data)
-        await _closed(stranger)
+        client = await port.dial()
+        await client.send_all(data)
+        await _closed(client)
         await port.still_works()
 
 
-@pytest.mark.parametrize("introduced", [False, True])
-async def test_nothing_is_ever_unpickled(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, introduced: bool
-) -> None:
-    """Neither of a stranger nor, on any channel, of somebody who knows the secret."""
+@pytest.mark.parametrize("authenticated", [False, True])
+async def test_nothing_is_ever_unpickled(monkeypatch, tmp_path, authenticated):
     bomb = pickle.dumps(Bomb(tmp_path / "marker"), protocol=2)
     for module in (pickle, pysyncobj.pickle):
         monkeypatch.setattr(module, "loads", lambda *_: pytest.fail("pickle.loads was called"))
     async with _port() as port:
-        for channel in Channel if introduced else (0,):
-            stream, sealer = await port.introduced() if introduced else (await port.dial(), None)
+        for channel in Channel if authenticated else (0,):
+            stream, sealer = (
+                await port.authenticated() if authenticated else (await port.dial(), None)
+            )
             await stream.send_all(sealer.seal(channel, bomb) if sealer else framed(bomb))
             await stream.send_all(bomb)
             await _closed(stream)
@@ -171,50 +170,46 @@ async def test_nothing_is_ever_unpickled(
         (77, b""),
     ],
 )
-async def test_a_peer_that_sends_bombs_loses_its_connection_only(channel: int, body: bytes) -> None:
-    """Nesting and lengths inside a frame that is sealed well."""
+async def test_a_malformed_body_closes_only_its_connection(channel, body):
     async with _port() as port:
-        stream, sealer = await port.introduced()
+        stream, sealer = await port.authenticated()
         await stream.send_all(sealer.seal(channel, body))
         await _closed(stream)
         await port.still_works()
 
 
-async def test_a_byte_now_and_then_buys_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The handshake has one deadline."""
+async def test_trickling_bytes_does_not_extend_the_handshake_deadline(monkeypatch):
     monkeypatch.setattr(listener, "_HANDSHAKE_S", 0.2)
     async with _port() as port:
-        stranger = await port.dial()
+        client = await port.dial()
         with trio.fail_after(2), suppress(trio.BrokenResourceError):
             for byte in framed(_hello()):
-                await stranger.send_all(bytes([byte]))
+                await client.send_all(bytes([byte]))
                 await trio.sleep(0.05)
-        await _closed(stranger)
+        await _closed(client)
         await port.still_works()
 
 
 @pytest.mark.slow
-async def test_two_hundred_half_open_connections_keep_no_peer_out() -> None:
-    """Not even when they stay and new ones come: the oldest makes room. Memory is bounded."""
+async def test_half_open_connections_do_not_block_peers():
     async with _port() as port:
         await port.still_works()
         tracemalloc.start()
         for _ in range(200):
-            stranger = await port.dial()
-            await stranger.send_all((1024).to_bytes(4, "big") + bytes(1000))
+            client = await port.dial()
+            await client.send_all((1024).to_bytes(4, "big") + bytes(1000))
         await trio.testing.wait_all_tasks_blocked(0.05)
-        port.heard = trio.Event()
+        port.received = trio.Event()
         await port.still_works()
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
         assert peak < MEMORY_MAX
-        assert len(port.peers._listener._strangers) <= listener._STRANGERS_MAX
+        assert len(port.peers._listener._handshakes) <= listener._HANDSHAKES_MAX
 
 
-async def test_an_announced_frame_takes_no_memory_until_it_comes() -> None:
-    """Of a peer, too: eight megabytes are promised, and a few bytes sent."""
+async def test_an_announced_frame_length_allocates_no_memory():
     async with _port() as port:
-        stream, _ = await port.introduced()
+        stream, _ = await port.authenticated()
         tracemalloc.start()
         await stream.send_all(FRAME_BYTES_MAX.to_bytes(4, "big") + bytes(100))
         await trio.testing.wait_all_tasks_blocked(0.05)

@@ -1,4 +1,4 @@
-"""Questions to peers: answered, failed at once when the peer is lost, and bounded."""
+"""Peer RPC: responses, connection loss and limits."""
 
 from __future__ import annotations
 
@@ -47,103 +47,91 @@ async def _two(_clock: MockClock) -> AsyncIterator[tuple[RpcEndpoint, RpcEndpoin
         nursery.cancel_scope.cancel()
 
 
-async def test_a_question_is_answered(autojump_clock: MockClock) -> None:
-    """With who asked, and what; many at once."""
+async def test_concurrent_requests_get_their_responses(autojump_clock):
     async with _two(autojump_clock) as (a, b, _):
         assert await a.request("b", "echo", b"!") == b"a!"
-        answers = []
+        responses = []
 
-        async def ask(n: int) -> None:
-            answers.append(await b.request("a", "echo", b"%d" % n))
+        async def call(n: int) -> None:
+            responses.append(await b.request("a", "echo", b"%d" % n))
 
         async with trio.open_nursery() as nursery:
             for n in range(100):
-                nursery.start_soon(ask, n)
-        assert sorted(answers) == sorted(b"b%d" % n for n in range(100))
+                nursery.start_soon(call, n)
+        assert sorted(responses) == sorted(b"b%d" % n for n in range(100))
 
 
 @pytest.mark.parametrize(("peer", "method"), [("nobody", "echo"), ("b", "no such method")])
-async def test_what_nobody_answers_fails_at_once(
-    autojump_clock: MockClock, peer: str, method: str
-) -> None:
-    """No deadline has to pass."""
+async def test_an_unknown_peer_or_method_fails_immediately(autojump_clock, peer, method):
     async with _two(autojump_clock) as (a, _, _):
         with trio.fail_after(1), pytest.raises(RpcFailed):
             await a.request(peer, method, b"")
 
 
-async def test_a_lost_peer_fails_what_waits_for_it(autojump_clock: MockClock) -> None:
-    """As soon as it is noticed."""
+async def test_losing_a_peer_fails_pending_requests(autojump_clock):
     async with _two(autojump_clock) as (a, _, hosts), trio.open_nursery() as nursery:
 
-        async def ask() -> None:
+        async def call() -> None:
             with pytest.raises(RpcFailed):
                 await a.request("b", "never", b"")
 
-        nursery.start_soon(ask)
+        nursery.start_soon(call)
         await trio.sleep(0.1)
         hosts.isolate("a", ["b"])
         with trio.fail_after(5):
-            while a._waiting:  # noqa: ASYNC110 - nothing says so but this
+            while a._waiting:  # noqa: ASYNC110 - no event to wait for
                 await trio.sleep(0.1)
 
 
-async def test_an_answer_that_was_lost_on_its_way_back_fails_its_question(
-    autojump_clock: MockClock,
-) -> None:
-    """The way there held all the time: only the connection for answers is another one now."""
+async def test_losing_the_inbound_connection_fails_pending_requests(autojump_clock):
     async with _two(autojump_clock) as (a, _, _), trio.open_nursery() as nursery:
 
-        async def ask() -> None:
+        async def call() -> None:
             with pytest.raises(RpcFailed):
                 await a.request("b", "never", b"")
 
-        nursery.start_soon(ask)
+        nursery.start_soon(call)
         await trio.sleep(0.1)
         a._peers._listener.drop("b")
         with trio.fail_after(2):
-            while a._waiting:  # noqa: ASYNC110 - nothing says so but this
+            while a._waiting:  # noqa: ASYNC110 - no event to wait for
                 await trio.sleep(0.01)
         assert a._peers.is_up("b")
         assert await a.request("b", "echo", b"!") == b"a!"
 
 
-async def test_a_peer_may_have_only_so_many_questions_open(autojump_clock: MockClock) -> None:
-    """The next one fails, and the others are still being answered."""
+async def test_concurrent_requests_per_peer_are_limited(autojump_clock):
     async with _two(autojump_clock) as (a, b, _), trio.open_nursery() as nursery:
         for _ in range(512):
             nursery.start_soon(a.request, "b", "never", b"")
         await trio.sleep(0.5)
         with pytest.raises(RpcFailed):
             await a.request("b", "echo", b"")
-        assert b._answering == {"a": 512}
+        assert b._in_flight == {"a": 512}
         nursery.cancel_scope.cancel()
 
 
 def _nested(*first: object) -> bytes:
-    """An array of these, and what no version understands: arrays in arrays."""
+    """Encode an array of `first` followed by deeply nested arrays."""
     depth = 500_000  # Python 3.14 recurses until the C stack is nearly full.
     return (
         bytes([0x91 + len(first)]) + b"".join(map(msgpack.packb, first)) + depth * b"\x91" + b"\0"
     )
 
 
-async def test_what_is_nested_too_deeply_is_no_answer_and_no_question(
-    autojump_clock: MockClock,
-) -> None:
-    """Nobody who asks whom others know, or is asked whether it serves, ends over it."""
+async def test_deep_nesting_does_not_crash_discovery_or_readiness(autojump_clock):
 
     async def nested(_peer: str, _body: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
         return b"\x81\xa1x\x82\xa7address\xa0\xa3new" + _nested()
 
     known = {"b": PeerInfo("b:1")}
-    met: list[object] = []
+    discovered: list[object] = []
     async with _two(autojump_clock) as (a, b, _), trio.open_nursery() as nursery:
         b.serve("roster", nested)
-        nursery.start_soon(PeerDiscovery(a, lambda: known, met.append).run, lambda: True)
+        nursery.start_soon(PeerDiscovery(a, lambda: known, discovered.append).run, lambda: True)
         LeaderReadiness("a", cast("Metadata", None), a, lambda _topic, _partition: True)
         await trio.sleep(3)
         assert await b.request("a", "serving", _nested(1, [0])) == b"\xc2"
-        assert met == []
+        assert discovered == []
         nursery.cancel_scope.cancel()

@@ -1,1 +1,1 @@
-"""The node's connections to other nodes: authenticated, one stream for each direction, any traffic."""
+"""Authenticated connections and RPC between the nodes of a cluster."""

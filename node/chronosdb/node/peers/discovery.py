@@ -1,7 +1,7 @@
-"""Whom other nodes know: asked by a node that hears of no leader, for it may not know whoever leads.
+"""Peer discovery for a node that has no contact with a Raft leader.
 
-A node that joins is told of some others only, and one that comes back after long of those that there were. It
-would refuse the leader, if that is none of them, and could not answer it either.
+A new or long-absent node may not know the current leader. It would then refuse the leader's
+connections and be unable to respond, so it fetches the peer lists of the nodes it does know.
 """
 
 from __future__ import annotations
@@ -19,42 +19,42 @@ from chronosdb.wire.unreadable import UNREADABLE
 
 logger = logging.getLogger(__name__)
 
-#: Longer than the cluster takes to elect: as a rule nobody is asked.
-_PATIENCE_S: Final = 1.0
+#: The polling interval and request timeout. An election usually finishes sooner.
+_INTERVAL_S: Final = 1.0
 _DECODER: Final = msgspec.msgpack.Decoder(dict[str, PeerInfo])
 
 
 class PeerDiscovery:
-    """Of one node: asks, and answers."""
+    """Fetches other nodes' peer lists and serves this node's."""
 
     def __init__(
         self,
-        calls: RpcEndpoint,
+        rpc: RpcEndpoint,
         known: Callable[[], Mapping[str, PeerInfo]],
-        meet: Callable[[Mapping[str, PeerInfo]], None],
+        add_peers: Callable[[Mapping[str, PeerInfo]], None],
     ) -> None:
-        self._calls = calls
+        self._rpc = rpc
         self._known = known
-        self._meet = meet
-        calls.serve("roster", self._answer)
+        self._add_peers = add_peers
+        rpc.serve("roster", self._serve)
 
     async def run(self, is_lost: Callable[[], bool]) -> None:
-        """Ask again and again while `is_lost`, until cancelled."""
+        """Poll the known peers whenever `is_lost()` is true, until cancelled."""
         while True:
-            await trio.sleep(_PATIENCE_S)
-            for node, member in list(self._known().items()):
-                if is_lost() and not member.removed:
-                    await self._ask(node)
+            await trio.sleep(_INTERVAL_S)
+            for node, info in list(self._known().items()):
+                if is_lost() and not info.removed:
+                    await self._fetch(node)
 
-    async def _ask(self, node: str) -> None:
-        with trio.move_on_after(_PATIENCE_S):
+    async def _fetch(self, node: str) -> None:
+        with trio.move_on_after(_INTERVAL_S):
             try:
-                told = _DECODER.decode(await self._calls.request(node, "roster", b""))
+                peers = _DECODER.decode(await self._rpc.request(node, "roster", b""))
             except (RpcFailed, *UNREADABLE) as error:
-                logger.debug("%s does not say whom it knows: %s", node, error)
+                logger.debug("cannot fetch the peer list of node %s: %s", node, error)
             else:
-                self._meet(told)
+                self._add_peers(peers)
 
-    async def _answer(self, _peer: str, _body: bytes) -> bytes:
+    async def _serve(self, _peer: str, _body: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
         return msgspec.msgpack.encode(dict(self._known()))

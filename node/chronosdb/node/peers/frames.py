@@ -1,10 +1,10 @@
-"""Frames between nodes (sans IO): a length, a channel, a body, and a code that proves who sent it.
+"""Framing and authentication of peer traffic, without I/O.
 
-    frame := length(4, big-endian) channel(1) body code(16)
+    frame := length(4, big-endian) channel(1) body mac(16)
 
-The code is keyed with a key of this connection and direction, and covers the frame's place in the
-stream: a frame cannot be forged, altered, repeated, moved or left out. The handshake's frames, by
-which the two sides come to the key, are a length and a body only.
+The MAC uses a key per connection and direction, and covers the frame's sequence number. Frames
+therefore cannot be forged, altered, replayed, reordered or omitted. Handshake frames, which
+establish the keys, have only a length and a body.
 """
 
 from __future__ import annotations
@@ -14,60 +14,60 @@ from enum import IntEnum
 from hashlib import blake2b
 from typing import Final
 
-#: Before the handshake is done a stranger may make us hold no more than this.
+#: The frame size limit before a peer is authenticated.
 HANDSHAKE_BYTES_MAX: Final = 1024
-#: A raft batch of 1 MiB and its last command, with room for other traffic's larger frames.
+#: Fits a 1 MiB Raft batch plus one command, and the larger frames of other channels.
 FRAME_BYTES_MAX: Final = 8 * 1024 * 1024
 _LENGTH_BYTES: Final = 4
-_CODE_BYTES: Final = 16
+_MAC_BYTES: Final = 16
 _CHANNEL_BYTES: Final = 1
 
 
 class BadFrame(Exception):
-    """The peer sent what is no frame of this connection: close it."""
+    """The peer sent an invalid frame. Close the connection."""
 
 
 class Channel(IntEnum):
-    """What a frame is about; whatever nodes will say to each other gets a number here."""
+    """The kind of traffic that a frame carries."""
 
-    #: Empty; sent back as it came, so that the sender knows that it is heard.
+    #: An empty frame that the receiver echoes, to show that the connection is alive.
     PING = 0
     RAFT = 1
     CALLS = 2
 
 
 def framed(body: bytes) -> bytes:
-    """A handshake frame."""
+    """Encode a handshake frame."""
     assert len(body) <= HANDSHAKE_BYTES_MAX, len(body)
     return len(body).to_bytes(_LENGTH_BYTES, "big") + body
 
 
 class FrameReader:
-    """Cuts a stream into frames. Holds at most one frame more than it was given at once."""
+    """Splits a byte stream into frames. Buffers at most one frame plus the latest input."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._limit = HANDSHAKE_BYTES_MAX
 
     def trust(self) -> None:
-        """The peer has proved who it is: it may send large frames from now on."""
+        """Raise the frame size limit, once the peer is authenticated."""
         self._limit = FRAME_BYTES_MAX
 
     def receive(self, data: bytes | bytearray) -> None:
-        """Take in bytes as they come."""
+        """Buffer received bytes."""
         self._buffer += data
 
     def next_frame(self) -> bytes | None:
-        """The next whole frame without its length, or None until more bytes came.
+        """Return the next frame without its length prefix, or None if it is incomplete.
 
         Raises:
-            BadFrame: it is longer than this peer may send.
+            BadFrame: the frame exceeds the size limit.
         """
         if len(self._buffer) < _LENGTH_BYTES:
             return None
         length = int.from_bytes(self._buffer[:_LENGTH_BYTES], "big")
         if length > self._limit:
-            raise BadFrame(f"a frame of {length:,} bytes, over {self._limit:,}")
+            raise BadFrame(f"a frame of {length:,} bytes is over the limit of {self._limit:,}")
         end = _LENGTH_BYTES + length
         if len(self._buffer) < end:
             return None
@@ -77,44 +77,44 @@ class FrameReader:
 
 
 class Sealer:
-    """Makes the frames of one direction of one connection, in order."""
+    """Adds MACs to the outgoing frames of one connection, in order."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key
         self._count = 0
 
     def seal(self, channel: int, body: bytes) -> bytes:
-        """The next frame, with its length."""
+        """Encode the next frame, including its length prefix and MAC."""
         content = channel.to_bytes(_CHANNEL_BYTES, "big") + body
-        length = len(content) + _CODE_BYTES
+        length = len(content) + _MAC_BYTES
         assert length <= FRAME_BYTES_MAX, length
-        code = _code(self._key, self._count, content)
+        mac = _mac(self._key, self._count, content)
         self._count += 1
-        return length.to_bytes(_LENGTH_BYTES, "big") + content + code
+        return length.to_bytes(_LENGTH_BYTES, "big") + content + mac
 
 
 class Opener:
-    """Checks the frames of one direction of one connection, in order."""
+    """Verifies the incoming frames of one connection, in order."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key
         self._count = 0
 
     def open(self, frame: bytes) -> tuple[int, bytes]:
-        """The channel and body of the next frame.
+        """Verify the next frame and return its channel and body.
 
         Raises:
-            BadFrame: the other side did not send this here and now.
+            BadFrame: the MAC is wrong, or the frame is out of sequence.
         """
-        content, code = frame[:-_CODE_BYTES], frame[-_CODE_BYTES:]
-        if len(frame) < _CHANNEL_BYTES + _CODE_BYTES or not hmac.compare_digest(
-            code, _code(self._key, self._count, content)
+        content, mac = frame[:-_MAC_BYTES], frame[-_MAC_BYTES:]
+        if len(frame) < _CHANNEL_BYTES + _MAC_BYTES or not hmac.compare_digest(
+            mac, _mac(self._key, self._count, content)
         ):
-            raise BadFrame("a frame that its sender did not seal")
+            raise BadFrame("frame authentication failed")
         self._count += 1
         return content[0], content[_CHANNEL_BYTES:]
 
 
-def _code(key: bytes, count: int, content: bytes) -> bytes:
-    place = count.to_bytes(8, "big")
-    return blake2b(place + content, key=key, digest_size=_CODE_BYTES).digest()
+def _mac(key: bytes, count: int, content: bytes) -> bytes:
+    sequence = count.to_bytes(8, "big")
+    return blake2b(sequence + content, key=key, digest_size=_MAC_BYTES).digest()

@@ -1,15 +1,16 @@
-"""How two nodes prove to each other who they are (sans IO).
+"""Mutual authentication of two nodes, without I/O.
 
-    dialler ─ Hello ─▶ acceptor      who I am, whom I want, a nonce
-            ◀─ Challenge ─           its directory's birth, a nonce
+    dialler ─ Hello ─▶ acceptor      both node ids, directory id, nonce
+            ◀─ Challenge ─           directory id, nonce
             ─ Proof ─▶               HMAC(secret, "dialler", both frames)
             ◀─ Verdict ─             HMAC(secret, "acceptor", both frames, the verdict)
 
-A stranger who dials learns nothing that a guess at the secret could be checked against. Who listens
-in does, or answers where a node is dialled that is gone: a proof. No guess comes near a random secret;
-a passphrase would be found. The proofs cover both nonces, node ids, births, the cluster and the version; the keys of the
-connection come from the same bytes. A verdict is authentic: nobody else can tell a node that it was
-removed. Without a secret (loopback only, `secret.py`) the same is done with an empty one.
+The proofs and the connection keys cover both nonces, node ids and directory ids, the cluster id and
+the version. Verdicts are authenticated, so an outsider cannot tell a node that it was removed.
+
+An unauthenticated dialler learns nothing that allows offline guessing. An eavesdropper or a fake
+acceptor does obtain a proof, so the secret must be random rather than a passphrase. Clusters
+without a secret (loopback only) use an empty one.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from chronosdb.wire.unreadable import UNREADABLE
 PROTOCOL: Final = "chronosdb-peer/1"
 NONCE_BYTES: Final = 32
 _PROOF_BYTES: Final = 32
-#: Of a reason that is sent: in any script, it fits a frame together with the rest.
+#: Keeps a refusal within one handshake frame, even with multibyte characters.
 _REASON_CHARACTERS_MAX: Final = 200
 
 _Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=249)]
@@ -41,23 +42,23 @@ _Mac: TypeAlias = Annotated[bytes, Meta(min_length=_PROOF_BYTES, max_length=_PRO
 
 
 class Refusal(StrEnum):
-    """Why a connection is not accepted."""
+    """The reason for refusing a peer connection."""
 
     PROTOCOL = "protocol"
     CLUSTER = "cluster"
-    #: The address belongs to another node than the dialler wants.
+    #: The acceptor is not the node that the dialler expected.
     ADDRESS = "address"
     #: The dialler has the acceptor's own name.
     OWN_NAME = "own_name"
-    SECRET = "secret"  # noqa: S105 - says that it is wrong
+    SECRET = "secret"  # noqa: S105 - a reason code, not a secret
     UNKNOWN = "unknown"
     REMOVED = "removed"
-    #: The name is known with another data directory.
+    #: The node name is registered with a different directory id.
     BIRTH = "birth"
 
 
 class Refused(Exception):
-    """This connection is not wanted; `answer` is what to tell the other side, if anything."""
+    """The handshake was refused. `answer` is the frame to send to the other side, if any."""
 
     def __init__(
         self, refusal: Refusal, text: str, *, answer: bytes = b"", proven: bool = False
@@ -65,7 +66,7 @@ class Refused(Exception):
         super().__init__(text)
         self.refusal = refusal
         self.answer = answer
-        #: Whether a node of the cluster said so, rather than anyone.
+        #: Whether the refusal is an authenticated verdict.
         self.proven = proven
 
 
@@ -83,7 +84,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
-    """The acceptor's answer, if it may be meant."""
+    """The acceptor's response to a correctly addressed Hello."""
 
     birth: _Id
     nonce: _Nonce
@@ -92,20 +93,20 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
 
 
 class Rejection(msgspec.Struct, frozen=True, array_like=True, tag="sorry"):
-    """The acceptor's answer otherwise. Proves nothing: anyone can say so."""
+    """An unauthenticated refusal by the acceptor."""
 
     refusal: _Id
     text: _Text
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag="proof"):
-    """The dialler knows the secret."""
+    """The dialler's proof that it knows the cluster secret."""
 
     mac: _Mac
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True, tag="verdict"):
-    """The acceptor knows it, too; `refusal` is empty if the dialler is welcome."""
+    """The acceptor's authenticated decision. An empty `refusal` accepts the connection."""
 
     refusal: _Id
     text: _Text
@@ -114,11 +115,11 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, tag="verdict"):
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """Who a node is to its peers."""
+    """This node's identity and credentials for handshakes."""
 
     cluster_id: str
     node_id: str
-    #: Names its data directory.
+    #: The data directory id.
     birth: str
     secret: bytes
     #: The highest feature level that this node supports.
@@ -134,46 +135,48 @@ class Keys:
 
 
 class PeerValidator(Protocol):
-    """Knows the nodes of the cluster."""
+    """Decides whether an authenticated node may connect."""
 
     def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
-        """Note the level that an authenticated node supports; return why it is refused, or None."""
+        """Record a node's feature level; return the reason to refuse it, or None."""
 
 
 class OutboundHandshake:
     """The dialler's side of one handshake."""
 
-    def __init__(self, me: LocalNode, receiver: str, judge: PeerValidator, nonce: bytes) -> None:
+    def __init__(
+        self, me: LocalNode, receiver: str, validator: PeerValidator, nonce: bytes
+    ) -> None:
         self._me = me
         self._receiver = receiver
-        self._judge = judge
+        self._validator = validator
         hello = Hello(PROTOCOL, me.cluster_id, me.node_id, receiver, me.birth, nonce, me.level)
         #: The first frame to send.
         self.hello = msgspec.msgpack.encode(hello)
         self._transcript = b""
-        self._birth = ""
+        self._directory_id = ""
         self._level = 0
 
     def prove(self, frame: bytes) -> bytes:
-        """The proof, after the challenge.
+        """Process the challenge and return the proof to send.
 
         Raises:
-            Refused: there was none.
-            BadFrame: it makes no sense.
+            Refused: the acceptor rejected the Hello.
+            BadFrame: the frame is malformed.
         """
         answer = _decoded(frame, _CHALLENGE)
         if isinstance(answer, Rejection):
             raise Refused(_refusal(answer.refusal), answer.text)
-        self._birth, self._level = answer.birth, answer.level
+        self._directory_id, self._level = answer.birth, answer.level
         self._transcript = _transcript(self.hello, frame)
         return msgspec.msgpack.encode(Proof(_mac(self._me.secret, "dialler", self._transcript)))
 
     def conclude(self, frame: bytes) -> Keys:
-        """The connection's keys, after the verdict.
+        """Process the verdict and return the connection's keys.
 
         Raises:
-            Refused: by the acceptor, or by us because it is not who it should be.
-            BadFrame: it makes no sense.
+            Refused: the acceptor refused this node, or failed validation itself.
+            BadFrame: the frame is malformed.
         """
         answer = _decoded(frame, _VERDICT)
         if isinstance(answer, Rejection):
@@ -181,10 +184,10 @@ class OutboundHandshake:
         text = f"{answer.refusal}:{answer.text}".encode()
         expected = _mac(self._me.secret, "acceptor", self._transcript + text)
         if not hmac.compare_digest(answer.mac, expected):
-            raise Refused(Refusal.SECRET, "it does not know the cluster secret")
+            raise Refused(Refusal.SECRET, "the accepting node does not know the cluster secret")
         if answer.refusal:
             raise Refused(_refusal(answer.refusal), answer.text, proven=True)
-        found = self._judge.judge(self._receiver, self._birth, self._level)
+        found = self._validator.judge(self._receiver, self._directory_id, self._level)
         if found is not None:
             raise Refused(*found)
         return _keys(self._me.secret, self._transcript)
@@ -193,64 +196,64 @@ class OutboundHandshake:
 class InboundHandshake:
     """The acceptor's side of one handshake."""
 
-    def __init__(self, me: LocalNode, judge: PeerValidator, nonce: bytes) -> None:
+    def __init__(self, me: LocalNode, validator: PeerValidator, nonce: bytes) -> None:
         self._me = me
-        self._judge = judge
+        self._validator = validator
         self._nonce = nonce
         self._transcript = b""
-        self._birth = ""
+        self._directory_id = ""
         self._level = 0
-        #: Who the dialler says it is; proven once `conclude` returned.
+        #: The dialler's claimed node id; authenticated once `conclude` returns.
         self.peer = ""
 
     def challenge(self, frame: bytes) -> bytes:
-        """The challenge, after the hello.
+        """Process the Hello and return the challenge to send.
 
         Raises:
-            Refused: the dialler is wrong here; with the answer for it.
-            BadFrame: it makes no sense.
+            Refused: the protocol, cluster id or a node id does not match.
+            BadFrame: the frame is malformed.
         """
         hello = _decoded(frame, _HELLO)
-        found = self._wrong_address(hello)
+        found = self._hello_problem(hello)
         if found is not None:
-            raise _sorry(*found)
-        self.peer, self._birth, self._level = hello.sender, hello.birth, hello.level
+            raise _rejection(*found)
+        self.peer, self._directory_id, self._level = hello.sender, hello.birth, hello.level
         answer = msgspec.msgpack.encode(Challenge(self._me.birth, self._nonce, self._me.level))
         self._transcript = _transcript(frame, answer)
         return answer
 
     def conclude(self, frame: bytes) -> tuple[bytes, Keys]:
-        """The verdict to send and the connection's keys, after the proof.
+        """Process the proof; return the verdict to send and the connection's keys.
 
         Raises:
-            Refused: it is no proof, or the dialler is not wanted; with the answer for it.
-            BadFrame: it makes no sense.
+            Refused: the proof is wrong, or the dialler failed validation.
+            BadFrame: the frame is malformed.
         """
         proof = _decoded(frame, _PROOF)
         if not hmac.compare_digest(proof.mac, _mac(self._me.secret, "dialler", self._transcript)):
-            raise _sorry(Refusal.SECRET, "you do not know the cluster secret")
-        found = self._judge.judge(self.peer, self._birth, self._level)
+            raise _rejection(Refusal.SECRET, "the connecting node does not know the cluster secret")
+        found = self._validator.judge(self.peer, self._directory_id, self._level)
         if found is not None:
             refusal, text = found
             raise Refused(refusal, text, answer=self._verdict(refusal, text), proven=True)
         return self._verdict("", ""), _keys(self._me.secret, self._transcript)
 
-    def _wrong_address(self, hello: Hello) -> tuple[Refusal, str] | None:
+    def _hello_problem(self, hello: Hello) -> tuple[Refusal, str] | None:
         me = self._me
         if hello.protocol != PROTOCOL:
-            return Refusal.PROTOCOL, f"this node speaks {PROTOCOL}, you {hello.protocol}"
+            return Refusal.PROTOCOL, f"expected protocol {PROTOCOL}, got {hello.protocol}"
         if hello.cluster_id != me.cluster_id:
             return Refusal.CLUSTER, f"this is cluster {me.cluster_id}, not {hello.cluster_id}"
         if hello.receiver != me.node_id:
-            return Refusal.ADDRESS, f"this is node {me.node_id}"
+            return Refusal.ADDRESS, f"wrong peer address: this is node {me.node_id}"
         if hello.sender == me.node_id:
-            return Refusal.OWN_NAME, f"this is node {me.node_id}; you need a name of your own"
+            return Refusal.OWN_NAME, f"both nodes are named {me.node_id}; node ids must be unique"
         return None
 
     def _verdict(self, refusal: str, text: str) -> bytes:
         reason = text[:_REASON_CHARACTERS_MAX]
-        said = f"{refusal}:{reason}".encode()
-        mac = _mac(self._me.secret, "acceptor", self._transcript + said)
+        content = f"{refusal}:{reason}".encode()
+        mac = _mac(self._me.secret, "acceptor", self._transcript + content)
         return msgspec.msgpack.encode(Verdict(refusal, reason, mac))
 
 
@@ -269,10 +272,10 @@ def _decoded(frame: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
     try:
         return decoder.decode(frame)
     except UNREADABLE as error:
-        raise BadFrame(f"no handshake: {error}") from None
+        raise BadFrame(f"malformed handshake: {error}") from None
 
 
-def _sorry(refusal: Refusal, text: str) -> Refused:
+def _rejection(refusal: Refusal, text: str) -> Refused:
     answer = msgspec.msgpack.encode(Rejection(refusal, text[:_REASON_CHARACTERS_MAX]))
     return Refused(refusal, text, answer=answer)
 

@@ -1,7 +1,7 @@
-"""What this node says to one peer: a connection that is dialled, and dialled again.
+"""The outbound connection to one peer, with automatic reconnection.
 
-Each direction between two nodes has a connection of its own, and who dialled it sends. So both sides
-may dial at any time, and which of two connections counts needs no agreement: the newest one.
+Each direction has its own connection, on which the dialler sends. Both nodes may therefore dial at
+any time without coordination; the newest connection replaces older ones.
 """
 
 from __future__ import annotations
@@ -31,24 +31,23 @@ logger = logging.getLogger(__name__)
 
 _DIAL_S: Final = 3.0
 _HANDSHAKE_S: Final = 3.0
-#: How often the peer is asked for a sign of life, and how long it may keep us waiting for one. TCP
-#: alone notices a host that is gone, or a network that is back, only after many seconds.
+#: The ping interval and timeout. TCP alone is slow to detect a dead host or a healed network.
 _PING_S: Final = 1.0
-_SILENCE_S: Final = 3.5
+_PING_TIMEOUT_S: Final = 3.5
 _BACKOFF_MIN_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 1.0
-#: A connection that held so long was a good one: dial again at once when it ends.
-_GOOD_S: Final = 2.0
+#: A connection that lasted this long resets the reconnect backoff.
+_STABLE_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class LinkContext:
-    """What a link needs of the node."""
+    """The dependencies and callbacks shared by a node's links."""
 
     me: LocalNode
-    #: Where others are, by name, as this start was told. They may have moved since they were heard of.
-    told: Mapping[str, str]
-    judge: PeerValidator
+    #: Peer addresses given at startup, which may be newer than the stored ones.
+    configured_addresses: Mapping[str, str]
+    validator: PeerValidator
     network: Network
     random: Callable[[], float]
     random_bytes: Callable[[int], bytes]
@@ -58,58 +57,60 @@ class LinkContext:
 
 
 class Link:
-    """Sends to one peer while it can be reached."""
+    """Maintains the outbound connection to one peer."""
 
-    def __init__(self, owner: LinkContext, peer: str, address: str) -> None:
-        self._owner = owner
+    def __init__(self, context: LinkContext, peer: str, address: str) -> None:
+        self._context = context
         self._peer = peer
         self.address = address
-        #: Where it may be; the first is dialled next.
-        self._places = deque(dict.fromkeys((address, owner.told.get(peer, address))))
-        #: Whether it was found there, the last time.
+        #: Candidate addresses; the first is dialled next.
+        self._addresses = deque(
+            dict.fromkeys((address, context.configured_addresses.get(peer, address)))
+        )
+        #: Whether the last attempt completed a handshake.
         self._found = False
-        #: None while there is no connection: whatever is sent then is lost at once.
+        #: None while disconnected; frames are then dropped.
         self._outbox: Outbox | None = None
         self._problem = ""
 
     @property
     def is_up(self) -> bool:
-        """Whether what is sent has a chance to arrive."""
+        """Whether the link is connected."""
         return self._outbox is not None
 
     @property
     def has_capacity(self) -> bool:
-        """Whether something large may be sent."""
+        """Whether the send queue can take a large frame."""
         return self._outbox is not None and self._outbox.has_capacity
 
     def send(self, channel: int, body: bytes) -> bool:
-        """Send a frame; False if it is lost already."""
+        """Queue a frame; return False if it is dropped."""
         return self._outbox is not None and self._outbox.add(channel, body)
 
     async def run(self) -> None:
-        """Dial, send, and dial again, until cancelled."""
+        """Connect, send queued frames and reconnect, until cancelled."""
         backoff_s = _BACKOFF_MIN_S
         while True:
             began_s, self._found = trio.current_time(), False
             problem = await self._connect_once()
-            if self._places[0] == self.address:
+            if self._addresses[0] == self.address:
                 self._report(problem)
             if not self._found:
-                self._places.rotate()
-            if trio.current_time() - began_s > _GOOD_S:
+                self._addresses.rotate()
+            if trio.current_time() - began_s > _STABLE_S:
                 backoff_s = _BACKOFF_MIN_S
-            await trio.sleep(backoff_s * (0.5 + self._owner.random() / 2))
+            await trio.sleep(backoff_s * (0.5 + self._context.random() / 2))
             backoff_s = min(2 * backoff_s, _BACKOFF_MAX_S)
 
     async def _connect_once(self) -> str:
-        """One connection from its beginning to its end; why it ended."""
+        """Run one connection and return the reason why it ended."""
         try:
             with trio.fail_after(_DIAL_S):
-                stream = await self._owner.network.open_stream(*split_address(self._places[0]))
+                stream = await self._context.network.open_stream(*split_address(self._addresses[0]))
         except trio.TooSlowError:
-            return f"{self._places[0]} does not answer"
+            return f"connecting to {self._addresses[0]} timed out"
         except OSError as error:
-            return f"{self._places[0]} cannot be reached: {error}"
+            return f"{self._addresses[0]} cannot be reached: {error}"
         try:
             return await self._use(stream)
         finally:
@@ -119,29 +120,31 @@ class Link:
         reader = FrameReader()
         try:
             with trio.fail_after(_HANDSHAKE_S):
-                keys = await self._shake_hands(stream, reader)
+                keys = await self._handshake(stream, reader)
         except Refused as refused:
-            self._owner.on_refused(self._peer, refused)
-            return f"{self._places[0]} refuses: {refused}"
+            self._context.on_refused(self._peer, refused)
+            return f"handshake with {self._addresses[0]} refused: {refused}"
         except BadFrame as error:
-            return f"{self._places[0]} is no peer: {error}"
+            return f"{self._addresses[0]} is not a ChronosDB peer port: {error}"
         except (trio.TooSlowError, trio.BrokenResourceError):
-            return f"{self._places[0]} did not finish the handshake"
+            return f"{self._addresses[0]} did not finish the handshake"
         return await self._serve(stream, reader, keys)
 
-    async def _shake_hands(self, stream: trio.abc.Stream, reader: FrameReader) -> Keys:
-        owner = self._owner
-        dialling = OutboundHandshake(owner.me, self._peer, owner.judge, nonce(owner.random_bytes))
-        await stream.send_all(framed(dialling.hello))
-        proof = dialling.prove(await read_frame(stream, reader))
+    async def _handshake(self, stream: trio.abc.Stream, reader: FrameReader) -> Keys:
+        context = self._context
+        handshake = OutboundHandshake(
+            context.me, self._peer, context.validator, nonce(context.random_bytes)
+        )
+        await stream.send_all(framed(handshake.hello))
+        proof = handshake.prove(await read_frame(stream, reader))
         await stream.send_all(framed(proof))
-        return dialling.conclude(await read_frame(stream, reader))
+        return handshake.conclude(await read_frame(stream, reader))
 
     async def _serve(self, stream: trio.abc.Stream, reader: FrameReader, keys: Keys) -> str:
         self._outbox, self._found = Outbox(), True
         self._problem = ""
-        logger.info("connected to peer %s at %s", self._peer, self._places[0])
-        self._owner.on_up(self._peer)
+        logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
+        self._context.on_up(self._peer)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._ping, self._outbox)
@@ -151,8 +154,8 @@ class Link:
             why = str(group.exceptions[0]) or "the connection broke"
         finally:
             self._outbox = None
-            self._owner.on_down(self._peer)
-        return f"lost {self._places[0]}: {why}"
+            self._context.on_down(self._peer)
+        return f"lost the connection to {self._addresses[0]}: {why}"
 
     async def _ping(self, outbox: Outbox) -> None:
         while True:
@@ -160,7 +163,7 @@ class Link:
             await trio.sleep(_PING_S)
 
     def _report(self, problem: str) -> None:
-        """Say it once, not at every attempt."""
+        """Log a connection problem, unless it repeats the previous one."""
         if problem != self._problem:
             logger.warning("no connection to peer %s: %s", self._peer, problem)
             self._problem = problem
@@ -173,11 +176,11 @@ async def _pump(outbox: Outbox, stream: trio.abc.Stream, sealer: Sealer) -> None
 
 
 async def _watch(stream: trio.abc.Stream, reader: FrameReader, opener: Opener) -> None:
-    """Nothing but our own pings comes back; it must not stay away."""
+    """Read ping responses; raise if they time out or any other frame arrives."""
     while True:
-        with trio.move_on_after(_SILENCE_S) as patience:
+        with trio.move_on_after(_PING_TIMEOUT_S) as timeout:
             channel, body = opener.open(await read_frame(stream, reader))
             if channel != Channel.PING or body:
-                raise BadFrame("an answer on a connection of ours")
-        if patience.cancelled_caught:
-            raise trio.TooSlowError("nothing is heard of it")
+                raise BadFrame("unexpected frame on an outbound connection")
+        if timeout.cancelled_caught:
+            raise trio.TooSlowError("ping timed out")

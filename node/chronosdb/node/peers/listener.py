@@ -1,9 +1,8 @@
-"""What other nodes say to this one: connections that they dialled.
+"""Inbound peer connections.
 
-Until it has proved who it is, a connection costs a task, a kilobyte and a few seconds at most, and
-there are only so many: the oldest has to go when one more comes, for a peer needs no time to prove
-itself. After that, frames go to the handler of their channel, in order, and from the newest
-connection of each peer only.
+An unauthenticated connection costs at most a task, a kilobyte and a few seconds. Their number is
+limited, and the oldest is evicted first because real peers authenticate quickly. Frames then go to
+their channel's handler in order, and only from each peer's newest connection.
 """
 
 from __future__ import annotations
@@ -24,42 +23,42 @@ from chronosdb.node.runtime.environment import Listeners
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_S: Final = 5.0
-_STRANGERS_MAX: Final = 64
+_HANDSHAKES_MAX: Final = 64
 _READ_BYTES: Final = 256 * 1024
-#: A peer pings every second; one that is silent for so long is gone.
-_SILENCE_S: Final = 10.0
-#: A peer is told so often that it is heard, also while its ping waits behind what takes long to arrive.
-_SIGN_S: Final = 1.0
+#: Peers ping every second, so a connection that is idle this long is dead.
+_IDLE_TIMEOUT_S: Final = 10.0
+#: While data arrives, send a ping this often: the peer's ping may be queued behind a large frame.
+_KEEPALIVE_S: Final = 1.0
 
-#: (peer, body): what to do with a frame. Raises BadFrame if it makes no sense.
+#: Processes (peer, frame body). Raises BadFrame if the body is malformed.
 Handler: TypeAlias = Callable[[str, bytes], None]
 
 
 @dataclass(frozen=True, slots=True)
 class ListenerContext:
-    """What a listener needs of the node."""
+    """The dependencies and callbacks of a peer listener."""
 
     me: LocalNode
-    judge: PeerValidator
+    validator: PeerValidator
     random_bytes: Callable[[int], bytes]
     #: The handler of each channel.
     handlers: dict[int, Handler]
-    #: Is told of each peer that begins to speak on a new connection, before anything it says.
-    on_heard: Callable[[str], None]
+    #: Called for each new authenticated connection, before its first frame is delivered.
+    on_connected: Callable[[str], None]
 
 
 class Listener:
-    """Accepts peers."""
+    """Accepts peer connections and dispatches their frames."""
 
-    def __init__(self, owner: ListenerContext) -> None:
-        self._owner = owner
-        #: Connections that have not proved who they are, oldest first.
-        self._strangers: dict[trio.CancelScope, None] = {}
-        #: The newest connection of each peer. Invariant: no other delivers.
+    def __init__(self, context: ListenerContext) -> None:
+        self._context = context
+        #: Connections still in the handshake, oldest first.
+        self._handshakes: dict[trio.CancelScope, None] = {}
+        #: The newest connection of each peer. Invariant: only these deliver frames.
         self._current: dict[str, trio.CancelScope] = {}
 
     @property
-    def heard(self) -> list[str]:
+    def connected(self) -> list[str]:
         """The peers that are connected to this node."""
         return list(self._current)
 
@@ -68,56 +67,58 @@ class Listener:
         await trio.serve_listeners(self._accept, list(listeners))
 
     def drop(self, peer: str) -> None:
-        """End the connection of a peer that is not to be heard any more."""
+        """Close a peer's inbound connection."""
         scope = self._current.pop(peer, None)
         if scope is not None:
             scope.cancel()
 
     async def _accept(self, stream: trio.abc.HalfCloseableStream) -> None:
         try:
-            await self._welcome(stream)
+            await self._authenticate_and_serve(stream)
         except (BadFrame, trio.BrokenResourceError, trio.TooSlowError) as error:
             logger.info("closed a peer's connection: %s", error or type(error).__name__)
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _welcome(self, stream: trio.abc.Stream) -> None:
+    async def _authenticate_and_serve(self, stream: trio.abc.Stream) -> None:
         reader = FrameReader()
-        answering = InboundHandshake(
-            self._owner.me, self._owner.judge, nonce(self._owner.random_bytes)
+        handshake = InboundHandshake(
+            self._context.me, self._context.validator, nonce(self._context.random_bytes)
         )
         keys = None
         try:
-            with self._stranger(), trio.fail_after(_HANDSHAKE_S):
-                keys = await _shake_hands(stream, reader, answering)
+            with self._handshake_slot(), trio.fail_after(_HANDSHAKE_S):
+                keys = await _handshake(stream, reader, handshake)
         except Refused as refused:
-            logger.warning("refused peer %s: %s", answering.peer or "unknown", refused)
+            logger.warning("refused peer %s: %s", handshake.peer or "unknown", refused)
         if keys is not None:
-            await self._hear(answering.peer, stream, reader, keys)
+            await self._serve(handshake.peer, stream, reader, keys)
 
     @contextmanager
-    def _stranger(self) -> Iterator[None]:
-        """One more of those that nobody knows yet; ends early if it has to make room."""
-        if len(self._strangers) >= _STRANGERS_MAX:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
+    def _handshake_slot(self) -> Iterator[None]:
+        """Track a connection during its handshake, evicting the oldest one at the limit."""
+        if len(self._handshakes) >= _HANDSHAKES_MAX:
+            oldest = next(iter(self._handshakes))
+            del self._handshakes[oldest]
             oldest.cancel()
-            logger.warning("closed a connection: %d others are not proven", _STRANGERS_MAX)
+            logger.warning(
+                "closed the oldest of %d unauthenticated peer connections", _HANDSHAKES_MAX
+            )
         with trio.CancelScope() as scope:
-            self._strangers[scope] = None
+            self._handshakes[scope] = None
             try:
                 yield
             finally:
-                self._strangers.pop(scope, None)
+                self._handshakes.pop(scope, None)
 
-    async def _hear(
+    async def _serve(
         self, peer: str, stream: trio.abc.Stream, reader: FrameReader, keys: Keys
     ) -> None:
         reader.trust()
         self.drop(peer)
         with trio.CancelScope() as scope:
             self._current[peer] = scope
-            self._owner.on_heard(peer)
+            self._context.on_connected(peer)
             try:
                 await self._read(peer, stream, reader, keys)
             finally:
@@ -127,28 +128,28 @@ class Listener:
     async def _read(
         self, peer: str, stream: trio.abc.Stream, reader: FrameReader, keys: Keys
     ) -> None:
-        mine, opener, sealer = self._current[peer], Opener(keys.dialler), Sealer(keys.acceptor)
-        signed_s = trio.current_time()
-        # One deadline that is moved on: a scope for each frame would cost more than the frame.
-        with trio.fail_after(_SILENCE_S) as patience:
+        scope, opener, sealer = self._current[peer], Opener(keys.dialler), Sealer(keys.acceptor)
+        pinged_s = trio.current_time()
+        # Extend one deadline: a cancel scope per frame would cost more than the frame.
+        with trio.fail_after(_IDLE_TIMEOUT_S) as timeout:
             while True:
                 # A cancelled task runs until its next checkpoint: it must not deliver until then.
                 while (
-                    self._current.get(peer) is mine and (frame := reader.next_frame()) is not None
+                    self._current.get(peer) is scope and (frame := reader.next_frame()) is not None
                 ):
                     channel, body = opener.open(frame)
                     if channel == Channel.PING:
-                        signed_s = trio.current_time()
-                        patience.deadline = signed_s + _SILENCE_S
+                        pinged_s = trio.current_time()
+                        timeout.deadline = pinged_s + _IDLE_TIMEOUT_S
                         await stream.send_all(sealer.seal(Channel.PING, b""))
-                    elif channel in self._owner.handlers:
-                        self._owner.handlers[channel](peer, body)
+                    elif channel in self._context.handlers:
+                        self._context.handlers[channel](peer, body)
                     else:
-                        raise BadFrame(f"channel {channel} is not known")
+                        raise BadFrame(f"unknown channel {channel}")
                 now_s = trio.current_time()
-                patience.deadline = now_s + _SILENCE_S
-                if now_s - signed_s > _SIGN_S:
-                    signed_s = now_s
+                timeout.deadline = now_s + _IDLE_TIMEOUT_S
+                if now_s - pinged_s > _KEEPALIVE_S:
+                    pinged_s = now_s
                     await stream.send_all(sealer.seal(Channel.PING, b""))
                 data = await stream.receive_some(_READ_BYTES)
                 if not data:
@@ -156,14 +157,14 @@ class Listener:
                 reader.receive(data)
 
 
-async def _shake_hands(
-    stream: trio.abc.Stream, reader: FrameReader, answering: InboundHandshake
+async def _handshake(
+    stream: trio.abc.Stream, reader: FrameReader, handshake: InboundHandshake
 ) -> Keys:
-    """Raises Refused, after telling the dialler why."""
+    """Run the inbound handshake. On refusal, send the reason and raise Refused."""
     try:
-        challenge = answering.challenge(await read_frame(stream, reader))
+        challenge = handshake.challenge(await read_frame(stream, reader))
         await stream.send_all(framed(challenge))
-        verdict, keys = answering.conclude(await read_frame(stream, reader))
+        verdict, keys = handshake.conclude(await read_frame(stream, reader))
     except Refused as refused:
         await stream.send_all(framed(refused.answer))
         raise

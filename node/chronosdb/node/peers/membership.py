@@ -1,4 +1,4 @@
-"""Who belongs to the cluster, as far as this node knows: whom it dials and whom it lets in."""
+"""The local peer list, which determines the nodes to dial and to accept."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _FORMAT: Final = 1
 
 
 class PeerInfo(msgspec.Struct, frozen=True):
-    """Another node."""
+    """A peer's address, directory id and removal status."""
 
-    #: Where it listens for peers, "host:port"; empty if that is not known yet.
+    #: The peer listener's "host:port"; empty if unknown.
     address: str
-    #: Its data directory's name; empty if it never said.
+    #: The data directory id; empty if unknown.
     birth: str = ""
     removed: bool = False
 
@@ -33,21 +33,21 @@ class PeerList(PeerValidator):
         self.members = members
         #: Peers that do not support this feature level are refused.
         self.required_level = 0
-        #: The feature level that each member supported at its last handshake.
+        #: The feature level that each peer supported at its last handshake.
         self.levels: dict[str, int] = {}
 
     def is_outdated(self, node: str) -> bool:
-        """Return whether a member last ran a version that is too old for the cluster."""
+        """Return whether a peer last ran a version that is too old for the cluster."""
         return self.levels.get(node, self.required_level) < self.required_level
 
     @override
     def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
-        member = self.members.get(node)
-        if member is None:
+        peer = self.members.get(node)
+        if peer is None:
             return Refusal.UNKNOWN, f"node {node} is not admitted to this cluster"
-        if member.removed:
-            return Refusal.REMOVED, f"node {node} was removed from this cluster for good"
-        if member.birth not in {"", birth}:
+        if peer.removed:
+            return Refusal.REMOVED, f"node {node} was removed from this cluster permanently"
+        if peer.birth not in {"", birth}:
             return Refusal.BIRTH, (
                 f"node {node} has another data directory; one that lost its disk must come back"
                 " under another name"
@@ -62,7 +62,7 @@ class PeerList(PeerValidator):
 
 
 def peers_of(known: Mapping[str, PeerInfo], nodes: Mapping[str, NodeInfo]) -> dict[str, PeerInfo]:
-    """All nodes: those that were known before, and what the metadata says now."""
+    """Merge the nodes in the metadata into the known peers."""
     members = dict(known)
     for name, node in nodes.items():
         before = members.get(name, PeerInfo(""))
@@ -75,16 +75,16 @@ def peers_of(known: Mapping[str, PeerInfo], nodes: Mapping[str, NodeInfo]) -> di
 
 
 def write_peer_list(disk: Disk, path: str, members: Mapping[str, PeerInfo]) -> None:
-    """Keep what is known of other nodes over a restart.
+    """Store the peer list for the next start.
 
-    The metadata has it, too, but a node that starts has applied nothing until it has heard of a
-    leader, and would refuse every node that came after it was set up, the leader among them.
+    A restarted node applies no log entries until it reaches a leader. Without this file it would
+    refuse every node added since its bootstrap, possibly including the leader.
     """
     disk.write_file_atomic(path, msgspec.json.encode(_File(_FORMAT, dict(members))))
 
 
 def read_peer_list(disk: Disk, path: str) -> dict[str, PeerInfo]:
-    """What was known last; nobody if nothing was written.
+    """Load the stored peer list; return an empty one if the file is missing.
 
     Raises:
         ConfigError: the file cannot be read.

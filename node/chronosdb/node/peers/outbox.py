@@ -1,7 +1,7 @@
-"""What waits to be sent to a peer: bounded in bytes, and what does not fit is dropped, not waited for.
+"""A peer's bounded send queue, which drops frames instead of blocking.
 
-Who sends to a peer must not wait for it: one slow node would stop all. All that nodes say to each
-other is made to bear losses, for connections break anyway.
+Blocking would let one slow node stall all others. Peer protocols already tolerate loss, because
+connections can break.
 """
 
 from __future__ import annotations
@@ -11,30 +11,30 @@ from typing import Final
 
 from chronosdb.node.runtime.clock import Signal
 
-#: More waiting than this, and frames are dropped.
+#: Frames that would exceed this queue size are dropped.
 BYTES_MAX: Final = 32 * 1024 * 1024
-#: More waiting than this, and large things should wait where they are.
-_ROOM_BYTES: Final = 4 * 1024 * 1024
-#: Written at a time.
+#: Above this queue size, senders should hold back large frames.
+_BACKPRESSURE_BYTES: Final = 4 * 1024 * 1024
+#: The target size of one write.
 _WRITE_BYTES: Final = 256 * 1024
 
 
 class Outbox:
-    """Frames to one peer, on one connection."""
+    """The frames waiting to be sent on one connection."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[int, bytes]] = deque()
-        #: Invariant: the sum of all bodies waiting.
+        #: Invariant: the total size of the queued bodies.
         self._nbytes = 0
         self._filled = Signal()
 
     @property
     def has_capacity(self) -> bool:
-        """Whether something large may be added."""
-        return self._nbytes < _ROOM_BYTES
+        """Whether the queue can take a large frame."""
+        return self._nbytes < _BACKPRESSURE_BYTES
 
     def add(self, channel: int, body: bytes) -> bool:
-        """Send this soon; False if it was dropped."""
+        """Queue a frame; return False if it is dropped."""
         if self._nbytes + len(body) > BYTES_MAX:
             return False
         self._waiting.append((channel, body))
@@ -43,7 +43,7 @@ class Outbox:
         return True
 
     async def take(self) -> list[tuple[int, bytes]]:
-        """What to write next: at least one frame, and more if they are small."""
+        """Wait for a frame, then dequeue a batch for one write."""
         while not self._waiting:
             await self._filled.wait()
         taken, nbytes = [], 0

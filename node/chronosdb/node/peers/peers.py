@@ -1,4 +1,4 @@
-"""All other nodes of the cluster: send to them, hear them, know which can be reached."""
+"""The transport between this node and all other nodes of the cluster."""
 
 from __future__ import annotations
 
@@ -18,33 +18,32 @@ logger = logging.getLogger(__name__)
 
 
 class RemovedFromCluster(Exception):
-    """The cluster does not want this node any more, and says why. Start no more."""
+    """The cluster has permanently rejected this node, which must not be restarted."""
 
 
 class Peers:
-    """The node's side of the cluster's connections."""
+    """This node's inbound and outbound peer connections."""
 
     def __init__(
         self,
         me: LocalNode,
         network: Network,
         random: RandomSource,
-        told: Mapping[str, str] | None = None,
+        configured_addresses: Mapping[str, str] | None = None,
     ) -> None:
-        """`told`: where others are, by name, as this start was told."""
         self._peer_list = PeerList({})
         self._links: dict[str, tuple[Link, trio.CancelScope]] = {}
         self._nursery: trio.Nursery | None = None
         self._handlers: dict[int, Handler] = {}
         self._watchers: list[tuple[Callable[[str], None], Callable[[str], None]]] = []
-        self._listeners: list[Callable[[str], None]] = []
+        self._inbound_watchers: list[Callable[[str], None]] = []
         self._expelled: RemovedFromCluster | None = None
         self._listener = Listener(
-            ListenerContext(me, self._peer_list, random.randbytes, self._handlers, self._heard)
+            ListenerContext(me, self._peer_list, random.randbytes, self._handlers, self._on_inbound)
         )
-        self._owner = LinkContext(
+        self._context = LinkContext(
             me,
-            told or {},
+            configured_addresses or {},
             self._peer_list,
             network,
             random.random,
@@ -57,41 +56,43 @@ class Peers:
 
     @property
     def expelled(self) -> RemovedFromCluster | None:
-        """Set once a node of the cluster has said that this one is not wanted."""
+        """The error to stop with, once an authenticated peer has permanently rejected this node."""
         return self._expelled
 
     def handle(self, channel: int, handler: Handler) -> None:
-        """Give what comes in on `channel` to `handler`; before `run`."""
+        """Register the handler for a channel. Call this before `run`."""
         assert channel not in self._handlers, channel
         self._handlers[channel] = handler
 
     def watch(self, on_up: Callable[[str], None], on_down: Callable[[str], None]) -> None:
-        """Hear of each peer that can be reached from now on, and that cannot."""
+        """Register callbacks for outbound connections that open and close."""
         self._watchers.append((on_up, on_down))
 
-    def watch_hearing(self, on_heard: Callable[[str], None]) -> None:
-        """Hear of each peer whose words come in on a new connection: what was on the old one is lost."""
-        self._listeners.append(on_heard)
+    def watch_inbound(self, on_connected: Callable[[str], None]) -> None:
+        """Register a callback for new inbound connections; earlier frames may have been lost."""
+        self._inbound_watchers.append(on_connected)
 
     def set_peers(self, members: Mapping[str, PeerInfo]) -> None:
-        """From now on these are the other nodes. Who is not among them, or was removed, is cut off."""
+        """Replace the peer list, disconnecting nodes that are absent from it or removed."""
         assert self._me.node_id not in members, members
         self._peer_list.members = dict(members)
         wanted = {
-            name: one.address for name, one in members.items() if one.address and not one.removed
+            name: info.address
+            for name, info in members.items()
+            if info.address and not info.removed
         }
         for name in [n for n, (link, _) in self._links.items() if wanted.get(n) != link.address]:
             self._links.pop(name)[1].cancel()
-        for name in [name for name in self._listener.heard if self._unwanted(name)]:
+        for name in [name for name in self._listener.connected if self._unwanted(name)]:
             self._listener.drop(name)
         for name in [name for name in wanted if name not in self._links]:
-            self._links[name] = Link(self._owner, name, wanted[name]), trio.CancelScope()
+            self._links[name] = Link(self._context, name, wanted[name]), trio.CancelScope()
             self._start(name)
 
     def levels(self) -> dict[str, int | None]:
-        """Return the feature level that each member supports; None before its first handshake."""
+        """Return the feature level that each peer supports; None before its first handshake."""
         members, levels = self._peer_list.members, self._peer_list.levels
-        return {name: levels.get(name) for name, one in members.items() if not one.removed}
+        return {name: levels.get(name) for name, info in members.items() if not info.removed}
 
     def require_level(self, level: int) -> None:
         """Disconnect peers that do not support this feature level, and refuse them from now on."""
@@ -101,21 +102,21 @@ class Peers:
         self.set_peers(self._peer_list.members)
 
     def is_up(self, peer: str) -> bool:
-        """Whether what is sent to this peer has a chance to arrive."""
+        """Return whether the outbound connection to `peer` is open."""
         return peer in self._links and self._links[peer][0].is_up
 
     def has_capacity(self, peer: str) -> bool:
-        """Whether something large may be sent to it now."""
+        """Return whether the queue to `peer` can take a large frame."""
         return peer in self._links and self._links[peer][0].has_capacity
 
     def send(self, peer: str, channel: int, body: bytes) -> bool:
-        """Send a frame without waiting; False if it is lost already."""
+        """Queue a frame without blocking; return False if it is dropped."""
         return peer in self._links and self._links[peer][0].send(channel, body)
 
     async def run(
         self, listeners: Listeners, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Keep the connections, until cancelled."""
+        """Maintain all peer connections, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             for name in self._links:
@@ -128,8 +129,8 @@ class Peers:
             self._nursery.start_soon(_run_link, *self._links[peer])
 
     def _unwanted(self, peer: str) -> bool:
-        member = self._peer_list.members.get(peer)
-        return member is None or member.removed or self._peer_list.is_outdated(peer)
+        info = self._peer_list.members.get(peer)
+        return info is None or info.removed or self._peer_list.is_outdated(peer)
 
     def _up(self, peer: str) -> None:
         for on_up, _ in self._watchers:
@@ -139,14 +140,14 @@ class Peers:
         for _, on_down in self._watchers:
             on_down(peer)
 
-    def _heard(self, peer: str) -> None:
-        for on_heard in self._listeners:
-            on_heard(peer)
+    def _on_inbound(self, peer: str) -> None:
+        for on_connected in self._inbound_watchers:
+            on_connected(peer)
 
     def _refused(self, peer: str, refused: Refused) -> None:
-        """A proven refusal for good ends this node; anything else may be a mistake, or a lie."""
+        """Stop this node on an authenticated, permanent refusal. Others may be wrong or forged."""
         if refused.proven and refused.refusal in {Refusal.REMOVED, Refusal.BIRTH}:
-            self._expelled = RemovedFromCluster(f"peer {peer} says: {refused}")
+            self._expelled = RemovedFromCluster(f"refused by peer {peer}: {refused}")
             self._down(peer)
 
 

@@ -1,7 +1,7 @@
-"""Questions to a peer, and their answers, over two connections: one carries each way.
+"""Request/response calls between peers, over one connection per direction.
 
-An answer may be lost with its connection, so a question without one has an unknown outcome, and
-must be safe to ask again. Whoever asks sets the deadline.
+A response can be lost with its connection, so a failed request has an unknown outcome and must be
+safe to retry. The caller sets the deadline.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.random_source import RandomSource
 from chronosdb.wire.unreadable import UNREADABLE
 
-#: Questions of one peer that are being answered at one time.
-_UNANSWERED_MAX: Final = 512
+#: The limit on concurrent requests from one peer.
+_IN_FLIGHT_MAX: Final = 512
 
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class RpcFailed(Exception):
-    """No answer: the peer may or may not have done what it was asked."""
+    """No response was received. The peer may or may not have executed the request."""
 
 
 class _Request(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -48,49 +48,49 @@ _DECODER: msgspec.msgpack.Decoder[_Request | _Response] = msgspec.msgpack.Decode
 
 
 class RpcEndpoint:
-    """Asks peers, and answers them."""
+    """Sends requests to peers and serves their requests."""
 
     def __init__(self, peers: Peers, random: RandomSource) -> None:
         self._peers = peers
         self._methods: dict[str, Method] = {}
-        # Answers to an earlier life of this node must not look like answers to this one.
+        # Start at random, so that responses to a previous incarnation match no request.
         self._last = random.getrandbits(62)
-        #: By number: who was asked, and where its answer goes; None if it will not answer.
+        #: Request number -> (peer, response). The response is None if a connection was lost.
         self._waiting: dict[int, tuple[str, Future[_Response | None]]] = {}
-        #: How many questions of each peer are being answered.
-        self._answering: dict[str, int] = {}
+        #: The number of requests being served, per peer.
+        self._in_flight: dict[str, int] = {}
         self._nursery: trio.Nursery | None = None
         peers.handle(Channel.CALLS, self._receive)
         peers.watch(lambda _: None, self._lost)
-        # An answer may have been lost with the connection that was, or for want of one.
-        peers.watch_hearing(self._lost)
+        # Responses sent before the peer reconnected may have been lost.
+        peers.watch_inbound(self._lost)
 
     def serve(self, name: str, method: Method) -> None:
-        """Answer questions of this name with what `method(peer, body)` returns."""
+        """Register `method(peer, body)` as the handler of requests called `name`."""
         self._methods[name] = method
 
     async def request(self, peer: str, method: str, body: bytes) -> bytes:
-        """What a peer's method returned.
+        """Call a method on a peer and return its response.
 
         Raises:
-            CallFailed: the peer cannot be reached, or did not answer before a connection was lost.
+            RpcFailed: the peer is unreachable or rejected the request, or a connection was lost.
         """
         self._last += 1
-        number, reply = self._last, Future[_Response | None]()
-        question = msgspec.msgpack.encode(_Request(number, method, body))
-        if not self._peers.send(peer, Channel.CALLS, question):
+        number, future = self._last, Future[_Response | None]()
+        request = msgspec.msgpack.encode(_Request(number, method, body))
+        if not self._peers.send(peer, Channel.CALLS, request):
             raise RpcFailed(f"peer {peer} cannot be reached")
-        self._waiting[number] = (peer, reply)
+        self._waiting[number] = (peer, future)
         try:
-            answer = await reply.get()
+            response = await future.get()
         finally:
             self._waiting.pop(number, None)
-        if answer is None or not answer.ok:
+        if response is None or not response.ok:
             raise RpcFailed(f"peer {peer} did not answer")
-        return answer.body
+        return response.body
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Answer questions, until cancelled."""
+        """Serve requests, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -100,39 +100,39 @@ class RpcEndpoint:
         try:
             message = _DECODER.decode(body)
         except UNREADABLE as error:
-            raise BadFrame(f"no question and no answer: {error}") from None
+            raise BadFrame(f"malformed RPC message: {error}") from None
         if isinstance(message, _Request):
             self._accept(peer, message)
         else:
             self._settle(peer, message)
 
-    def _accept(self, peer: str, question: _Request) -> None:
-        busy = self._answering.get(peer, 0)
-        known = question.method in self._methods
-        if self._nursery is None or busy >= _UNANSWERED_MAX or not known:
-            self._send(peer, _Response(question.number, ok=False, body=b""))
+    def _accept(self, peer: str, request: _Request) -> None:
+        busy = self._in_flight.get(peer, 0)
+        known = request.method in self._methods
+        if self._nursery is None or busy >= _IN_FLIGHT_MAX or not known:
+            self._send(peer, _Response(request.number, ok=False, body=b""))
             return
-        self._answering[peer] = busy + 1
-        self._nursery.start_soon(self._answer, peer, question)
+        self._in_flight[peer] = busy + 1
+        self._nursery.start_soon(self._respond, peer, request)
 
-    async def _answer(self, peer: str, question: _Request) -> None:
+    async def _respond(self, peer: str, request: _Request) -> None:
         try:
-            body = await self._methods[question.method](peer, question.body)
+            body = await self._methods[request.method](peer, request.body)
         finally:
-            self._answering[peer] -= 1
-        self._send(peer, _Response(question.number, ok=True, body=body))
+            self._in_flight[peer] -= 1
+        self._send(peer, _Response(request.number, ok=True, body=body))
 
-    def _send(self, peer: str, answer: _Response) -> None:
-        self._peers.send(peer, Channel.CALLS, msgspec.msgpack.encode(answer))
+    def _send(self, peer: str, response: _Response) -> None:
+        self._peers.send(peer, Channel.CALLS, msgspec.msgpack.encode(response))
 
-    def _settle(self, peer: str, answer: _Response) -> None:
-        asked, reply = self._waiting.get(answer.number, ("", None))
-        if reply is not None and asked == peer:
-            del self._waiting[answer.number]
-            reply.set(answer)
+    def _settle(self, peer: str, response: _Response) -> None:
+        target, future = self._waiting.get(response.number, ("", None))
+        if future is not None and target == peer:
+            del self._waiting[response.number]
+            future.set(response)
 
     def _lost(self, peer: str) -> None:
-        """Whoever waits for what was lost on the way, there or back, need not wait for the deadline."""
-        for number in [n for n, (asked, _) in self._waiting.items() if asked == peer]:
-            _, reply = self._waiting.pop(number)
-            reply.set(None)
+        """Fail the pending requests to `peer` without waiting for their deadlines."""
+        for number in [n for n, (target, _) in self._waiting.items() if target == peer]:
+            _, future = self._waiting.pop(number)
+            future.set(None)

@@ -1,4 +1,4 @@
-"""Handshake frames over a stream, for both sides of a connection."""
+"""Stream helpers shared by both sides of a peer handshake."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import trio
 from chronosdb.node.peers.frames import FrameReader
 from chronosdb.node.peers.handshake import NONCE_BYTES
 
-#: Read at a time from whoever has not proved who it is, and for single frames.
+#: The read size for handshake frames and pings.
 _READ_BYTES = 4096
 
 
 async def read_frame(stream: trio.abc.ReceiveStream, reader: FrameReader) -> bytes:
-    """The next frame.
+    """Read the next frame from a stream.
 
     Raises:
-        BadFrame: it is too long.
+        BadFrame: the frame exceeds the size limit.
         trio.BrokenResourceError: the stream ended.
     """
     while (frame := reader.next_frame()) is None:
@@ -29,5 +29,5 @@ async def read_frame(stream: trio.abc.ReceiveStream, reader: FrameReader) -> byt
 
 
 def nonce(random_bytes: Callable[[int], bytes]) -> bytes:
-    """Fresh bytes for one handshake."""
+    """Generate a nonce for one handshake."""
     return random_bytes(NONCE_BYTES)

@@ -1,1 +1,1 @@
-"""Agreeing on the log: PySyncObj (`library.py`), and everything around it that makes it safe to use."""
+"""Raft consensus: PySyncObj, with the adapters and guards that make it safe to use."""

@@ -1,8 +1,8 @@
-"""Stands where PySyncObj has `pickle`: msgpack, and only the one shape we ever write.
+"""A msgpack replacement for PySyncObj's use of `pickle`.
 
-PySyncObj keeps a command as `(method id, args)`. There is one replicated method, number 0, with
-one bytes argument. Loading is total: an entry that raised would stop every replica for good, so
-whatever is not that shape becomes an empty command, which the state machine calls unsupported.
+PySyncObj stores a command as `(method id, args)`; the only method is 0, with one bytes argument.
+Decoding never raises, because that would stop every replica at the same entry. Malformed data
+becomes an empty command, which the state machine rejects as unsupported.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ _UNREADABLE: _Call = (0, (b"",))
 
 
 def dumps(call: _Call) -> bytes:
-    """The bytes of a call of the one replicated method."""
+    """Encode a call of the replicated method."""
     blob: bytes = msgpack.packb(call)
     return blob
 
 
 def loads(data: bytes) -> _Call:
-    """Inverse of `dumps`; an empty command for anything else."""
+    """Decode a call; return an empty command if the data is malformed."""
     try:
         match msgpack.unpackb(data):
             case [0, [bytes(blob)]]:
                 return (0, (blob,))
-    except ValueError:  # every error of msgpack derives from it
+    except ValueError:  # the base class of msgpack's errors
         pass
     return _UNREADABLE

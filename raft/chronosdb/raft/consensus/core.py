@@ -1,8 +1,4 @@
-"""One Raft participant: PySyncObj, with everything around it that makes it safe to use.
-
-Elections are held until they can be won (`pre_vote.py`), messages pass the guards, and who votes is
-what the log says (`membership.py`).
-"""
+"""A Raft participant: PySyncObj plus pre-vote, message guards and log-based membership."""
 
 from __future__ import annotations
 
@@ -30,19 +26,19 @@ from chronosdb.raft.machine.state import ClusterState
 from chronosdb.raft.machine.voters import Voters
 from chronosdb.raft.options import Options
 
-#: Steps in one tick: take a command in, commit and apply it, and find that nothing is left.
+#: Library ticks per step: enough to append, commit and apply a command, then find no more work.
 _STEPS_MAX = 4
-#: A node may lack so many entries when it gets a vote: those are on their way.
-_LEVEL_ENTRIES = 64
-#: After this many election timeouts without a leader, a candidate skips up to that many terms.
+#: The largest lag, in entries, at which a learner may become a voter.
+_PROMOTION_LAG_MAX = 64
+#: After _ABSENT_TIMEOUTS election timeouts without a leader, a candidate skips terms at random.
 _ABSENT_TIMEOUTS = 3
 _SKIPPED_TERMS_MAX = 4096
-#: Messages that PySyncObj knows nothing of.
-_OURS = frozenset({"pre_vote", "pre_vote_answer", "outdated"})
+#: Message types handled here instead of by PySyncObj.
+_EXTENSION_TYPES = frozenset({"pre_vote", "pre_vote_answer", "outdated"})
 
 
 class Core:
-    """One Raft participant, moved by `step` and `deliver`. Any exception of theirs is final."""
+    """A Raft participant driven by `step` and `deliver`. An exception from either is fatal."""
 
     def __init__(
         self,
@@ -66,20 +62,19 @@ class Core:
         self._pre_vote = PreVote()
         #: Set while this node may have forgotten entries or votes.
         self.restriction: RestrictedVote | None = None
-        #: When this node last led or followed; unlike `_heard_at`, a restart or a stall is no contact.
+        #: The last time this node led or followed. Restarts and stalls do not reset it.
         self._contact_at = -inf
-        #: When a leader was last heard of. A node that starts waits as if one had been just now.
+        #: The time of the last leader message, restart or stall.
         self._heard_at = clock()
-        #: When silence was last forgiven, since this node itself had been standing still.
+        #: The last time `resume` restarted the election timer.
         self._resumed_at = -inf
-        #: Peers that messages have a chance to reach.
         self._connected: set[str] = set()
         if store.recovered is not None:
             _restore(state, store.recovered, store.snapshots.path)
         base = _base(state, store.recovered, voters)
         self._membership = Membership(base, store.journal.entries)
-        #: The voters that the library was told of last.
-        self._told: Voters | None = None
+        #: The voter set last passed to the library.
+        self._tracked_voters: Voters | None = None
         self._snapshots = SnapshotFacade(
             store.snapshots, store.journal, state, self._membership, transport.has_capacity
         )
@@ -96,73 +91,73 @@ class Core:
         )
         if store.recovered is not None:
             self._library.applied_index = store.recovered.newest.idx
-        self._follow_voters()
+        self._update_voters()
         if self.voters.names == (node_id,):
-            self._library.election_deadline_s = -inf  # there is nobody to wait for
+            self._library.election_deadline_s = -inf  # a sole voter elects itself at once
 
     @property
     def voters(self) -> Voters:
-        """Who votes, as far as the log here goes."""
+        """The voters according to the local log."""
         return self._membership.current
 
     @property
     def votes(self) -> bool:
-        """Whether this participant is one of them."""
+        """Whether this node is a voter."""
         return self._node_id in self.voters.names
 
     @property
     def is_leader(self) -> bool:
-        """Whether this participant believes to lead."""
+        """Whether this node considers itself the leader."""
         return self._library.is_leader
 
     @property
     def leader(self) -> str | None:
-        """Whom it believes to lead, if anyone."""
+        """The last known leader, if any."""
         return self._library.leader
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether it leads, or was spoken to by a leader lately; `leader` may long be another.
+        """Whether this node is the leader or has recently received a message from one.
 
-        Who does not vote holds no elections: it would believe in an old leader for ever.
+        `leader` alone can stay stale forever on a learner, which holds no elections.
         """
         return self.is_leader or self._clock() - self._heard_at < self._options.election_max_s
 
     @property
     def term(self) -> int:
-        """The latest term heard of; 0 before the first election."""
+        """The current term; 0 before the first election."""
         return self._library.term
 
     @property
     def applied_index(self) -> int:
-        """The last entry applied to the state."""
+        """The index of the last applied entry."""
         return self._library.applied_index
 
     @property
     def ready(self) -> bool:
-        """Applied what the leader had committed, including an entry of the present term.
+        """Whether this node has caught up and applied an entry of the current term.
 
-        The library's own flag alone may rise before a new leader's first entry is committed.
+        The library's own flag may be set before a new leader's first entry is committed.
         """
-        caught_up = self._library.was_level and self.term >= 1
+        caught_up = self._library.has_caught_up and self.term >= 1
         return bool(caught_up and self._journal.term_at(self.applied_index) == self.term)
 
     def step(self) -> bool:
-        """Do all there is to do now; True if a bound was hit first.
+        """Do all pending work; return True if the step limit left some undone.
 
-        The library takes a command in at the end of one tick and commits it in the next; so tick
-        until nothing moves, and let followers hear at once what the leader took in or committed.
+        The library appends a command in one tick and commits it in the next. So tick until there is
+        no progress, and notify followers of each change without waiting for a heartbeat.
         """
         self._library.enter()
         if self.is_leader:
             self._contact_at = self._clock()
         for _ in range(_STEPS_MAX):
             before = self._progress()
-            self._library.tick(elect=self._is_to_elect())
-            self._follow_voters()
+            self._library.tick(elect=self._should_elect())
+            self._update_voters()
             if self._progress() == before:
                 return False
-            self._library.speak_soon()
+            self._library.replicate_soon()
         return True
 
     def propose(self, blob: bytes, callback: Callable[[Result | RaftError], None]) -> None:
@@ -171,61 +166,72 @@ class Core:
         self._library.propose(blob, callback)
 
     def voters_refusal(self, change: ChangeVoters) -> RefusedError | None:
-        """Why a leader must not append this change of voters now; the rule itself is in `voters`."""
+        """Return the reason why the leader cannot append this voter change now, or None."""
         names = set(self.voters.names)
         if self.voters.index == 0 and set(change.voters) != names:
-            return RefusedError(f"the first change writes down {', '.join(sorted(names))}")
+            return RefusedError(
+                f"the first voter change must list the initial voters: {', '.join(sorted(names))}"
+            )
         if not self.ready or self.voters.index > self.applied_index:
-            return NotLeadingError("an earlier change is not committed yet; retry", self.leader)
+            return NotLeadingError(
+                "an earlier voter change is not committed yet; retry", self.leader
+            )
         if self._node_id not in change.voters:
-            return RefusedError(f"{self._node_id} leads; transfer the leadership first")
-        away = sorted(set(change.voters) - self._connected - {self._node_id})
-        if 2 * len(away) >= len(change.voters):
-            # It could not even be committed, nor anything after it.
-            return RefusedError(f"no majority without {', '.join(away)}, out of reach now")
+            return RefusedError(
+                f"node {self._node_id} is the Raft leader; transfer the leadership first"
+            )
+        unreachable = sorted(set(change.voters) - self._connected - {self._node_id})
+        if 2 * len(unreachable) >= len(change.voters):
+            # Neither this change nor any later entry could be committed.
+            return RefusedError(
+                f"the new voters have no majority; unreachable nodes: {', '.join(unreachable)}"
+            )
         for name in sorted(set(change.voters) - names):
             behind = self.behind(name)
-            if behind is None or behind > _LEVEL_ENTRIES:
-                much = "not connected" if behind is None else f"{behind} entries behind"
-                return RefusedError(f"{name} is {much}; it may vote once it is level")
+            if behind is None or behind > _PROMOTION_LAG_MAX:
+                status = "not connected" if behind is None else f"{behind} entries behind"
+                return RefusedError(f"node {name} is {status}; it must catch up before it can vote")
         return None
 
     def behind(self, peer: str) -> int | None:
-        """How many entries a connected peer lacks, as far as this leader knows."""
+        """Return a peer's lag in entries; None unless this node leads and is connected to it."""
         matching = self._library.matching(peer)
         if not self.is_leader or matching is None or peer not in self._connected:
             return None
         return self._journal.last_index - matching
 
     def transfer(self, peer: str) -> RefusedError | None:
-        """Ask a voter to take over at once; why that cannot be done, or None."""
+        """Start a leadership transfer to `peer`; return the error if that is impossible."""
         self._library.enter()
         if not self.is_leader:
-            return NotLeadingError("this node does not lead", self.leader)
+            return NotLeadingError("this node is not the Raft leader", self.leader)
         if self._library.transfer(peer):
             return None
-        return RefusedError(f"{peer} is no other voter, or not level; retry when it is")
+        return RefusedError(
+            f"cannot transfer Raft leadership to {peer}: the target must be another voter that "
+            "has caught up"
+        )
 
     def connected(self, peer: str) -> None:
-        """Messages to `peer` have a chance to arrive from now on."""
+        """Mark `peer` as reachable."""
         self._library.enter()
         self._connected.add(peer)
         self._track()
 
     def disconnected(self, peer: str) -> None:
-        """They have none any more."""
+        """Mark `peer` as unreachable."""
         self._library.enter()
         self._connected.discard(peer)
         self._snapshots.cancel(peer)
         self._track()
 
     def deliver(self, peer: str, message: Message) -> None:
-        """Process a message that was checked (`messages.check`)."""
+        """Process a message that has passed `messages.check`."""
         self._library.enter()
         if self.restriction is not None:
             self.restriction.hear(peer, message)
-        if message["type"] in _OURS:
-            self._deliver_ours(peer, message)
+        if message["type"] in _EXTENSION_TYPES:
+            self._deliver_extension(peer, message)
         elif self._is_for_library(peer, message):
             if guards.contradicts_applied(message, self._journal, self.applied_index):
                 raise StorageDamagedError(
@@ -237,12 +243,12 @@ class Core:
             if guarded is not None:
                 self._library.receive(peer, guarded)
                 self._library.commit_applied()
-        self._follow_voters()
+        self._update_voters()
         if self._snapshots.failure is not None:
             raise self._snapshots.failure
 
     def _is_for_library(self, peer: str, message: Message) -> bool:
-        """Whether PySyncObj may see it: it does not ask itself who votes, or whom it follows."""
+        """Decide whether to pass a message to PySyncObj, which does not check its sender."""
         match message["type"]:
             case "response_vote":
                 return peer in self.voters.names
@@ -253,13 +259,13 @@ class Core:
             case "request_vote":
                 return self._may_vote_for(message)
             case "append_entries":
-                return self._has_leader_contact(peer, message["term"])
+                return self._accept_leader(peer, message["term"])
             case _:
                 return True
 
-    def _has_leader_contact(self, peer: str, term: int) -> bool:
+    def _accept_leader(self, peer: str, term: int) -> bool:
         if term < self.term:
-            # It would never learn by itself that this node is ahead, nor this node what it commits.
+            # Otherwise the stale leader never steps down, and this node never gets its entries.
             self._send(peer, {"type": "outdated", "term": self.term})
             return False
         restriction = self.restriction
@@ -272,9 +278,9 @@ class Core:
 
     def _ask_for_terms(self) -> None:
         """Send every peer a pre-vote whose outcome is ignored: the response carries its term."""
-        question = PreVote().begin(self._node_id, self.term + 1, self._last())
+        request = PreVote().begin(self._node_id, self.term + 1, self._last())
         for peer in sorted(self._connected):
-            self._send(peer, question)
+            self._send(peer, request)
 
     def _may_vote_for(self, request: Message) -> bool:
         return self._may_elect(request["term"], request["last_log_index"], request["last_log_term"])
@@ -283,7 +289,7 @@ class Core:
         log = last_term, last_index
         return self.restriction is None or self.restriction.may_elect(term, log, self._others())
 
-    def _stand(self, peer: str) -> None:
+    def _start_election(self, peer: str) -> None:
         """Begin an election, after `peer` completed the pre-vote.
 
         A node that was out of contact may have missed terms, which a voter that was rolled back
@@ -296,54 +302,54 @@ class Core:
             self._enter_term(peer, self.term + int(_SKIPPED_TERMS_MAX * self._rng.random()))
         self._library.election_deadline_s = -inf
 
-    def _deliver_ours(self, peer: str, message: Message) -> None:
+    def _deliver_extension(self, peer: str, message: Message) -> None:
         term = message["term"]
         match message["type"]:
             case "pre_vote":
-                lately = self._clock() - self._heard_at < self._options.election_min_s
-                heard = self.is_leader or lately
-                said = pre_vote.answer(message, self.term, self._last(), leader_is_heard=heard)
-                granted = said["granted"] and self._may_vote_for(message)
-                self._send(peer, {**said, "granted": granted})
+                recently = self._clock() - self._heard_at < self._options.election_min_s
+                heard = self.is_leader or recently
+                response = pre_vote.answer(message, self.term, self._last(), leader_is_heard=heard)
+                granted = response["granted"] and self._may_vote_for(message)
+                self._send(peer, {**response, "granted": granted})
             case "pre_vote_answer" if term <= self.term:
                 is_won = self._pre_vote.is_won(peer, message, self.voters.names)
                 if is_won and self.votes and self._may_elect(self.term + 1, *self._last()):
-                    self._stand(peer)
+                    self._start_election(peer)
             case _:
                 self._enter_term(peer, term)
 
     def _enter_term(self, peer: str, term: int) -> None:
-        """Take over a higher term: by a request for a vote that nobody can be given."""
+        """Adopt a higher term by passing the library a vote request that it must deny."""
         if term > self.term:
             empty = {"last_log_index": 0, "last_log_term": 0}
             request = {"type": "request_vote", "term": term, **empty}
             self._library.receive(peer, request)
 
     def resume(self) -> None:
-        """Wait for the leader anew, as if it had been heard of just now.
+        """Restart the election timer after a local stall.
 
-        Not twice in one election timeout: a node whose every tick comes late must elect, too.
+        Do so at most once per election timeout, so that a node that always runs late still elects.
         """
         now_s = self._clock()
-        alone = self.voters.names == (self._node_id,)
-        if self.is_leader or alone or now_s - self._resumed_at < self._options.election_max_s:
+        sole_voter = self.voters.names == (self._node_id,)
+        if self.is_leader or sole_voter or now_s - self._resumed_at < self._options.election_max_s:
             return
         self._resumed_at = self._heard_at = now_s
         self._library.election_deadline_s = now_s + self._election_timeout_s()
 
-    def _is_to_elect(self) -> bool:
-        """Whether to begin an election now. Where there are others to ask, patience ends in a question."""
+    def _should_elect(self) -> bool:
+        """Return whether to start an election now. With other voters, start a pre-vote instead."""
         deadline, now_s = self._library.election_deadline_s, self._clock()
         if self.is_leader or not self.votes or deadline >= now_s:
             return False
-        nobody_to_ask = self.voters.names == (self._node_id,)
-        if nobody_to_ask or self._library.is_to_take_over or deadline == -inf:
+        sole_voter = self.voters.names == (self._node_id,)
+        if sole_voter or self._library.transfer_requested or deadline == -inf:
             return True
         self._library.election_deadline_s = now_s + self._election_timeout_s()
-        question = self._pre_vote.begin(self._node_id, self.term + 1, self._last())
+        request = self._pre_vote.begin(self._node_id, self.term + 1, self._last())
         for name in self.voters.names:
             if name != self._node_id:
-                self._send(name, question)
+                self._send(name, request)
         return False
 
     def _election_timeout_s(self) -> float:
@@ -353,9 +359,9 @@ class Core:
     def _last(self) -> tuple[int, int]:
         return self._journal.last_index, self._journal.entries[-1].term
 
-    def _follow_voters(self) -> None:
-        if self._told is not self.voters:
-            self._told = self.voters
+    def _update_voters(self) -> None:
+        if self._tracked_voters is not self.voters:
+            self._tracked_voters = self.voters
             self._track()
 
     def _track(self) -> None:
@@ -366,8 +372,8 @@ class Core:
 
     def _send(self, peer: str, message: Message) -> bool:
         if message["type"] == "apply_command":
-            return False  # G3: only a leader takes commands, and it does not forward them
-        self._journal.sync()  # nothing is told that a crash could take back
+            return False  # G3: commands are never forwarded through the library
+        self._journal.sync()  # never send state that a crash could undo
         commit_index = self._library.commit_index
         return self._transport.send(peer, guards.outgoing(message, self.term, commit_index))
 

@@ -1,5 +1,5 @@
 # ruff: noqa: ARG002, N802, N803 - names, arguments and meanings are PySyncObj's
-"""Our journal and snapshots under the names by which PySyncObj calls them."""
+"""Adapters that expose the journal and snapshots through PySyncObj's interfaces."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _CHUNK_BYTES = 256 * 1024
 
 
 class JournalFacade:
-    """`pysyncobj.journal.Journal` over a Journal and a Ballot; Membership hears of each change."""
+    """Implements `pysyncobj.journal.Journal`, and reports each log change to Membership."""
 
     def __init__(self, journal: Journal, hard_state: HardState, membership: Membership) -> None:
         self._journal = journal
@@ -50,7 +50,7 @@ class JournalFacade:
         self._membership.append(entry)
 
     def clear(self) -> None:
-        """Called when a snapshot was installed, which told Membership the voters already."""
+        """Drop all entries after a snapshot install, which has already updated Membership."""
         self._journal.clear()
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
@@ -59,7 +59,7 @@ class JournalFacade:
         self._journal.truncate_from(entryFrom)
 
     def restore(self) -> None:
-        """Not the library's: the end of a message, which deletes only what it has replaced."""
+        """Restore entries that the last message truncated but did not replace."""
         for entry in self._journal.restore():
             self._membership.append(entry)
 
@@ -67,10 +67,9 @@ class JournalFacade:
         self._journal.drop_before(entryTo)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Called after the index moved and before anything up to it is applied.
+        """Sync the journal, so that entries are durable before they are applied.
 
-        So this is where "durable before committed" is enforced. The index itself is not kept: it
-        is volatile in Raft, and a leader tells it again.
+        The commit index is not stored: it is volatile in Raft, and the leader resends it.
         """
         self._journal.sync()
 
@@ -87,7 +86,7 @@ class JournalFacade:
         return self._hard_state.voted_for
 
     def onOneSecondTimer(self) -> None:
-        """Nothing is written behind anyone's back."""
+        """Do nothing: the journal has no background writes."""
 
 
 class SnapshotFacade:
@@ -107,14 +106,14 @@ class SnapshotFacade:
         self._membership = membership
         self._has_capacity = has_capacity
         self._saved_at: int | None = None
-        #: By follower: the image it is being sent, and how far it has been.
+        #: Per follower: the snapshot being sent and the next position.
         self._outgoing: dict[str, tuple[memoryview, int]] = {}
         self._incoming: bytearray | None = None
-        #: PySyncObj swallows what `deserialize` raises and goes on empty; its driver must look here.
+        #: An error from `deserialize`. PySyncObj swallows it, so the caller must check here.
         self.failure: BaseException | None = None
 
     def serialize(self, data: tuple[Any, Any, Any, Any], entry_id: int) -> None:
-        # Not the members that the library knows: those may come from an entry behind `newest`.
+        # Ignore the library's voter set, which may come from an entry after `newest`.
         _, newest, older, _ = data
         voters = self._membership.as_of(newest[1]).names
         state = self._state.to_plain()
@@ -126,7 +125,7 @@ class SnapshotFacade:
         return (NOT_SERIALIZING if saved_at is None else SERIALIZED), saved_at
 
     def deserialize(self) -> tuple[None, Entry, Entry, tuple[()]]:
-        """Take over the installed snapshot. The library does not see its members: we set those."""
+        """Load the installed snapshot. Its voters go to Membership, not to the library."""
         try:
             snapshot = self._snapshots.load()
             self._state.restore(snapshot.state)
@@ -137,9 +136,10 @@ class SnapshotFacade:
         return None, snapshot.newest, snapshot.older, ()
 
     def getTransmissionData(self, transmissionID: Any) -> tuple[bytes, bool, bool, int] | None:
-        """The next (chunk, is_first, is_last, position) of the snapshot for one follower.
+        """Return the next (chunk, is_first, is_last, position) of a follower's snapshot.
 
-        None if there is none, or no room on the way now: the library goes on at the next heartbeat.
+        Return None if there is no snapshot or the send queue is full. The library retries at the
+        next heartbeat.
         """
         if not self._has_capacity(transmissionID.id):
             return None
@@ -155,10 +155,9 @@ class SnapshotFacade:
         return chunk, position == 0, is_last, position
 
     def setTransmissionData(self, data: tuple[bytes, bool, bool, int] | None) -> bool:
-        """Gather chunks from the leader; True once a whole snapshot is in place of ours.
+        """Collect snapshot chunks from the leader; return True once the snapshot is installed.
 
-        A chunk that does not follow, since one was lost on the way, ends it; so does an image that
-        is not whole. The leader then hears that we still are behind, and begins again.
+        A missing chunk or a corrupt image aborts the transfer, and the leader starts over.
         """
         if data is None:
             return False
@@ -169,15 +168,15 @@ class SnapshotFacade:
             self._incoming = None
             return False
         if len(self._incoming) + len(chunk) > SNAPSHOT_BYTES_MAX:
-            raise BadMessageError(f"a snapshot over {SNAPSHOT_BYTES_MAX} bytes")
+            raise BadMessageError(f"the leader's snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes")
         self._incoming += chunk
         if not is_last:
             return False
         image, self._incoming = bytes(self._incoming), None
         try:
-            snapshot = decode_snapshot(image, "the snapshot that a leader sent")
+            snapshot = decode_snapshot(image, "received snapshot")
         except StorageDamagedError as error:
-            _log.error("ignored: %s", error)
+            _log.error("ignoring a corrupt snapshot from the Raft leader: %s", error)
             return False
         if self._is_outdated(snapshot):
             return False
@@ -185,10 +184,10 @@ class SnapshotFacade:
         return True
 
     def _is_outdated(self, snapshot: Snapshot) -> bool:
-        """G6: whether the log here goes on behind where the snapshot ends.
+        """Return whether the local log already covers the snapshot (guard G6).
 
-        A leader sends it twice if this node's first complaint was still on its way. Installed then,
-        it would take back entries that this node has acknowledged since, and perhaps applied.
+        A delayed rejection can make the leader send a snapshot twice. Installing the duplicate
+        would discard entries that this node has since acknowledged or applied.
         """
         newest, journal = snapshot.newest, self._journal
         covered = bool(journal.entries) and newest.idx < journal.first_index
@@ -198,5 +197,5 @@ class SnapshotFacade:
         self.cancel(transmissionID.id)
 
     def cancel(self, peer: str) -> None:
-        """What `peer` was sent so far is lost."""
+        """Abort the snapshot transfer to `peer`."""
         self._outgoing.pop(peer, None)

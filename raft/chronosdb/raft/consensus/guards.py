@@ -1,9 +1,8 @@
-"""What stands between the network and PySyncObj, because as shipped it is not safe there.
+"""Pure message filters that work around safety bugs in PySyncObj.
 
-Pure functions over messages, numbered as in README.md: each names the fault it makes harmless.
-(G3, forwarded commands, is cut off in `messages.py` and `core.py`; G5, a leader that spins while
-a snapshot is written, cannot happen: ours are written at once; G6, a snapshot that comes late, is
-met in `facades.py`.)
+The guards are numbered as in README.md. G3 (forwarded commands) is in `messages.py` and `core.py`,
+and G6 (late snapshots) in `facades.py`. G5 (a leader spinning while a snapshot is written) cannot
+occur, because snapshots are written synchronously.
 """
 
 from __future__ import annotations
@@ -12,26 +11,26 @@ from typing import Protocol
 
 from chronosdb.raft.consensus.transport import Message
 
-#: A commit index that moves nothing.
+#: A commit index that commits nothing.
 _NO_COMMIT = -1
 
 
 class LogTerms(Protocol):
-    """What the guards need to know of the log."""
+    """Read access to the indexes and terms of a Raft log."""
 
     @property
     def last_index(self) -> int:
         """The index of the last entry."""
 
     def term_at(self, index: int, /) -> int | None:
-        """The term of an entry, or None if the log does not hold it."""
+        """Return the term of an entry, or None if it is not in the log."""
 
 
 def outgoing(message: Message, term: int, commit_index: int) -> Message:
-    """A message of ours as it should leave.
+    """Apply the guards to an outgoing message.
 
-    G1: an acknowledgement says for which term it is. G4: a follower whose log does not fit asks to
-    go back to what is committed at once, not by one entry per heartbeat, which may never end.
+    G1: add the term to acknowledgements. G4: on a log mismatch, ask to rewind to the commit index
+    at once, because rewinding one entry per heartbeat may never finish.
     """
     if message["type"] != "next_node_idx":
         return message
@@ -42,14 +41,14 @@ def outgoing(message: Message, term: int, commit_index: int) -> Message:
 
 
 def incoming(message: Message, term: int, log: LogTerms) -> Message | None:
-    """A peer's message as PySyncObj may see it, or None if it must not."""
+    """Apply the guards to an incoming message; return None to drop it."""
     if message["type"] == "next_node_idx":
-        return message if message["term"] == term else None  # G1: of an earlier reign
+        return message if message["term"] == term else None  # G1: drop other terms' acks
     if message["type"] != "append_entries":
         return message
     if "serialized" in message:
-        # G2b: it proves nothing about our log, so it must not commit any of it; not the last chunk
-        # either, since a snapshot may be ignored. What an installed one contains, `core.py` commits.
+        # G2b: a snapshot chunk proves nothing about the local log, so it must commit nothing. Even
+        # a complete snapshot may be ignored; `core.py` commits an installed one.
         return {**message, "commit_index": _NO_COMMIT}
     if message["term"] < term:
         return message  # PySyncObj drops it
@@ -57,7 +56,7 @@ def incoming(message: Message, term: int, log: LogTerms) -> Message | None:
 
 
 def contradicts_applied(message: Message, log: LogTerms, applied_index: int) -> bool:
-    """Tell whether a leader's entries differ from ones applied here; PySyncObj would only log that."""
+    """Return whether a leader's entries conflict with applied ones. PySyncObj only logs this."""
     if message.get("prevLogTerm") is None or message["prevLogIdx"] is None:
         return False
     newest = log.term_at(applied_index)
@@ -71,7 +70,7 @@ def contradicts_applied(message: Message, log: LogTerms, applied_index: int) -> 
 
 
 def _without_matching(message: Message, log: LogTerms) -> Message:
-    """G2: PySyncObj truncates behind `prevLogIdx` even what matches. Begin behind what matches."""
+    """Skip entries already in the log: PySyncObj truncates everything after `prevLogIdx` (G2)."""
     previous, entries = message["prevLogIdx"], message["entries"]
     if previous is None or log.term_at(previous) != message["prevLogTerm"]:
         return message  # PySyncObj asks for earlier entries
@@ -79,16 +78,16 @@ def _without_matching(message: Message, log: LogTerms) -> Message:
     while matching < len(entries) and log.term_at(entries[matching][1]) == entries[matching][2]:
         matching += 1
     if matching < len(entries):
-        return _behind(message, matching) if matching else message
-    # All of it is here already. If our last entry is of the sender's term, it wrote that too, and
-    # our whole log is its log's beginning: keep what is behind the message as well.
+        return _skip_entries(message, matching) if matching else message
+    # All entries match. If the last local entry has the sender's term, the whole local log is a
+    # prefix of the sender's, so keep the entries after the message too.
     if log.term_at(log.last_index) == message["term"]:
         at = {"prevLogIdx": log.last_index, "prevLogTerm": message["term"]}
         return {**message, **at, "entries": ()}
-    return _behind(message, matching) if matching else message
+    return _skip_entries(message, matching) if matching else message
 
 
-def _behind(message: Message, count: int) -> Message:
+def _skip_entries(message: Message, count: int) -> Message:
     _, index, term = message["entries"][count - 1]
     at = {"prevLogIdx": index, "prevLogTerm": term}
     return {**message, **at, "entries": message["entries"][count:]}

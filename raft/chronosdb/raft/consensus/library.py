@@ -1,8 +1,8 @@
-"""PySyncObj, tamed: the only file that imports it, and the only one that knows its insides.
+"""The PySyncObj wrapper. No other module imports the library or uses its internals.
 
-It is used as a Raft core and nothing more: no thread, socket, clock, randomness, pickle or file of
-its own. Each comes in from outside, through the library's own seams and a few private names. Those
-are why the version is pinned, checked at import, and every name covered by a contract test.
+Only its Raft core is used. Network, clock, randomness, serialization and storage are injected,
+partly through private names. The version is therefore pinned and checked at import, and contract
+tests cover each private name.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ PINNED = "0.3.17"
 if VERSION != PINNED:
     raise ImportError(f"pysyncobj {VERSION} is installed; chronosdb is audited against {PINNED}")
 
-#: Commands are small and this is far beyond in_flight_max: the library's own queue never fills.
+#: Far above in_flight_max, so the library's queue never fills.
 _QUEUE_SIZE = 100_000
 _LEADER = 2  # pysyncobj's _RAFT_STATE.LEADER
 
-#: Every reason the library gives for a command without a result, and what it means to its client.
+#: The error for each of the library's failure reasons.
 _MEANING: dict[int, tuple[type[RaftError], str]] = {
-    FAIL_REASON.QUEUE_FULL: (RefusedError, "too many commands in flight; retry later"),
-    FAIL_REASON.MISSING_LEADER: (NotLeadingError, "no leader at present; retry later"),
-    FAIL_REASON.NOT_LEADER: (NotLeadingError, "this node does not lead; ask the leader"),
-    FAIL_REASON.REQUEST_DENIED: (RefusedError, "denied"),
-    FAIL_REASON.DISCARDED: (NotLeadingError, "another leader's command took its place; retry"),
-    FAIL_REASON.LEADER_CHANGED: (OutcomeUnknownError, "the leader changed meanwhile"),
-    FAIL_REASON.UNKNOWN_OUTCOME: (OutcomeUnknownError, "answered from a snapshot"),
+    FAIL_REASON.QUEUE_FULL: (RefusedError, "too many metadata commands in flight; retry later"),
+    FAIL_REASON.MISSING_LEADER: (NotLeadingError, "there is no Raft leader; retry later"),
+    FAIL_REASON.NOT_LEADER: (NotLeadingError, "this node is not the Raft leader"),
+    FAIL_REASON.REQUEST_DENIED: (RefusedError, "the Raft leader denied the command"),
+    FAIL_REASON.DISCARDED: (NotLeadingError, "a new Raft leader discarded the command; retry"),
+    FAIL_REASON.LEADER_CHANGED: (OutcomeUnknownError, "the Raft leader changed before the commit"),
+    FAIL_REASON.UNKNOWN_OUTCOME: (OutcomeUnknownError, "a snapshot replaced the command's entry"),
 }
 
 
@@ -51,18 +51,18 @@ class Random(Protocol):
     """The source of election timeouts."""
 
     def random(self) -> float:
-        """A number from 0.0 up to, not including, 1.0."""
+        """Return a random number in [0, 1)."""
 
 
 class _Peer(Node):  # type: ignore[misc] # the library has no types
-    """A node whose hash, and so its place in a set, is the same in every run."""
+    """A node with a deterministic hash, so that set order is the same in every run."""
 
     def __hash__(self) -> int:
         return crc32(self.id.encode())
 
 
 class _Link(LibraryTransport):  # type: ignore[misc]
-    """The library's transport, handing everything to one function."""
+    """A PySyncObj transport that forwards messages to a callback."""
 
     def __init__(self, send: Callable[[str, Message], bool]) -> None:
         super().__init__(None, None, [])
@@ -73,7 +73,7 @@ class _Link(LibraryTransport):  # type: ignore[misc]
 
 
 class _Machine(SyncObj):  # type: ignore[misc]
-    """The library with exactly one replicated method: ids are dealt by name, and must not move."""
+    """A SyncObj with exactly one replicated method. Adding another could change its stored id."""
 
     def __init__(self, state: ClusterState, *args: Any, **kwargs: Any) -> None:
         self._state = state
@@ -85,7 +85,7 @@ class _Machine(SyncObj):  # type: ignore[misc]
 
 
 class Library:
-    """One SyncObj: what it can do, what it knows, and what it is told behind its back."""
+    """A typed interface to one SyncObj, including the private state that Core needs."""
 
     def __init__(
         self,
@@ -104,10 +104,10 @@ class Library:
         self._journal = journal
         self._on_demoted = on_demoted
         self._nodes: dict[str, _Peer] = {}
-        #: Who is connected; the library is told of fewer while a tick lasts, see `_speak`.
+        #: Connected peers. `_send_message` may hide some from the library during a tick.
         self._reachable: set[_Peer] = set()
         self._send = send
-        self._link = _Link(self._speak)
+        self._link = _Link(self._send_message)
         self._globals = {
             "monotonicTime": clock,
             "random": rng,
@@ -122,33 +122,33 @@ class Library:
 
     @property
     def is_leader(self) -> bool:
-        """Whether it believes to lead."""
+        """Whether this node considers itself the leader."""
         return bool(self._raft._isLeader())  # noqa: SLF001
 
     @property
     def leader(self) -> str | None:
-        """Whom it believes to lead."""
+        """The last known leader, if any."""
         node = self._raft._getLeader()  # noqa: SLF001
         return None if node is None else node.id
 
     @property
     def term(self) -> int:
-        """The latest term heard of."""
+        """The current term."""
         return int(self._raft.raftCurrentTerm)
 
     @property
     def commit_index(self) -> int:
-        """The last entry known to be committed."""
+        """The index of the last entry known to be committed."""
         return int(self._raft.raftCommitIndex)
 
     def commit_applied(self) -> None:
-        """What was applied is committed; after a snapshot was installed it does not know yet."""
+        """Raise the commit index to the applied index, which a snapshot install may exceed."""
         if self.commit_index < self.applied_index:
             self._set("raftCommitIndex", self.applied_index)
 
     @property
     def applied_index(self) -> int:
-        """The last entry applied."""
+        """The index of the last applied entry."""
         return int(self._raft.raftLastApplied)
 
     @applied_index.setter
@@ -156,13 +156,13 @@ class Library:
         self._set("raftLastApplied", index)
 
     @property
-    def was_level(self) -> bool:
-        """Whether it ever had applied all that a leader had committed. Never falls again."""
+    def has_caught_up(self) -> bool:
+        """Whether this node has ever applied everything that a leader had committed."""
         return bool(self._raft.isReady())
 
     @property
     def election_deadline_s(self) -> float:
-        """When it will begin an election, unless it hears of a leader."""
+        """The time at which an election starts unless a leader makes contact."""
         deadline: float = self._get("raftElectionDeadline")
         return deadline
 
@@ -171,20 +171,19 @@ class Library:
         self._set("raftElectionDeadline", deadline_s)
 
     @property
-    def is_to_take_over(self) -> bool:
-        """Whether the leader asked it to begin an election at once."""
+    def transfer_requested(self) -> bool:
+        """Whether the leader has asked this node to start an election immediately."""
         return bool(self._get("transferInProgress"))
 
     def enter(self) -> None:
-        """Bind what the library reads as globals.
+        """Bind PySyncObj's module globals to this instance's clock, randomness and journal.
 
-        At each entry, not once: so several replicas can live in one process, each with its own
-        clock. A simulated cluster does.
+        Call this before each use, so that several replicas can share one process.
         """
         vars(library).update(self._globals)
 
     def tick(self, *, elect: bool) -> None:
-        """Do what is due. Only with `elect` may that be an election, whatever its own clock says."""
+        """Run one library tick. Suppress elections unless `elect` is true."""
         deadline_s = self.election_deadline_s
         if not elect:
             self.election_deadline_s = inf
@@ -193,8 +192,8 @@ class Library:
             self.election_deadline_s = deadline_s
         self._get("connectedNodes").update(self._reachable)
 
-    def speak_soon(self) -> None:
-        """If it leads, the next tick tells the followers, heartbeat or not."""
+    def replicate_soon(self) -> None:
+        """Make a leader contact its followers on the next tick, even if no heartbeat is due."""
         self._set("newAppendEntriesTime", -inf)
 
     def propose(self, blob: bytes, callback: Callable[[Result | RaftError], None]) -> None:
@@ -202,23 +201,23 @@ class Library:
         self._raft.cmd(blob, callback=lambda result, reason: callback(_outcome(result, reason)))
 
     def receive(self, peer: str, message: Message) -> None:
-        """Act on a message."""
+        """Pass a peer's message to the library."""
         self._link._onMessageReceived(self._node(peer), message)  # noqa: SLF001
         self._journal.restore()
 
     def transfer(self, peer: str) -> bool:
-        """Ask a voter to take over; False if it cannot."""
+        """Start a leadership transfer to a voter; return False if the library refuses."""
         reasons: list[int] = []
         self._raft.transferLeadership(self._node(peer), lambda _, reason: reasons.append(reason))
         return reasons == [FAIL_REASON.SUCCESS]
 
     def matching(self, peer: str) -> int | None:
-        """Up to which entry the log of a tracked peer is known to be ours."""
+        """Return a peer's match index, or None if the peer is not tracked."""
         index: int | None = self._get("raftMatchIndex").get(self._node(peer))
         return index
 
     def track(self, others: Iterable[str], connected: Iterable[str]) -> None:
-        """From now on `others` vote beside it, and whoever else is connected is sent the log."""
+        """Set the other voters. Connected non-voters receive the log as learners."""
         voters = {self._node(name) for name in others}
         reachable = {self._node(name) for name in connected}
         tracked = voters | reachable
@@ -226,22 +225,22 @@ class Library:
         self._set("readonlyNodes", reachable - voters)
         self._set("connectedNodes", set(reachable))
         self._reachable = reachable
-        following, matching = self._get("raftNextIndex"), self._get("raftMatchIndex")
-        answered = self._get("lastResponseTime")
+        next_index, matching = self._get("raftNextIndex"), self._get("raftMatchIndex")
+        response_times = self._get("lastResponseTime")
         for node in tracked - matching.keys():
-            following[node] = self._journal[-1].idx + 1
+            next_index[node] = self._journal[-1].idx + 1
             matching[node] = 0
-        for node in tracked - answered.keys():
-            answered[node] = self._clock()
+        for node in tracked - response_times.keys():
+            response_times[node] = self._clock()
         for node in matching.keys() - tracked:
-            del following[node], matching[node]
-            answered.pop(node, None)
+            del next_index[node], matching[node]
+            response_times.pop(node, None)
 
-    def _speak(self, peer: str, message: Message) -> bool:
-        """Send what the library says.
+    def _send_message(self, peer: str, message: Message) -> bool:
+        """Send a message for the library.
 
-        Where there is no room for more of a snapshot, it says so again and again, for a whole
-        heartbeat, unless the peer is gone. So the peer is, until the tick ends.
+        When a snapshot chunk cannot be queued, the library retries in a busy loop for a whole
+        heartbeat period. Marking the peer disconnected until the tick ends breaks that loop.
         """
         if "serialized" in message and message["serialized"] is None:
             self._get("connectedNodes").discard(self._node(peer))
@@ -283,7 +282,7 @@ class Library:
 
 def _outcome(result: Result | None, reason: int) -> Result | RaftError:
     if reason == FAIL_REASON.SUCCESS:
-        assert result is not None, "a command without a result"
+        assert result is not None, "a successful command has no result"
         return result
     error, why = _MEANING[reason]
     return error(why)

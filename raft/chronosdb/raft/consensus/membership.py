@@ -1,4 +1,4 @@
-"""Follows the log for who votes: the newest change counts, committed or not, as Raft wants it."""
+"""Tracking the voter set in the Raft log. The latest change applies even before it commits."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from chronosdb.raft.machine.voters import Voters, change_problem
 
 
 class Membership:
-    """The voters as the log has them, entry by entry."""
+    """The history of voter sets in the local log."""
 
     def __init__(self, base: Voters, entries: Iterable[Entry] = ()) -> None:
-        #: Invariant: never empty; indices rise; each follows from the one before by the rule.
+        #: Invariant: not empty; indexes increase; each set is a valid change of the previous one.
         self._history = [base]
         for entry in entries:
             self.append(entry)
 
     @property
     def current(self) -> Voters:
-        """Who votes now."""
+        """The current voters."""
         return self._history[-1]
 
     def as_of(self, index: int) -> Voters:
-        """Who voted when the log ended at `index`, which no snapshot has passed."""
+        """Return the voters as of log `index`, which must not precede the snapshot."""
         return next(voters for voters in reversed(self._history) if voters.index <= index)
 
     def append(self, entry: Entry) -> None:
-        """An entry was appended. What a snapshot already told is not told again."""
+        """Process an appended entry, unless the current voter set already covers it."""
         if entry.idx <= self.current.index:
             return
         change = _change_in(entry.command)
@@ -40,18 +40,18 @@ class Membership:
             self._history.append(Voters(entry.idx, change.voters))
 
     def truncate_from(self, index: int) -> None:
-        """The entries from `index` on are gone."""
+        """Undo the voter changes from log `index` on."""
         while self.current.index >= index and len(self._history) > 1:
             self._history.pop()
 
     def restart(self, base: Voters) -> None:
-        """A snapshot from the leader took the log's place."""
+        """Reset the history to the voters of an installed snapshot."""
         self._history = [base]
 
 
 def _change_in(command: bytes) -> ChangeVoters | None:
     if CHANGE_VOTERS_MARK not in command:
-        return None  # Nearly every entry: not worth decoding.
+        return None  # Avoid decoding the vast majority of entries.
     if command[0] != COMMAND_KIND:
         return None
     _, (blob,) = codec.loads(command[1:])

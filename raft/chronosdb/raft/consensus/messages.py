@@ -1,4 +1,4 @@
-"""The shape of every Raft message, checked before it can touch any state."""
+"""Validation of incoming Raft messages, before they can affect any state."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from chronosdb.raft.limits import ENTRY_BYTES_MAX, INTEGER_MAX
 
 _Check: TypeAlias = Callable[[Any], bool]
 
-#: First byte of an entry: a command, or the empty entry of a new leader. PySyncObj knows two more,
-#: membership and code version, which nothing here writes: voters change by a command (`voters.py`).
+#: An entry's first byte: 0 for a command, 1 for a new leader's empty entry. PySyncObj's membership
+#: and code version entries are unused: voters change through a command (`voters.py`).
 COMMAND_KIND = 0
 _ENTRY_KINDS = (COMMAND_KIND, 1)
 
@@ -81,15 +81,15 @@ _ACK: Mapping[str, _Check] = {
 _TERM: Mapping[str, _Check] = {"term": _number}
 _PRE_VOTE_ANSWER: Mapping[str, _Check] = {"term": _number, "asked": _number, "granted": _flag}
 
-#: message type -> the field sets it may have. Forwarded commands and entries split over several
-#: messages are PySyncObj's too, and are missing on purpose: we send neither.
+#: Message type -> allowed field sets. PySyncObj's forwarded commands and split entries are never
+#: sent, so they are deliberately rejected.
 _SHAPES: Mapping[str, tuple[Mapping[str, _Check], ...]] = {
     "request_vote": (_VOTE,),
     "response_vote": (_TERM,),
     "append_entries": (_ENTRIES, _SNAPSHOT),
     "next_node_idx": (_ACK,),
     "timeout_now": (_TERM,),
-    # Ours, never shown to PySyncObj: see `pre_vote.py`.
+    # Extensions that PySyncObj never sees.
     "pre_vote": (_VOTE,),
     "pre_vote_answer": (_PRE_VOTE_ANSWER,),
     "outdated": (_TERM,),
@@ -100,16 +100,16 @@ def check(message: Message) -> None:
     """Raise BadMessageError unless `message` has exactly the fields of its type, well typed."""
     kind = message.get("type")
     if not isinstance(kind, str) or kind not in _SHAPES:
-        raise BadMessageError(f"no Raft message has type {kind!r:.40}")
+        raise BadMessageError(f"unknown Raft message type {kind!r:.40}")
     names = message.keys() - {"type"}
     for shape in _SHAPES[kind]:
         if names == shape.keys() and all(ok(message[name]) for name, ok in shape.items()):
             _check_order(message.get("entries") or ())
             return
-    raise BadMessageError(f"a {kind} message with wrong or ill-typed fields")
+    raise BadMessageError(f"Raft message {kind} has missing, extra or invalid fields")
 
 
 def _check_order(entries: Any) -> None:
     for (_, index, term), (_, next_index, next_term) in pairwise(entries):
         if next_index != index + 1 or next_term < term:
-            raise BadMessageError("entries out of order")
+            raise BadMessageError("the entries of a Raft message are out of order")

@@ -1,9 +1,8 @@
-"""Pre-vote: a node asks whether it could win an election before it begins one.
+"""Pre-vote: a node checks that it could win an election before it starts one.
 
-PySyncObj has none: a node that was cut off comes back with a higher term and deposes a leader who
-did nothing wrong. So its elections are held back until a majority of the voters has said that it
-would vote for this node, and that it has not heard of a leader lately. Asking changes nothing
-anywhere: no term rises, no vote is given.
+PySyncObj lacks this, so a partitioned node would return with a higher term and depose a healthy
+leader. An election starts only if a majority of voters would grant their vote and have had no
+recent leader contact. A pre-vote request changes no term and no vote.
 """
 
 from __future__ import annotations
@@ -14,17 +13,17 @@ from chronosdb.raft.consensus.transport import Message
 
 
 class PreVote:
-    """One node's question, and who has said yes."""
+    """A candidate's current pre-vote round."""
 
     def __init__(self) -> None:
-        #: The term an election would be for; None while there is no question.
+        #: The proposed term, or None if no round is in progress.
         self._term: int | None = None
-        self._in_favour: set[str] = set()
+        self._granted: set[str] = set()
 
     def begin(self, node_id: str, term: int, last: tuple[int, int]) -> Message:
-        """The question to all other voters; `last` is (index, term) of the last entry here."""
+        """Start a round and return its request. `last` is the last entry's (index, term)."""
         self._term = term
-        self._in_favour = {node_id}
+        self._granted = {node_id}
         index, last_term = last
         return {
             "type": "pre_vote",
@@ -34,28 +33,26 @@ class PreVote:
         }
 
     def end(self) -> None:
-        """A leader was heard of, or the election begins."""
+        """End the round and ignore further responses."""
         self._term = None
 
-    def is_won(self, peer: str, answer: Message, voters: Iterable[str]) -> bool:
-        """Whether with this answer of a voter most of them are in favour."""
-        if answer["asked"] != self._term or not answer["granted"]:
+    def is_won(self, peer: str, response: Message, voters: Iterable[str]) -> bool:
+        """Count a response; return whether a majority has granted the pre-vote."""
+        if response["asked"] != self._term or not response["granted"]:
             return False
-        self._in_favour.add(peer)
+        self._granted.add(peer)
         names = set(voters)
-        return 2 * len(self._in_favour & names) > len(names)
+        return 2 * len(self._granted & names) > len(names)
 
 
-def answer(
-    question: Message, term: int, last: tuple[int, int], *, leader_is_heard: bool
-) -> Message:
-    """What a node in `term`, whose log ends at `last` (index, term), says to a question."""
+def answer(request: Message, term: int, last: tuple[int, int], *, leader_is_heard: bool) -> Message:
+    """Build the pre-vote response of a node in `term` whose log ends at `last` (index, term)."""
     index, last_term = last
-    theirs = (question["last_log_term"], question["last_log_index"])
-    granted = not leader_is_heard and question["term"] > term and theirs >= (last_term, index)
+    theirs = (request["last_log_term"], request["last_log_index"])
+    granted = not leader_is_heard and request["term"] > term and theirs >= (last_term, index)
     return {
         "type": "pre_vote_answer",
         "term": term,
-        "asked": question["term"],
+        "asked": request["term"],
         "granted": granted,
     }

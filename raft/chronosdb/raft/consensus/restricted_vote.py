@@ -1,7 +1,7 @@
-"""Rules for a voter that may have forgotten entries it acknowledged and votes it gave (pure).
+"""Rules for a voter whose disk may have lost acknowledged entries or votes.
 
-Raft's safety rests on every two majorities sharing a voter that remembers. This voter may not, so it
-takes its memory from the others, through the pre-vote messages that leaderless voters exchange anyway.
+Raft is safe because any two majorities share a voter that remembers its state. A rolled-back voter
+relies on its peers' state instead, which it learns from their pre-vote messages.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class RestrictedVote:
         self._logs: dict[str, tuple[int, int]] = {}
 
     def hear(self, peer: str, message: Message) -> None:
-        """Note what a message reveals about its sender."""
+        """Record the sender's term and log end, if the message reveals them."""
         if message["type"] == "pre_vote":
             self._terms[peer] = message["term"] - 1
             self._logs[peer] = message["last_log_term"], message["last_log_index"]
@@ -28,16 +28,16 @@ class RestrictedVote:
             self._terms[peer] = message["term"]
 
     def may_follow(self, term: int, others: Collection[str]) -> bool:
-        """Tell whether a leader of `term` cannot have been deposed with a forgotten vote.
+        """Return whether a leader of `term` is safe to follow despite any forgotten vote.
 
-        Enough peers must have reported to include one from every majority. Any peer counts,
-        because the voters named by an old journal may have been replaced since.
+        Enough peers must have reported to include one from every majority. Any peer counts, because
+        the voters named by an old journal may have been replaced since.
         """
         needed = len(others) // 2 + 1
         return len(self._terms) >= needed and term >= max(self._terms.values())
 
     def may_elect(self, term: int, log: tuple[int, int], others: Collection[str]) -> bool:
-        """Tell whether a candidate has everything that any voter has, and `term` is unused."""
+        """Return whether a candidate's log is as current as every voter's, and `term` is unused."""
         return all(
             peer in self._logs and log >= self._logs[peer] and term > self._terms[peer]
             for peer in others

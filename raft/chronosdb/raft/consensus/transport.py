@@ -1,14 +1,14 @@
-"""The seam to the network: how a replica's messages leave. They come in by `Replica.deliver`.
+"""The interface for outgoing Raft messages. Incoming ones go to `Replica.deliver`.
 
-What Raft relies on: messages of one peer arrive in the order they were sent or not at all, and
-once a new connection to a peer delivers, an older one never does again.
+A peer's messages may be lost but not reordered. Once a new connection has delivered a message,
+older connections from that peer must deliver nothing more.
 """
 
 from __future__ import annotations
 
 from typing import Any, Protocol, TypeAlias
 
-#: A Raft message: plain data, checked by `messages.check` where it comes in.
+#: A Raft message as plain data, validated on receipt by `messages.check`.
 Message: TypeAlias = dict[str, Any]
 
 
@@ -16,19 +16,17 @@ class Transport(Protocol):
     """Sends messages to peers."""
 
     def send(self, peer: str, message: Message, /) -> bool:
-        """Queue a message without blocking; False if it is dropped, which Raft can bear."""
+        """Queue a message without blocking; return False if it is dropped."""
 
     def has_capacity(self, peer: str, /) -> bool:
-        """Whether a large message may be queued now, or rather after those that wait already."""
+        """Return whether the queue to `peer` can take a large message now."""
 
 
 class NoPeers:
-    """The transport of a cluster of one."""
+    """The transport of a standalone node, which never sends."""
 
     def send(self, peer: str, message: Message, /) -> bool:
-        """Never called: there is nobody to send to."""
-        raise AssertionError(f"a message to {peer}, though there are no peers: {message}")
+        raise AssertionError(f"a standalone node tried to send to {peer}: {message}")
 
     def has_capacity(self, peer: str, /) -> bool:
-        """Never asked, for the same reason."""
-        raise AssertionError(f"room for {peer}, though there are no peers")
+        raise AssertionError(f"a standalone node has no send queue for {peer}")

@@ -1,1 +1,1 @@
-"""What a voter must not forget: term and vote, the log, its snapshots."""
+"""Durable Raft state: term and vote, journal and snapshot."""

@@ -1,4 +1,4 @@
-"""The term and the vote: the two facts a voter must never forget, or one term gets two leaders."""
+"""The durable term and vote. Losing either could give one term two leaders."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ VERSION = 1
 
 
 class HardState:
-    """The durable (term, voted_for). Reading is free; every change is on disk before it returns."""
+    """The current term and vote, cached in memory and synced on every change."""
 
     def __init__(self, storage: Storage, path: str, term: int, voted_for: str | None) -> None:
         self._storage = storage
         self._path = path
-        #: Invariant: never goes back.
+        #: Invariant: never decreases.
         self.term = term
-        #: Whom this node voted for in `term`, if anyone.
+        #: The candidate that this node voted for in `term`, if any.
         self.voted_for = voted_for
 
     @classmethod
     def create(cls, storage: Storage, path: str) -> Self:
-        """The first ballot of a new node."""
+        """Create the hard state of a new node."""
         hard_state = cls(storage, path, 0, None)
         hard_state.record(0, None)
         return hard_state
 
     @classmethod
     def open(cls, storage: Storage, path: str) -> Self:
-        """Read it back; raises StorageDamagedError."""
+        """Load the hard state; raise StorageDamagedError if it is corrupt."""
         payload = unseal(MAGIC, VERSION, storage.read_file(path), path)
         try:
             plain = msgpack.unpackb(payload)
         except (ValueError, TypeError) as error:  # msgpack's own errors all derive from these
-            raise StorageDamagedError(f"{path}: not a ballot inside") from error
+            raise StorageDamagedError(f"{path}: cannot decode the term and vote") from error
         match plain:
             case [int(term), None | str() as voted_for]:
                 return cls(storage, path, term, voted_for)
             case _:
-                raise StorageDamagedError(f"{path}: not a ballot inside")
+                raise StorageDamagedError(f"{path}: cannot decode the term and vote")
 
     def record(self, term: int, voted_for: str | None) -> None:
-        """Make the new term and vote durable. Within a term a vote is for good."""
+        """Store the term and vote durably. A vote cannot change within its term."""
         assert term >= self.term, (term, self.term)
         assert term > self.term or self.voted_for in {None, voted_for}, (self.voted_for, voted_for)
         self._storage.write_file_atomic(

@@ -1,11 +1,11 @@
 """The durable Raft log: entries in memory, mirrored by one append-only file.
 
-Changes gather in memory; `sync` makes them durable in one operation, and is called before anything
-is committed or sent. Appends become one write and one fdatasync. Compaction, and the reset after
-a snapshot was installed, become one atomic replacement of the file. Truncation becomes nothing at
-all until an entry takes the place of a truncated one (see `record.py`). Raft deletes entries only if
-others contradict them; PySyncObj also truncates what is committed, to add it again with this message
-or with a later one. So what no entry has replaced is taken back, by `restore` or by a crash.
+Changes are buffered until `sync`, which runs before anything is committed or sent. Appends take one
+write and one fdatasync. Compaction and snapshot installation replace the file atomically.
+
+A truncation reaches the file only when a conflicting entry replaces the truncated ones (see
+`record.py`). PySyncObj also truncates committed entries and re-adds them later, so entries that
+were not replaced come back, through `restore` or after a crash.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from chronosdb.raft.errors import MetadataFailedError, StorageDamagedError
 
 
 class Journal:
-    """The Raft log. After a failed write or sync it refuses everything (I15)."""
+    """The Raft log. After a failed write or sync it rejects all further writes (I15)."""
 
     def __init__(
         self, storage: Storage, path: str, file: File, entries: list[Entry], end: int
@@ -26,15 +26,15 @@ class Journal:
         self._storage = storage
         self._path = path
         self._file = file
-        #: Invariant: indices are dense; terms never decrease.
+        #: Invariant: indexes are consecutive; terms never decrease.
         self.entries = entries
-        #: Entries truncated since, still in the file. Invariant: they follow `entries` densely.
-        self._shadow: list[Entry] = []
+        #: Truncated entries that are still in the file. Invariant: they continue `entries`.
+        self._truncated: list[Entry] = []
         #: Entries to be appended by the next `sync`, in order.
         self._pending: list[Entry] = []
         #: The next `sync` replaces the file; `_pending` is then irrelevant.
         self._replace_file = False
-        #: Where the file ends. Invariant: everything below is durable.
+        #: The file size. Invariant: the file is durable up to here.
         self._end = end
         #: Everything up to this index is known to be committed, from a snapshot.
         self.committed_floor = 1
@@ -42,21 +42,21 @@ class Journal:
 
     @classmethod
     def create(cls, storage: Storage, path: str) -> Self:
-        """An empty journal, durable."""
+        """Create an empty journal durably."""
         storage.write_file_atomic(path, journal_image([]))
         return cls.open(storage, path)
 
     @classmethod
     def open(cls, storage: Storage, path: str) -> Self:
-        """Read it back and cut a torn tail; raises StorageDamagedError for any other damage."""
+        """Load the journal and truncate a torn tail; raise StorageDamagedError on corruption."""
         file = storage.open(path, create=False)
         try:
             data = file.pread(file.size(), 0)
             found = scan(data, path)
             if found.end < len(data):
                 file.truncate(found.end)
-            # What survived in the page cache only is durable before anyone acts on it. Written again:
-            # after a sync that failed the cache holds for clean what never reached the disk.
+            # Make the tail durable before it is used. Rewrite it first: after a failed sync, the
+            # page cache marks unwritten pages as clean.
             if found.durable < found.end:
                 file.pwrite([data[found.durable : found.end]], found.durable)
             file.fdatasync()
@@ -67,42 +67,42 @@ class Journal:
 
     @property
     def first_index(self) -> int:
-        """Where the log begins now. It must not be empty."""
+        """The index of the first entry. The journal must not be empty."""
         return self.entries[0].idx
 
     @property
     def last_index(self) -> int:
-        """Where it ends; 0 if it is empty."""
+        """The index of the last entry, or 0 if the journal is empty."""
         return self.entries[-1].idx if self.entries else 0
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`, or None if the journal does not hold it."""
+        """Return the term of the entry at `index`, or None if it is not in the journal."""
         if self.entries and self.first_index <= index <= self.last_index:
             return self.entries[index - self.first_index].term
         return None
 
     def append(self, entry: Entry) -> None:
-        """Add the next entry. An entry just truncated and now added again costs nothing."""
+        """Append the next entry. Re-adding an entry that was just truncated needs no write."""
         self._raise_if_failed()
         if self.entries:
             assert entry.idx == self.last_index + 1, (entry.idx, self.last_index)
             assert entry.term >= self.entries[-1].term, (entry.term, self.entries[-1].term)
         self.entries.append(entry)
-        if self._shadow and self._shadow[0] == entry:
-            del self._shadow[0]
+        if self._truncated and self._truncated[0] == entry:
+            del self._truncated[0]
         else:
-            self._shadow = []
+            self._truncated = []
             self._pending.append(entry)
 
     def truncate_from(self, position: int) -> None:
-        """Drop the entries from `position` in `entries` on, if others take their place."""
+        """Remove `entries[position:]` provisionally, until a conflicting entry is appended."""
         assert position >= 0, position
-        self._shadow = self.entries[position:] + self._shadow
+        self._truncated = self.entries[position:] + self._truncated
         del self.entries[position:]
 
     def restore(self) -> list[Entry]:
-        """Take back the truncated entries whose place was not taken, and say which."""
-        restored, self._shadow = self._shadow, []
+        """Restore and return the truncated entries that were not replaced."""
+        restored, self._truncated = self._truncated, []
         self.entries += restored
         return restored
 
@@ -116,20 +116,23 @@ class Journal:
     def clear(self) -> None:
         """Drop everything; the entries of an installed snapshot follow before the next `sync`."""
         self.entries = []
-        self._shadow = []
+        self._truncated = []
         self._replace_file = True
 
     def align(self, older: Entry, newest: Entry) -> None:
-        """Begin with the two entries that a durable snapshot ends with, and be durable.
+        """Durably make the journal begin with the last two entries of a snapshot.
 
         A crash between snapshot and compaction leaves a journal that begins earlier. PySyncObj
-        would replace it by the two entries, and lose what was committed behind them.
-        Raises StorageDamagedError if entries between snapshot and journal are missing.
+        would replace it with those two entries and lose the committed entries after them.
+
+        Raises:
+            StorageDamagedError: entries between the snapshot and the journal are missing.
         """
         assert newest.idx == older.idx + 1, (older.idx, newest.idx)
         if self.entries and self.first_index > older.idx:
             raise StorageDamagedError(
-                f"{self._path}: begins at {self.first_index}, after its snapshot at {older.idx}"
+                f"{self._path}: entries are missing: the journal begins at {self.first_index}, "
+                f"after its snapshot at {older.idx}"
             )
         start = older.idx - self.first_index if self.entries else 0
         if self.entries[start : start + 2] == [older, newest]:
@@ -142,11 +145,11 @@ class Journal:
         self.sync()
 
     def sync(self) -> None:
-        """Make all changes durable. Whatever the storage raises is final, and never retried."""
+        """Make all changes durable. A storage error is fatal and never retried."""
         self._raise_if_failed()
         try:
             if self._replace_file:
-                self._write_anew()
+                self._rewrite_file()
             elif self._pending:
                 self._append_pending()
         except BaseException as error:
@@ -160,9 +163,9 @@ class Journal:
         self._end = end
         self._pending = []
 
-    def _write_anew(self) -> None:
-        # With the shadow: it may yet be re-added, and must then still be there.
-        image = journal_image(self.entries + self._shadow)
+    def _rewrite_file(self) -> None:
+        # Include the truncated entries, which may still be restored.
+        image = journal_image(self.entries + self._truncated)
         self._storage.write_file_atomic(self._path, image)
         self._file.close()
         self._file = self._storage.open(self._path, create=False)
@@ -171,9 +174,11 @@ class Journal:
         self._replace_file = False
 
     def close(self) -> None:
-        """Close without writing anything more: what was to last was synced."""
+        """Close the file, discarding unsynced changes."""
         self._file.close()
 
     def _raise_if_failed(self) -> None:
         if self._failed is not None:
-            raise MetadataFailedError(f"{self._path} failed before") from self._failed
+            raise MetadataFailedError(
+                f"{self._path} rejects writes after an earlier error"
+            ) from self._failed

@@ -1,7 +1,7 @@
-"""The bytes of one journal record, and the scan that tells a torn tail from damage (pure).
+"""Journal record encoding, and the scan that distinguishes a torn tail from corruption.
 
-A record whose index is not the next one replaces everything from that index on: truncating and
-appending are one write, so no crash can come between them.
+A record that repeats an earlier index replaces all entries from that index on. Truncating and
+appending are therefore one write, which a crash cannot separate.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ VERSION = 1
 _FILE_HEADER = struct.Struct("<8sIIQ")
 _FILE_CHECKED_FROM = 12
 
-#: Starts every record, so that a scan can find the next one behind damage.
+#: Starts every record, so that a scan can resynchronize after corruption.
 _MARK = b"\xc5\x9fR1"
 #: mark, crc32 of what follows it, command length, synced, index, term
 _HEADER = struct.Struct("<4sIIQQQ")
@@ -28,7 +28,7 @@ _CHECKED_FROM = 8
 
 
 class Entry(NamedTuple):
-    """One entry of the Raft log. PySyncObj compares entries with plain tuples: it must be one."""
+    """A Raft log entry. It must be a tuple, because PySyncObj compares it with tuples."""
 
     command: bytes
     idx: int
@@ -44,16 +44,16 @@ class _Record(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """What a journal file holds: its entries, and where its good bytes end."""
+    """A journal file's entries, and the position where its valid records end."""
 
     entries: list[Entry]
     end: int
-    #: Below this the file proves by itself that it was durable.
+    #: The position up to which the file is known to have been durable.
     durable: int
 
 
 def journal_image(entries: list[Entry]) -> bytes:
-    """A whole journal file, to be written atomically: all of it is durable from the start."""
+    """Encode a whole journal file. Write it atomically: its header declares all of it durable."""
     records, end = encode_group(entries, _FILE_HEADER.size)
     unchecked = _FILE_HEADER.pack(MAGIC, 0, VERSION, end)
     crc = crc32(unchecked[_FILE_CHECKED_FROM:])
@@ -61,7 +61,7 @@ def journal_image(entries: list[Entry]) -> bytes:
 
 
 def encode_group(entries: list[Entry], start: int) -> tuple[list[bytes], int]:
-    """The records of one write at file position `start`, and the position after them."""
+    """Encode entries for one write at position `start`; return the records and their end."""
     records, position = [], start
     for entry in entries:
         record = _encode(entry, position, synced=start)
@@ -79,22 +79,22 @@ def _encode(entry: Entry, position: int, synced: int) -> bytes:
 
 
 def _crc(body: bytes | memoryview, position: int) -> int:
-    # Seeded with the position: a record copied or written elsewhere does not pass for a good one.
+    # Seeding with the position invalidates a record that is written to the wrong place.
     return crc32(body, position & 0xFFFF_FFFF)
 
 
 def scan(data: bytes, path: str) -> Scan:
-    """Read a journal file; raises StorageDamagedError if durable bytes of it are damaged."""
+    """Decode a journal file; raise StorageDamagedError if its durable part is corrupt."""
     sealed = _sealed_length(data, path)
     entries: list[Entry] = []
     position, durable = _FILE_HEADER.size, sealed
     while (record := _read(data, position)) is not None:
         _place(entries, record.entry, path)
         position, durable = record.end, max(durable, record.synced)
-    durable = max(durable, _synced_behind(data, position))
+    durable = max(durable, _synced_after(data, position))
     if position < durable:
         raise StorageDamagedError(
-            f"{path}: damaged at byte {position}, though {durable} bytes had been synced"
+            f"{path}: corrupt at byte {position}, within the {durable} bytes that were synced"
         )
     return Scan(entries, position, durable)
 
@@ -104,14 +104,14 @@ def _sealed_length(data: bytes, path: str) -> int:
         raise StorageDamagedError(f"{path}: {len(data)} bytes, too short for its header")
     magic, crc, version, sealed = _FILE_HEADER.unpack_from(data)
     if magic != MAGIC or crc != crc32(data[_FILE_CHECKED_FROM : _FILE_HEADER.size]):
-        raise StorageDamagedError(f"{path}: the file header is damaged")
+        raise StorageDamagedError(f"{path}: the file header is corrupt")
     if version != VERSION:
         raise StorageDamagedError(f"{path}: format {version}, this version reads {VERSION}")
     return int(sealed)
 
 
 def _read(data: bytes, position: int) -> _Record | None:
-    """The record at `position`, or None if no good one starts there."""
+    """Return the valid record at `position`, or None."""
     body = position + _HEADER.size
     if body > len(data):
         return None
@@ -135,8 +135,8 @@ def _place(entries: list[Entry], entry: Entry, path: str) -> None:
     entries.append(entry)
 
 
-def _synced_behind(data: bytes, position: int) -> int:
-    """How far good records *behind* a bad place prove that the file had been durable."""
+def _synced_after(data: bytes, position: int) -> int:
+    """Return the highest durable position claimed by valid records after `position`."""
     proven = 0
     while (position := data.find(_MARK, position + 1)) != -1:
         record = _read(data, position)

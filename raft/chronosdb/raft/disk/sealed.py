@@ -1,4 +1,4 @@
-"""Small files that are written whole: a magic, a version, and a checksum over everything."""
+"""A container format for small files: magic number, checksum, version and payload."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _CHECKED_FROM = 12
 
 
 def seal(magic: bytes, version: int, payload: bytes) -> bytes:
-    """The file's bytes; `magic` has 8."""
+    """Wrap `payload` in a checksummed header. `magic` must be 8 bytes long."""
     assert len(magic) == 8, magic
     unchecked = _HEADER.pack(magic, 0, version, len(payload)) + payload
     crc = crc32(memoryview(unchecked)[_CHECKED_FROM:])
@@ -21,12 +21,12 @@ def seal(magic: bytes, version: int, payload: bytes) -> bytes:
 
 
 def unseal(magic: bytes, version: int, data: bytes, path: str) -> bytes:
-    """The payload again, or StorageDamagedError naming `path` and what is wrong with it."""
+    """Verify a sealed file and return its payload; raise StorageDamagedError if it is invalid."""
     if len(data) < _HEADER.size:
         raise StorageDamagedError(f"{path}: {len(data)} bytes, too short for its header")
     found_magic, crc, found_version, length = _HEADER.unpack_from(data)
     if found_magic != magic:
-        raise StorageDamagedError(f"{path}: not a file of this kind (starts with {found_magic!r})")
+        raise StorageDamagedError(f"{path}: wrong file type (starts with {found_magic!r})")
     if length != len(data) - _HEADER.size or crc != crc32(memoryview(data)[_CHECKED_FROM:]):
         raise StorageDamagedError(f"{path}: length or checksum is wrong")
     if found_version != version:

@@ -1,4 +1,4 @@
-"""Snapshots of the state machine: the file that makes an old journal superfluous."""
+"""State machine snapshots, which allow the journal to be compacted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state as of `newest`, with the entry before it: PySyncObj's log begins with the two."""
+    """The state as of entry `newest`. PySyncObj also needs the preceding entry, `older`."""
 
     state: list[Any]
     newest: Entry
@@ -28,7 +28,7 @@ class Snapshot:
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
-    """The bytes of a snapshot file."""
+    """Encode a snapshot file."""
     assert snapshot.newest.idx == snapshot.older.idx + 1, snapshot
     plain = [snapshot.state, snapshot.newest, snapshot.older, snapshot.voters]
     image = seal(MAGIC, VERSION, msgpack.packb(plain))
@@ -37,13 +37,13 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 
 
 def decode_snapshot(image: bytes, path: str) -> Snapshot:
-    """Inverse of `encode_snapshot`; raises StorageDamagedError."""
+    """Decode a snapshot file; raise StorageDamagedError if it is invalid."""
     payload = unseal(MAGIC, VERSION, image, path)
     try:
         state, newest, older, voters = msgpack.unpackb(payload)
         return Snapshot(state, Entry(*newest), Entry(*older), tuple(voters))
     except (ValueError, TypeError) as error:
-        raise StorageDamagedError(f"{path}: not a snapshot inside") from error
+        raise StorageDamagedError(f"{path}: the content is not a snapshot") from error
 
 
 class SnapshotFile:
@@ -54,21 +54,21 @@ class SnapshotFile:
         self.path = path
 
     def exists(self) -> bool:
-        """Whether one was ever saved."""
+        """Return whether a snapshot has been saved."""
         return self._storage.exists(self.path)
 
     def load(self) -> Snapshot:
-        """Read it back; raises StorageDamagedError rather than give an empty or wrong state."""
+        """Load the snapshot; raise StorageDamagedError if it is corrupt."""
         return decode_snapshot(self.image(), self.path)
 
     def image(self) -> bytes:
-        """The file as it is, for a follower that needs it."""
+        """Return the encoded snapshot, for sending to a follower."""
         return self._storage.read_file(self.path)
 
     def save(self, snapshot: Snapshot) -> None:
-        """Keep this one from now on."""
+        """Replace the stored snapshot."""
         self._storage.write_file_atomic(self.path, encode_snapshot(snapshot))
 
     def install(self, image: bytes) -> None:
-        """Keep the one a leader sent, which is whole."""
+        """Replace the stored snapshot with a verified image from the leader."""
         self._storage.write_file_atomic(self.path, image)

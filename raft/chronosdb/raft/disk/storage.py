@@ -1,7 +1,6 @@
-"""The one seam to the disk: what this part needs of it, and nothing else.
+"""The file system interface that Raft needs; a structural subset of the node's `Disk`.
 
-Structural, so the node's disk fits without either knowing the other. Every call may raise OSError,
-and any error is final for the replica (I15).
+Any call may raise OSError, which is fatal for the replica (I15).
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ class File(Protocol):
     """An open file."""
 
     def pread(self, n: int, pos: int, /) -> bytes:
-        """Up to `n` bytes from `pos`; fewer only at the end of the file."""
+        """Read `n` bytes at `pos`; return fewer only at the end of the file."""
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int, /) -> None:
         """Write all of `buffers`, one after the other, or raise."""
@@ -23,13 +22,13 @@ class File(Protocol):
         """Make everything written so far, and the size, survive a power cut."""
 
     def truncate(self, size: int, /) -> None:
-        """Cut the file, not yet durably."""
+        """Truncate the file. Durable after `fdatasync`."""
 
     def size(self) -> int:
-        """The file's length in bytes."""
+        """Return the file size in bytes."""
 
     def close(self) -> None:
-        """Release it, without making anything durable."""
+        """Close the file without syncing."""
 
 
 class Storage(Protocol):
@@ -39,10 +38,10 @@ class Storage(Protocol):
         """Open for reading and writing; a missing file is an error unless `create`."""
 
     def exists(self, path: str, /) -> bool:
-        """Whether there is a file of that name."""
+        """Return whether the file exists."""
 
     def read_file(self, path: str, /) -> bytes:
-        """All of a file."""
+        """Read a whole file."""
 
     def write_file_atomic(self, path: str, data: bytes, /) -> None:
-        """Replace the file: durably, with the old or the new content at any time, none between."""
+        """Replace a file atomically and durably."""

@@ -1,12 +1,12 @@
-"""The metadata directory: ballot, journal and snapshot, opened together or not at all.
+"""The metadata directory: the hard state (file `ballot`), the journal and the snapshot.
 
-What is found decides, and no file is ever made up for one that is missing:
+The files present determine how it opens. A lost file is never recreated.
 
     ballot  journal  snapshot
-    no      no       no        a new node: ballot first, then journal
-    yes     no       no        a new node that crashed between the two
-    yes     yes      any       an old node
-    otherwise                  damaged: a file was removed
+    no      no       no        a new node: create the ballot, then the journal
+    yes     no       no        a new node that crashed between those steps
+    yes     yes      any       an existing node
+    otherwise                  corrupt: a file was removed
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ class Store:
     hard_state: HardState
     journal: Journal
     snapshots: SnapshotFile
-    #: What the snapshot held at opening. Invariant: the journal begins with its two entries.
+    #: The snapshot loaded at startup. Invariant: the journal begins with its two entries.
     recovered: Snapshot | None
 
     @classmethod
     def open(cls, storage: Storage, directory: str) -> Self:
-        """Open or create; `directory` must exist. Raises StorageDamagedError, or OSError."""
+        """Open or create the files in an existing directory. May raise StorageDamagedError."""
         hard_state_path, journal_path = f"{directory}/ballot", f"{directory}/journal"
         snapshots = SnapshotFile(storage, f"{directory}/snapshot")
         found = (storage.exists(hard_state_path), storage.exists(journal_path), snapshots.exists())
@@ -48,7 +48,7 @@ class Store:
                 hard_state = HardState.open(storage, hard_state_path)
                 journal = Journal.open(storage, journal_path)
             case _:
-                raise StorageDamagedError(_what_is_missing(directory, found))
+                raise StorageDamagedError(_missing_files_message(directory, found))
         try:
             recovered = _recover(journal, snapshots)
         except BaseException:
@@ -69,10 +69,10 @@ def _recover(journal: Journal, snapshots: SnapshotFile) -> Snapshot | None:
     return None
 
 
-def _what_is_missing(directory: str, found: tuple[bool, bool, bool]) -> str:
+def _missing_files_message(directory: str, found: tuple[bool, bool, bool]) -> str:
     names = ("ballot", "journal", "snapshot")
-    there = [name for name, exists in zip(names, found, strict=True) if exists]
+    present = [name for name, exists in zip(names, found, strict=True) if exists]
     return (
-        f"{directory}: found only {', '.join(there)}; a node that lost one of its metadata files"
+        f"{directory}: found only {', '.join(present)}; a node that lost one of its metadata files"
         " must not vote again"
     )

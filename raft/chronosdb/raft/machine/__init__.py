@@ -1,1 +1,1 @@
-"""The state machine: commands in, results and immutable views out. Pure, and the same on every node."""
+"""The deterministic state machine that turns commands into results and immutable views."""

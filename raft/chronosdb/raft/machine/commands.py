@@ -1,4 +1,4 @@
-"""The commands of the metadata state machine. Their bytes are in `encoding.py`."""
+"""The commands of the metadata state machine. `encoding.py` serializes them."""
 
 from __future__ import annotations
 
@@ -10,30 +10,27 @@ from chronosdb.raft.machine.settings import Settings
 
 @dataclass(frozen=True, slots=True)
 class CreateTopic:
-    """Idempotent: an equal topic is `ok` with `created=False`, a different one is `conflict`."""
+    """Create a topic. If it exists, the result is `ok` when it matches, otherwise `conflict`."""
 
     name: str
     partitions: int
     settings: Settings = field(default_factory=dict)
-    #: With fewer nodes to give copies to it is `not_now`: what is acknowledged would be on too few disks.
+    #: The minimum number of nodes available for replicas. With fewer, the result is `not_now`.
     fewest: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteTopic:
-    """Removes the topic and its groups; its id is never used again.
-
-    With an id only that topic: a command may come late, when another one has the name.
-    """
+    """Delete a topic with its groups and schedules. Its id is never reused."""
 
     name: str
-    #: 0: whichever has the name.
+    #: If nonzero, only this id matches, so a delayed command cannot delete a recreated topic.
     id: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class SetReplication:
-    """Changes how many copies a topic wants; that there are so many is the controller's work."""
+    """Set a topic's replication factor. The controller then adds or removes replicas."""
 
     topic: str
     replication: int
@@ -41,7 +38,7 @@ class SetReplication:
 
 @dataclass(frozen=True, slots=True)
 class UpdateTopic:
-    """Replaces the settings of the topic with this name and id; `not_now` unless they equal `expected`."""
+    """Replace a topic's settings. The result is `not_now` unless they still equal `expected`."""
 
     name: str
     id: int
@@ -51,7 +48,7 @@ class UpdateTopic:
 
 @dataclass(frozen=True, slots=True)
 class PutGroup:
-    """Creates a group, or replaces its settings; its mode ('ordered' or 'shared') is for life."""
+    """Create a group or replace its settings. Its mode, 'ordered' or 'shared', cannot change."""
 
     topic: str
     group: str
@@ -61,7 +58,7 @@ class PutGroup:
 
 @dataclass(frozen=True, slots=True)
 class DeleteGroup:
-    """Removes one group of one topic."""
+    """Delete a consumer group."""
 
     topic: str
     group: str
@@ -69,23 +66,23 @@ class DeleteGroup:
 
 @dataclass(frozen=True, slots=True)
 class PutAssignment:
-    """Who of an ordered group reads which partition from now on.
+    """Assign a topic's partitions to the members of an ordered group.
 
-    `conflict` if the group's last assignment has another `generation`; 0 if there was none.
+    The result is `conflict` unless `generation` matches the previous assignment's (0 if none).
     """
 
     topic: str
     group: str
     generation: int
-    #: Sorted, each named once.
+    #: Sorted and unique.
     members: tuple[str, ...]
-    #: One for each partition of the topic: an index into `members`, -1 for nobody.
+    #: Per partition: an index into `members`, or -1 if unassigned.
     owners: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RegisterNode:
-    """A node says where it is. A lower incarnation than the registered one is `conflict`."""
+    """Register a node's client address. An outdated incarnation results in `conflict`."""
 
     node: str
     address: str
@@ -94,9 +91,9 @@ class RegisterNode:
 
 @dataclass(frozen=True, slots=True)
 class RegisterIncarnation:
-    """A node of a cluster registers, in a new life: what it led before, nobody leads.
+    """Register a cluster node after a start, and leave the partitions it led without a leader.
 
-    It may have missed anything meanwhile, so who leads now is for an election to say.
+    The node may have missed changes while it was down, so those partitions need an election.
     """
 
     node: str
@@ -106,7 +103,7 @@ class RegisterIncarnation:
 
 @dataclass(frozen=True, slots=True)
 class AdmitNode:
-    """An operator makes a node known: where its peers reach it, and what it shares a fate with."""
+    """Add a node with its peer address and rack."""
 
     node: str
     peer_address: str
@@ -115,9 +112,9 @@ class AdmitNode:
 
 @dataclass(frozen=True, slots=True)
 class EnrollNode:
-    """A node says where its peers reach it and which directory it has: `birth` is for life.
+    """Record a node's peer address and its permanent directory id, `birth`.
 
-    Another birth under the same name is `conflict`: that node lost its disk, and with it its votes.
+    A different id under the same name results in `conflict`: that node has lost its disk and votes.
     """
 
     node: str
@@ -127,7 +124,7 @@ class EnrollNode:
 
 @dataclass(frozen=True, slots=True)
 class SetNodeState:
-    """'alive', 'fenced' or 'draining'; `conflict` if `incarnation` is not the registered one."""
+    """Set a node's NodeState. The result is `conflict` unless `incarnation` is current."""
 
     node: str
     incarnation: int
@@ -136,16 +133,16 @@ class SetNodeState:
 
 @dataclass(frozen=True, slots=True)
 class RemoveNode:
-    """The name is never accepted again, known or not. `conflict` while it votes, or has replicas."""
+    """Ban a node name permanently. The result is `conflict` while it votes or has replicas."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeVoters:
-    """The voters from now on, sorted; at most one more or less than those of log entry `base`.
+    """Set the sorted voter list, adding or removing at most one node since log entry `base`.
 
-    It takes effect when it is appended, not when it is committed (`voters.py`).
+    The change takes effect when it is appended, not when it is committed (`voters.py`).
     """
 
     voters: tuple[str, ...]
@@ -154,10 +151,10 @@ class ChangeVoters:
 
 @dataclass(frozen=True, slots=True)
 class PartitionChange:
-    """How one partition should be from now on, if its version still is `version`.
+    """A partition's new leader, replicas and ISR, conditional on its current `version`.
 
-    Its epoch rises when its leader changes, or leads `anew`: was elected again. `unclean` allows a
-    leader that was not in sync, and skips an epoch.
+    The epoch increases if the leader changes or is re-elected (`anew`). `unclean` allows a leader
+    from outside the ISR, and skips an epoch.
     """
 
     topic: str
@@ -172,14 +169,14 @@ class PartitionChange:
 
 @dataclass(frozen=True, slots=True)
 class AlterPartitions:
-    """Changes all of these partitions, or none: `conflict` if any has another version."""
+    """Change several partitions atomically. Any version mismatch results in `conflict`."""
 
     changes: tuple[PartitionChange, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """Who shall hold a partition, the preferred leader first; nobody: it stays where it is."""
+    """A partition's target replicas, preferred leader first. An empty target cancels the move."""
 
     topic: str
     partition: int
@@ -188,23 +185,23 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class PlanMoves:
-    """Notes where partitions shall go, all of these or none. The controller brings them there."""
+    """Record partition reassignments atomically, for the controller to carry out."""
 
     moves: tuple[Move, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class PutClusterSettings:
-    """Replaces the settings of the whole cluster."""
+    """Replace the cluster-wide settings."""
 
     settings: Settings
 
 
 @dataclass(frozen=True, slots=True)
 class BumpEpochs:
-    """Sent by a node alone when it starts: all it leads, or nobody does, gets a new epoch.
+    """Start a new epoch in each partition that a restarted standalone node leads.
 
-    Of those that nobody leads, it takes what it has in sync, and what nobody has.
+    The node also takes over leaderless partitions if it is in their ISR or they have no replicas.
     """
 
     node: str
@@ -212,9 +209,9 @@ class BumpEpochs:
 
 @dataclass(frozen=True, slots=True)
 class PutSchedule:
-    """Creates a schedule, or replaces one that differs. What it says is opaque: `definition`.
+    """Create a schedule, or replace it if it differs. `definition` is opaque to this package.
 
-    It begins after `now_ms`, the wall clock of whoever asks.
+    Occurrences begin after `now_ms`, the submitter's wall clock time.
     """
 
     name: str
@@ -226,14 +223,14 @@ class PutSchedule:
 
 @dataclass(frozen=True, slots=True)
 class PauseSchedule:
-    """Idempotent."""
+    """Pause a schedule. Idempotent."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeSchedule:
-    """Idempotent: one that is not paused goes on as it is, else it begins again after `now_ms`."""
+    """Resume a paused schedule from `now_ms`. A running schedule is unchanged."""
 
     name: str
     now_ms: int
@@ -241,21 +238,21 @@ class ResumeSchedule:
 
 @dataclass(frozen=True, slots=True)
 class DeleteSchedule:
-    """Removes it; what is put under the name later is another generation."""
+    """Delete a schedule. A later schedule with the same name gets a new generation."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class AdvanceSchedules:
-    """Notes how far schedules have got: "name/generation" → the newest occurrence that is done."""
+    """Record schedule progress: "name/generation" → time of the last completed occurrence."""
 
     marks: Settings
 
 
 @dataclass(frozen=True, slots=True)
 class Noop:
-    """Changes nothing. Once its result arrives, all that was committed before is in the view."""
+    """A read barrier: once it is applied, the view includes every earlier commit."""
 
 
 ScheduleCommand: TypeAlias = (
@@ -286,10 +283,10 @@ Command: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A command with its identity.
+    """A command with its request id.
 
-    `(client_id, seq)` is made before the first send and kept over retries: it is what makes a
-    retry safe. `seq` starts at 1. `ts_ms` is the submitter's wall clock; replicas never read one.
+    Retries must reuse `(client_id, seq)` to be deduplicated; `seq` starts at 1. `ts_ms` is the
+    submitter's wall clock time, because replicas never read a wall clock.
     """
 
     client_id: str

@@ -1,8 +1,7 @@
-"""The bytes of commands.
+"""Command serialization.
 
-A request is msgpack `[schema, client_id, seq, ts_ms, op, args]`. Decoding is strict, because a
-blob in the log is judged by every replica and must be judged alike: exact types, exact arity,
-known op. What the values *mean* (names, bounds, what exists) is `state.py`'s to judge.
+A request is msgpack `[schema, client_id, seq, ts_ms, op, args]`. Decoding checks types, arity and
+op strictly, so that all replicas accept the same entries. The state machine validates the values.
 """
 
 from __future__ import annotations
@@ -51,13 +50,13 @@ SCHEMA = 1
 
 def _names(plain: list[Any]) -> tuple[str, ...]:
     if any(type(name) is not str for name in plain):
-        raise UnsupportedCommandError("names are not text")
+        raise UnsupportedCommandError("expected a list of strings")
     return tuple(plain)
 
 
 def _numbers(plain: list[Any]) -> tuple[int, ...]:
     if any(type(number) is not int for number in plain):
-        raise UnsupportedCommandError("numbers are not integers")
+        raise UnsupportedCommandError("expected a list of integers")
     return tuple(plain)
 
 
@@ -67,13 +66,13 @@ def _partition_changes(plain: list[Any]) -> tuple[PartitionChange, ...]:
 
 def _partition_change(plain: Any) -> PartitionChange:
     if type(plain) is list and len(plain) == 7:
-        plain = [*plain, False]  # Of a time without elections: nobody led anew.
+        plain = [*plain, False]  # Older entries lack the `anew` field.
     match plain:
         case [str(topic), partition, version, str(leader), [*replicas], [*isr], bool(u), bool(a)]:
             if type(partition) is type(version) is int:
                 nodes, in_sync = _names(replicas), _names(isr)
                 return PartitionChange(topic, partition, version, leader, nodes, in_sync, u, a)
-    raise UnsupportedCommandError("not a change of a partition")
+    raise UnsupportedCommandError("malformed partition change")
 
 
 def _moves(plain: list[Any]) -> tuple[Move, ...]:
@@ -84,10 +83,10 @@ def _move(plain: Any) -> Move:
     match plain:
         case [str(topic), partition, [*target]] if type(partition) is int:
             return Move(topic, partition, _names(target))
-    raise UnsupportedCommandError("not a move of a partition")
+    raise UnsupportedCommandError("malformed partition reassignment")
 
 
-#: The exact type of an argument, or what reads a list of them.
+#: An argument's exact type, or the decoder of a list argument.
 _Kind: TypeAlias = type | Callable[[Any], tuple[Any, ...]]
 #: op on the wire -> the command and its fields, in order.
 _OPS: dict[str, tuple[type[Command], tuple[_Kind, ...]]] = {
@@ -117,17 +116,17 @@ _OPS: dict[str, tuple[type[Command], tuple[_Kind, ...]]] = {
     "noop": (Noop, ()),
 }
 _OP_OF = {command: op for op, (command, _) in _OPS.items()}
-#: Of how many fields a command consists at least: those that came later have a default.
-_FEWEST = {
+#: The number of required fields per op. Fields added later have defaults.
+_REQUIRED_FIELDS = {
     op: sum(f.default is MISSING for f in fields(command)) for op, (command, _) in _OPS.items()
 }
-#: No entry of the log without these bytes changes who votes.
+#: Every entry that changes the voters contains these bytes.
 CHANGE_VOTERS_MARK = _OP_OF[ChangeVoters].encode()
 
 
 def encode(request: Request) -> bytes:
-    """The request's bytes. A request that could not be decoded again is a bug of the caller."""
-    assert _envelope_is_sound(request.client_id, request.seq, request.ts_ms), request
+    """Encode a request. Its client id, sequence number and time must be within their limits."""
+    assert _envelope_is_valid(request.client_id, request.seq, request.ts_ms), request
     command = request.command
     args = [_plain(getattr(command, f.name)) for f in fields(command)]
     op = _OP_OF[type(command)]
@@ -138,27 +137,29 @@ def encode(request: Request) -> bytes:
 
 
 def decode(blob: bytes) -> Request:
-    """Inverse of `encode`; raises UnsupportedCommandError for any other bytes, and nothing else."""
+    """Decode a request; raise UnsupportedCommandError for any invalid input."""
     if len(blob) > COMMAND_BYTES_MAX:
-        raise UnsupportedCommandError(f"a command of {len(blob)} bytes, over {COMMAND_BYTES_MAX}")
+        raise UnsupportedCommandError(
+            f"the command has {len(blob)} bytes; the limit is {COMMAND_BYTES_MAX}"
+        )
     match _unpacked(blob):
         case [int(schema), str(client_id), int(seq), int(ts_ms), str(op), [*args]]:
             if schema != SCHEMA:
                 raise UnsupportedCommandError(
                     f"command schema {schema}; this version reads {SCHEMA}"
                 )
-            if not _envelope_is_sound(client_id, seq, ts_ms):
+            if not _envelope_is_valid(client_id, seq, ts_ms):
                 raise UnsupportedCommandError("client id, sequence or time out of bounds")
             return Request(client_id, seq, ts_ms, _command(op, args))
         case _:
-            raise UnsupportedCommandError("not [schema, client_id, seq, ts_ms, op, args]")
+            raise UnsupportedCommandError("expected [schema, client_id, seq, ts_ms, op, args]")
 
 
 def _command(op: str, args: list[Any]) -> Command:
     if op not in _OPS:
-        raise UnsupportedCommandError("unknown op")
+        raise UnsupportedCommandError("unknown metadata command")
     command, kinds = _OPS[op]
-    if not _FEWEST[op] <= len(args) <= len(kinds):
+    if not _REQUIRED_FIELDS[op] <= len(args) <= len(kinds):
         raise UnsupportedCommandError(f"wrong arguments for {op}")
     return command(*(_argument(op, kind, arg) for kind, arg in zip(kinds, args, strict=False)))
 
@@ -177,11 +178,11 @@ def _unpacked(blob: bytes) -> object:
     try:
         plain: object = msgpack.unpackb(blob)
     except (ValueError, OverflowError) as error:  # msgpack's own errors all derive from ValueError
-        raise UnsupportedCommandError("not msgpack") from error
+        raise UnsupportedCommandError("the command is not valid msgpack") from error
     return plain
 
 
-def _envelope_is_sound(client_id: str, seq: int, ts_ms: int) -> bool:
+def _envelope_is_valid(client_id: str, seq: int, ts_ms: int) -> bool:
     return (
         type(seq) is int
         and type(ts_ms) is int
@@ -196,7 +197,7 @@ def _is_settings(settings: Any) -> bool:
 
 
 def _plain(value: Any) -> Any:
-    """A field as msgpack carries it: maps may be read-only, changes and moves of partitions are lists."""
+    """Convert a command field to types that msgpack can encode."""
     match value:
         case Mapping():
             return dict(value)

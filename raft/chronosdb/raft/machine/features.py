@@ -1,8 +1,8 @@
-"""Feature levels: which formats every node of a cluster can read.
+"""Feature levels: the formats that every node of a cluster can read.
 
-A replica skips a command that it cannot decode, so a new command that reached an older node would make
-the replicas diverge. Every new command, log record kind and peer message therefore belongs to a level, and
-is written only once the cluster has reached that level. A released level never changes.
+A replica skips a command that it cannot decode, so sending a new command to an older node would
+make replicas diverge. Every new command, log record kind and peer message therefore belongs to a
+level, and is written only once the cluster has reached it. A released level never changes.
 """
 
 from __future__ import annotations

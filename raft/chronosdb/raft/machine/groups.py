@@ -1,4 +1,4 @@
-"""Consumer groups as replicated state, and which member of an ordered one reads what."""
+"""The replicated state of consumer groups and their partition assignments."""
 
 from __future__ import annotations
 
@@ -20,18 +20,17 @@ GROUP_MODES = (_ORDERED, "shared")
 
 
 class Groups:
-    """All groups by topic and name. Invariant, kept by the state: of each there is the topic."""
+    """All groups, by topic and name. ClusterState ensures that each group's topic exists."""
 
     def __init__(self) -> None:
         self._groups: dict[tuple[str, str], GroupInfo] = {}
         #: Invariant: the sum of `_owners_nbytes` over all groups.
         self._owners_nbytes = 0
-        #: Derived from `_groups`; None when it has to be built again.
         self._view: Mapping[tuple[str, str], GroupInfo] | None = None
 
     @property
     def view(self) -> Mapping[tuple[str, str], GroupInfo]:
-        """An immutable copy, and the same one until something changes."""
+        """An immutable copy of the groups, cached until the next change."""
         if self._view is None:
             self._view = MappingProxyType(dict(self._groups))
         return self._view
@@ -39,7 +38,7 @@ class Groups:
     def apply(
         self, command: GroupCommand, topic: TopicInfo | None, index: int, now_ms: int
     ) -> Result:
-        """Apply one command at log position `index`; `topic` is the one that it names."""
+        """Apply the command at log `index`. `topic` is the command's topic, if it exists."""
         if isinstance(command, PutGroup):
             return self._put_group(command, topic, now_ms)
         group = self._groups.get((command.topic, command.group))
@@ -81,7 +80,7 @@ class Groups:
             return Result(Status.INVALID, problem)
         if c.generation != group.generation:
             detail = (
-                f"group {quoted(c.group)} was assigned at {group.generation}, not {c.generation}"
+                f"group {quoted(c.group)} has generation {group.generation}, not {c.generation}"
             )
             return Result(Status.CONFLICT, detail, id=topic.id)
         owners = tuple("" if owner < 0 else c.members[owner] for owner in c.owners)
@@ -93,7 +92,7 @@ class Groups:
         return Result(Status.OK, id=topic.id)
 
     def delete_of_topic(self, topic: str) -> None:
-        """A topic was deleted."""
+        """Delete all groups of a topic."""
         for key in [key for key in self._groups if key[0] == topic]:
             self._put(key, None)
 
@@ -106,7 +105,7 @@ class Groups:
         self._view = None
 
     def to_plain(self) -> list[Any]:
-        """One list for each group; laid out in FORMAT.md."""
+        """Serialize the groups for a snapshot (FORMAT.md)."""
         return [
             [g.topic, g.group, g.mode, dict(g.settings), g.created_ms, g.generation, g.owners]
             for g in self._groups.values()
@@ -114,7 +113,7 @@ class Groups:
 
     @classmethod
     def from_view(cls, view: Mapping[tuple[str, str], GroupInfo]) -> Groups:
-        """Build the state that shows this `view`."""
+        """Rebuild the groups from a view."""
         groups = cls()
         for key, group in view.items():
             groups._put(key, group)
@@ -122,7 +121,7 @@ class Groups:
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Groups:
-        """Inverse of `to_plain`; reads the five fields of a group of image version 3, too."""
+        """Load the groups from a snapshot. Image version 3 has no assignments."""
         groups = cls()
         for topic, name, mode, settings, created_ms, *assigned in plain:
             generation, owners = assigned or (0, ())
@@ -134,7 +133,7 @@ class Groups:
 
 
 def _owners_nbytes(group: GroupInfo | None) -> int:
-    """What they take in a snapshot: each its name, and the length of that."""
+    """Return the size of a group's owner names in a snapshot, including length prefixes."""
     return sum(len(owner.encode()) + 2 for owner in group.owners) if group else 0
 
 

@@ -1,4 +1,4 @@
-"""Which names topics, groups and nodes may have."""
+"""Validation of names and addresses."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ _QUOTED_CHARS_MAX = 64
 
 
 def quoted(name: str) -> str:
-    """The name as an error message may repeat it: printable and short."""
+    """Escape and shorten a name for use in an error message."""
     shown = ascii(name[:_QUOTED_CHARS_MAX])
     return shown if len(name) <= _QUOTED_CHARS_MAX else f"{shown}... ({len(name)} characters)"
 
 
 def name_problem(kind: str, name: str) -> str | None:
-    """Why `name` cannot name a `kind`, or None if it can."""
+    """Return the reason why `name` is invalid, or None. `kind` is "topic", "group" and so on."""
     if not 1 <= len(name) <= NAME_CHARS_MAX:
         return f"{kind} name {quoted(name)} must have 1 to {NAME_CHARS_MAX} characters"
     if name in {".", ".."} or _ALLOWED.fullmatch(name) is None:
@@ -26,7 +26,7 @@ def name_problem(kind: str, name: str) -> str | None:
 
 
 def address_problem(address: str) -> str | None:
-    """Why `address` cannot be a node's, or None. It is opaque here: only its size is judged."""
+    """Return the reason why `address` is invalid, or None. The address is not parsed."""
     if 1 <= len(address) <= ADDRESS_CHARS_MAX and address.isprintable():
         return None
     return f"address {quoted(address)} must have 1 to {ADDRESS_CHARS_MAX} printable characters"

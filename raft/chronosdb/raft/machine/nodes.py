@@ -1,4 +1,4 @@
-"""The nodes of the cluster as replicated state: who they are, where, and what they may do."""
+"""The replicated state of the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -21,38 +21,37 @@ from chronosdb.raft.machine.names import address_problem, name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.view import NodeInfo, NodeState
 
-#: What a command may make of a node; LEFT comes by `RemoveNode` alone.
+#: The states that SetNodeState accepts. Only RemoveNode sets LEFT.
 _SETTABLE = (NodeState.ALIVE, NodeState.FENCED, NodeState.DRAINING, NodeState.LOST)
 
 
 class Nodes:
-    """All nodes by name, also those that left."""
+    """All nodes by name, including removed ones."""
 
     def __init__(self) -> None:
-        #: Invariant: a name that is in here stays.
+        #: Invariant: entries are never deleted.
         self._nodes: dict[str, NodeInfo] = {}
-        #: Derived from `_nodes`; None when it has to be built again.
         self._view: Mapping[str, NodeInfo] | None = None
 
     @property
     def view(self) -> Mapping[str, NodeInfo]:
-        """An immutable copy, and the same one until something changes."""
+        """An immutable copy of the nodes, cached until the next change."""
         if self._view is None:
             self._view = MappingProxyType(dict(self._nodes))
         return self._view
 
     def racks(self) -> dict[str, str]:
-        """The rack of each node that may be given partitions."""
+        """Return the rack of each node that can take new replicas."""
         alive = (n for n in self._nodes.values() if n.state is NodeState.ALIVE)
         return {n.node: n.rack for n in alive}
 
     def may_hold(self, node: str) -> bool:
-        """Whether a partition may have a replica there."""
+        """Return whether a node may host replicas: it is known and not removed."""
         known = self._nodes.get(node)
         return known is not None and not known.has_left
 
     def apply(self, command: NodeCommand) -> Result:  # noqa: PLR0911 - one per command
-        """Apply one command. Whether a node can be spared is the caller's to judge."""
+        """Apply a node command. The caller must check that a node to be removed is unused."""
         problem = name_problem("node", command.node)
         if problem:
             return Result(Status.INVALID, problem)
@@ -75,7 +74,7 @@ class Nodes:
     def _removed(self, command: NodeCommand) -> Result:
         if isinstance(command, RemoveNode):
             return Result(Status.OK)
-        detail = f"node {quoted(command.node)} was removed for good; come back under another name"
+        detail = f"node {quoted(command.node)} was removed permanently; rejoin under another name"
         return Result(Status.CONFLICT, detail)
 
     def _register(self, c: RegisterNode | RegisterIncarnation, known: NodeInfo | None) -> Result:
@@ -89,7 +88,7 @@ class Nodes:
                 f"node {quoted(c.node)} has since registered as incarnation {known.incarnation}"
             )
             return Result(Status.CONFLICT, detail)
-        # A node alone is alive; in a cluster the controller says so, once it has heard of it.
+        # A cluster node stays fenced until the controller receives its heartbeat.
         state = NodeState.FENCED if isinstance(c, RegisterIncarnation) else NodeState.ALIVE
         before = known or NodeInfo(c.node, "", 0, state=state)
         return self._put(replace(before, address=c.address, incarnation=c.incarnation))
@@ -104,7 +103,7 @@ class Nodes:
         return self._put(replace(before, peer_address=c.peer_address, rack=c.rack))
 
     def _enroll(self, c: EnrollNode, known: NodeInfo | None) -> Result:
-        problem = address_problem(c.peer_address) or _birth_problem(c.birth)
+        problem = address_problem(c.peer_address) or _directory_id_problem(c.birth)
         if problem:
             return Result(Status.INVALID, problem)
         before = known or NodeInfo(c.node, "", 0, state=NodeState.FENCED)
@@ -123,25 +122,28 @@ class Nodes:
         if known is None:
             return _missing(c.node)
         if c.incarnation != known.incarnation:
-            detail = f"node {quoted(c.node)} now is incarnation {known.incarnation}"
+            detail = f"node {quoted(c.node)} is now at incarnation {known.incarnation}"
             return Result(Status.CONFLICT, detail)
         return self._put(replace(known, state=NodeState(c.state)))
 
     def _remove(self, c: RemoveNode, known: NodeInfo | None) -> Result:
-        # Also one that is not known: a first voter may be gone for good before it ever enrolled.
+        # Accept unknown nodes too: an initial voter may be lost before it enrolls.
         return self._put(replace(known or NodeInfo(c.node, "", 0), state=NodeState.LEFT))
 
     def _put(self, info: NodeInfo) -> Result:
         known = self._nodes.get(info.node)
         if known is None and len(self._nodes) >= limits.NODES_MAX:
-            return Result(Status.LIMIT, f"at most {limits.NODES_MAX:,} nodes, those that left too")
+            return Result(
+                Status.LIMIT,
+                f"at most {limits.NODES_MAX:,} nodes are allowed, including removed ones",
+            )
         if info != known:
             self._nodes[info.node] = info
             self._view = None
         return Result(Status.OK, created=known is None)
 
     def to_plain(self) -> list[Any]:
-        """One list for each node; laid out in FORMAT.md."""
+        """Serialize the nodes for a snapshot (FORMAT.md)."""
         return [
             [n.node, n.address, n.incarnation, n.peer_address, n.rack, n.birth, n.state.value]
             for n in self._nodes.values()
@@ -149,14 +151,14 @@ class Nodes:
 
     @classmethod
     def from_view(cls, view: Mapping[str, NodeInfo]) -> Nodes:
-        """Build the state that shows this `view`."""
+        """Rebuild the nodes from a view."""
         nodes = cls()
         nodes._nodes = dict(view)
         return nodes
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Nodes:
-        """Inverse of `to_plain`; reads the three fields of a node of image version 2, too."""
+        """Load the nodes from a snapshot. Image version 2 has only three fields per node."""
         nodes = cls()
         for name, address, incarnation, *rest in plain:
             peer_address, rack, birth, state = rest or ("", "", "", NodeState.ALIVE)
@@ -166,11 +168,12 @@ class Nodes:
         return nodes
 
 
-def _birth_problem(birth: str) -> str | None:
+def _directory_id_problem(birth: str) -> str | None:
     if 1 <= len(birth) <= limits.DIRECTORY_ID_CHARS_MAX and birth.isascii() and birth.isalnum():
         return None
     return (
-        f"birth {quoted(birth)} must have 1 to {limits.DIRECTORY_ID_CHARS_MAX} letters and digits"
+        f"directory id {quoted(birth)} must have 1 to {limits.DIRECTORY_ID_CHARS_MAX} letters and "
+        "digits"
     )
 
 

@@ -1,4 +1,4 @@
-"""A partition's replicas, leader and in-sync set: how they may change (pure)."""
+"""Pure rules for changing a partition's replicas, leader and in-sync replica set (ISR)."""
 
 from __future__ import annotations
 
@@ -17,49 +17,49 @@ T = TypeVar("T")
 def change_problem(
     topic: TopicInfo, change: PartitionChange, may_hold: Callable[[str], bool]
 ) -> str | None:
-    """Why a partition cannot become what `change` says, its version aside; None if it can."""
+    """Return the reason why `change` is invalid, or None. The caller checks the version."""
     replicas, isr, leader = change.replicas, change.isr, change.leader
     if not 1 <= len(replicas) <= REPLICAS_TOTAL_MAX or len(set(replicas)) != len(replicas):
-        return f"a partition has 1 to {REPLICAS_TOTAL_MAX} replicas on different nodes"
-    strangers = [node for node in replicas if not may_hold(node)]
-    if strangers:
-        return f"node {quoted(strangers[0])} is not known, or was removed"
+        return f"a partition must have 1 to {REPLICAS_TOTAL_MAX} replicas on different nodes"
+    unknown = [node for node in replicas if not may_hold(node)]
+    if unknown:
+        return f"node {quoted(unknown[0])} is not known, or was removed"
     if not isr or len(set(isr)) != len(isr) or not set(isr) <= set(replicas):
-        return "the in-sync nodes must be some of the replicas, at least one"
+        return "the in-sync set must be a non-empty subset of the replicas"
     if leader != NO_LEADER and leader not in isr:
         return f"leader {quoted(leader)} is not in sync"
     before = topic.isrs[change.partition]
-    return None if change.unclean or not before else _loss(before, change)
+    return None if change.unclean or not before else _data_loss_problem(before, change)
 
 
-def _loss(in_sync_before: tuple[str, ...], change: PartitionChange) -> str | None:
-    """What is committed is with those who were in sync: one of them must remain, and lead."""
-    heirs = set(in_sync_before) & set(change.isr)
-    if heirs and change.leader in {NO_LEADER, *heirs}:
+def _data_loss_problem(in_sync_before: tuple[str, ...], change: PartitionChange) -> str | None:
+    """Reject a change unless a previous ISR member remains and any leader is one of them."""
+    survivors = set(in_sync_before) & set(change.isr)
+    if survivors and change.leader in {NO_LEADER, *survivors}:
         return None
     return (
-        f"in sync were {', '.join(in_sync_before)}: without one of them to lead, what was"
-        " acknowledged may be lost; allow it as unclean if they are gone for good"
+        f"acknowledged events may be lost unless an in-sync replica ({', '.join(in_sync_before)}) "
+        "leads; allow an unclean election if those replicas are permanently lost"
     )
 
 
 def target_problem(target: Sequence[str], may_hold: Callable[[str], bool]) -> str | None:
-    """Why a partition cannot go there, or None if it can. To nobody: it stays."""
+    """Return the reason why a reassignment target is invalid, or None. Empty is valid."""
     if len(target) > REPLICAS_MAX or len(set(target)) != len(target):
-        return f"a partition has 1 to {REPLICAS_MAX} replicas on different nodes"
-    strangers = [node for node in target if not may_hold(node)]
-    return f"node {quoted(strangers[0])} is not known, or was removed" if strangers else None
+        return f"a partition must have 1 to {REPLICAS_MAX} replicas on different nodes"
+    unknown = [node for node in target if not may_hold(node)]
+    return f"node {quoted(unknown[0])} is not known, or was removed" if unknown else None
 
 
 def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) -> TopicInfo:
-    """The topic after sound changes of partitions by the command at log position `index`.
+    """Return the topic with the validated changes from log `index` applied.
 
-    All at once: for each of them alone, every column would be copied. Whoever is elected unclean may
-    have promised the next epoch to an election that failed, and was restarted since: it would not lead
-    in that one.
+    Changes are batched so that each column is copied once. An unclean election skips an epoch: its
+    winner may have persisted the next one for a failed election and restarted since, and would then
+    refuse to lead in it.
     """
     by = {change.partition: change for change in changes}
-    risen = {
+    new_epochs = {
         p: topic.epochs[p] + (2 if one.unclean else 1)
         for p, one in by.items()
         if one.anew or one.leader != topic.leaders[p]
@@ -68,7 +68,7 @@ def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) ->
     return replace(
         topic,
         leaders=_with(topic.leaders, {p: one.leader for p, one in by.items()}),
-        epochs=_with(topic.epochs, risen),
+        epochs=_with(topic.epochs, new_epochs),
         replicas=_with(topic.replicas, {p: one.replicas for p, one in by.items()}),
         isrs=_with(topic.isrs, {p: one.isr for p, one in by.items()}),
         versions=_with(topic.versions, dict.fromkeys(by, index)),
@@ -76,8 +76,8 @@ def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) ->
     )
 
 
-def bound_for(topic: TopicInfo, moves: Sequence[Move]) -> TopicInfo:
-    """The topic after sound moves were planned. Who is there already has arrived."""
+def with_targets(topic: TopicInfo, moves: Sequence[Move]) -> TopicInfo:
+    """Return the topic with new reassignment targets, clearing any that are already met."""
     targets = {
         one.partition: one.target if one.target != topic.replicas[one.partition] else ()
         for one in moves
@@ -85,15 +85,15 @@ def bound_for(topic: TopicInfo, moves: Sequence[Move]) -> TopicInfo:
     return replace(topic, targets=_targets(topic, targets))
 
 
-def spared(topic: TopicInfo, node: str) -> TopicInfo:
-    """The topic after a node was removed that holds nothing: nothing goes there any more."""
+def without_moves_to(topic: TopicInfo, node: str) -> TopicInfo:
+    """Return the topic without the reassignments that target a removed node."""
     lost = {p: () for p, target in enumerate(topic.targets) if node in target}
     return replace(topic, targets=_targets(topic, lost)) if lost else topic
 
 
-def led_anew(topic: TopicInfo, node: str, index: int) -> TopicInfo:
-    """The topic after `node` started alone: new epochs for what it leads, or may take."""
-    taken = [p for p in range(topic.partitions) if _is_for(topic, p, node)]
+def with_new_epochs(topic: TopicInfo, node: str, index: int) -> TopicInfo:
+    """Return the topic with new epochs for the partitions that a standalone `node` may lead."""
+    taken = [p for p in range(topic.partitions) if _may_lead(topic, p, node)]
     if not taken:
         return topic
     return replace(
@@ -106,14 +106,14 @@ def led_anew(topic: TopicInfo, node: str, index: int) -> TopicInfo:
     )
 
 
-def _is_for(topic: TopicInfo, partition: int, node: str) -> bool:
+def _may_lead(topic: TopicInfo, partition: int, node: str) -> bool:
     if topic.leaders[partition] != NO_LEADER:
         return topic.leaders[partition] == node
     return node in topic.isrs[partition] or not topic.replicas[partition]
 
 
 def vacated(topic: TopicInfo, node: str, index: int) -> TopicInfo:
-    """The topic after `node` began a new life in a cluster: what it led, nobody leads."""
+    """Return the topic with no leader and a new epoch in each partition that `node` led."""
     left = [p for p, leader in enumerate(topic.leaders) if leader == node]
     if not left:
         return topic
@@ -128,7 +128,7 @@ def vacated(topic: TopicInfo, node: str, index: int) -> TopicInfo:
 def _targets(
     topic: TopicInfo, changes: Mapping[int, tuple[str, ...]]
 ) -> tuple[tuple[str, ...], ...]:
-    """No column at all while nothing moves: so it is nearly always."""
+    """Return the updated targets column, or () if no partition is being reassigned."""
     if not changes:
         return topic.targets
     targets = _with(topic.targets or ((),) * topic.partitions, changes)

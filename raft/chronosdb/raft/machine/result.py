@@ -1,4 +1,4 @@
-"""The answer to a command: plain data, equal on every replica, stored in snapshots."""
+"""Command results, which are replicated and stored in snapshots."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from typing import TypeAlias
 
 
 class Status(StrEnum):
-    """How a command ended; only `OK` changed anything."""
+    """The outcome of a command. Only `OK` can change the metadata."""
 
-    #: Applied, or already so.
+    #: The command was applied, or the state already matched.
     OK = "ok"
-    #: Something of that name exists and differs; the detail says in what.
+    #: The command conflicts with the current state.
     CONFLICT = "conflict"
     NOT_FOUND = "not_found"
-    #: The command can never succeed as it stands; the detail says why.
+    #: The command can never succeed.
     INVALID = "invalid"
-    #: A bound of `limits` is reached.
+    #: A limit was reached.
     LIMIT = "limit"
-    #: As things are; the same command may succeed later.
+    #: The same command may succeed later.
     NOT_NOW = "not_now"
-    #: A retry so late that its first answer is forgotten; look at the view instead.
+    #: The original result of this retry has been evicted; check the view instead.
     STALE = "stale"
-    #: Bytes or a schema that this version does not know.
+    #: This version cannot decode the command.
     UNSUPPORTED = "unsupported"
-    #: A bug in this version, met and skipped alike by every replica.
+    #: Applying the command hit a bug, and every replica skipped it.
     INTERNAL = "internal"
 
 
@@ -34,7 +34,11 @@ PlainResult: TypeAlias = list[str | bool | int]
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What `apply` returned: `created` if something new was made, `id` of the topic concerned."""
+    """The result of applying a command.
+
+    `id` is the topic id or schedule generation. `detail` is for display only: its wording may
+    differ between replicas that run different versions.
+    """
 
     status: Status
     detail: str = ""
@@ -43,15 +47,15 @@ class Result:
 
     @property
     def ok(self) -> bool:
-        """Whether the cluster now is as the command wanted it."""
+        """Whether the command succeeded."""
         return self.status is Status.OK
 
     def to_plain(self) -> PlainResult:
-        """The four fields as msgpack can carry them."""
+        """Serialize the result for a snapshot."""
         return [self.status.value, self.detail, self.created, self.id]
 
     @classmethod
     def from_plain(cls, plain: tuple[str, str, bool, int]) -> Result:
-        """Inverse of `to_plain`; raises ValueError for an unknown status."""
+        """Load a result from a snapshot; raise ValueError for an unknown status."""
         status, detail, created, topic_id = plain
         return cls(Status(status), detail, created, topic_id)

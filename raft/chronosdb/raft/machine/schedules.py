@@ -1,8 +1,7 @@
-"""Recurring schedules as replicated state: which there are, and how far each has got.
+"""The replicated state of recurring schedules and their progress.
 
-What a schedule says, when it recurs and what it publishes, is opaque here. A *generation* is the log
-index of the command that made the schedule what it is: never reused, so that nothing which was made
-for an earlier generation can be taken for a later one's.
+Definitions are opaque here. A schedule's *generation* is the log index of the command that last
+defined or resumed it. It is never reused, so work from different generations cannot be confused.
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ from chronosdb.raft.machine.commands import (
 )
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
+from chronosdb.raft.machine.topics import too_many
 from chronosdb.raft.machine.view import ScheduleInfo
 
 
@@ -33,18 +33,17 @@ class Schedules:
         self._schedules: dict[str, ScheduleInfo] = {}
         #: Invariant: the sum of all definitions' lengths.
         self._nbytes = 0
-        #: Derived from `_schedules`; None when it has to be built again.
         self._view: Mapping[str, ScheduleInfo] | None = None
 
     @property
     def view(self) -> Mapping[str, ScheduleInfo]:
-        """An immutable copy, and the same one until something changes."""
+        """An immutable copy of the schedules, cached until the next change."""
         if self._view is None:
             self._view = MappingProxyType(dict(self._schedules))
         return self._view
 
     def apply(self, command: ScheduleCommand, index: int) -> Result:
-        """Apply one command, which is at log position `index`."""
+        """Apply the schedule command at log `index`."""
         match command:
             case PutSchedule():
                 return self._put(command, index)
@@ -59,7 +58,7 @@ class Schedules:
         assert_never(command)
 
     def delete_of_topic(self, topic: str) -> None:
-        """Forget those that publish to `topic`, which is no more."""
+        """Delete all schedules that publish to `topic`."""
         for name in [s.name for s in self._schedules.values() if s.topic == topic]:
             self._delete(DeleteSchedule(name))
 
@@ -71,10 +70,10 @@ class Schedules:
         if known and known.says(c.topic, c.definition, paused=c.paused):
             return Result(Status.OK, id=known.generation)
         if known is None and len(self._schedules) >= limits.SCHEDULES_MAX:
-            return _limit(f"{limits.SCHEDULES_MAX:,} schedules")
+            return too_many("schedules", limits.SCHEDULES_MAX)
         grown = self._nbytes + len(c.definition) - (len(known.definition) if known else 0)
         if grown > limits.SCHEDULE_BYTES_TOTAL_MAX:
-            return _limit(f"{limits.SCHEDULE_BYTES_TOTAL_MAX:,} bytes of schedules")
+            return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
         self._nbytes = grown
         self._keep(ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms))
         return Result(Status.OK, created=known is None, id=index)
@@ -108,7 +107,7 @@ class Schedules:
         for mark, done_ms in c.marks.items():
             name, _, generation = mark.rpartition("/")
             known = self._schedules.get(name)
-            # A mark for another generation, or one from before, is late and says nothing.
+            # Ignore progress that is outdated or belongs to another generation.
             if known and str(known.generation) == generation and done_ms > known.done_ms:
                 self._keep(replace(known, done_ms=done_ms))
         return Result(Status.OK)
@@ -118,7 +117,7 @@ class Schedules:
         self._view = None
 
     def to_plain(self) -> list[Any]:
-        """As msgpack can carry it; laid out in FORMAT.md."""
+        """Serialize the schedules for a snapshot (FORMAT.md)."""
         return [
             [s.name, s.topic, s.definition, s.paused, s.generation, s.put_ms, s.done_ms]
             for s in self._schedules.values()
@@ -126,12 +125,12 @@ class Schedules:
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Schedules:
-        """Inverse of `to_plain`."""
+        """Load the schedules from a snapshot."""
         return cls.from_view({row[0]: ScheduleInfo(*row) for row in plain})
 
     @classmethod
     def from_view(cls, view: Mapping[str, ScheduleInfo]) -> Schedules:
-        """Build the state that shows this `view`."""
+        """Rebuild the schedules from a view."""
         schedules = cls()
         schedules._schedules = dict(view)
         schedules._nbytes = sum(len(s.definition) for s in schedules._schedules.values())
@@ -156,7 +155,3 @@ def _problem(c: PutSchedule) -> str | None:
 
 def _missing(name: str) -> Result:
     return Result(Status.NOT_FOUND, f"there is no schedule {quoted(name)}")
-
-
-def _limit(most: str) -> Result:
-    return Result(Status.LIMIT, f"at most {most}; delete some first")

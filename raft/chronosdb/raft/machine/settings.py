@@ -18,13 +18,13 @@ Settings: TypeAlias = Mapping[str, int]
 
 
 class Bounds(NamedTuple):
-    """Both ends included."""
+    """An inclusive range of allowed values."""
 
     low: int
     high: int = INTEGER_MAX
 
 
-#: How a group's deliveries are retried; a group's own value goes before its topic's.
+#: Delivery retry settings. A group's value overrides its topic's.
 GROUP_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     {
         "ack_timeout_ms": Bounds(1),
@@ -38,8 +38,7 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     {
         **GROUP_SETTINGS,
         "replication": Bounds(1, REPLICAS_MAX),
-        # A leader never lets the in-sync set become smaller. Absent means 1 with up to two copies,
-        # else more than half of them.
+        # The minimum ISR size. Defaults to 1 with up to two replicas, otherwise to a majority.
         "min_insync": Bounds(1, REPLICAS_MAX),
         # When a publish is acknowledged: 0 by the leader, 1 by a quorum, 2 by all in sync.
         "acks": Bounds(0, 2),
@@ -51,31 +50,31 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     }
 )
 
-#: What holds for the whole cluster; absent means the default of whoever reads it.
+#: Cluster-wide settings. Each reader supplies its own default.
 CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     {
-        # Copies of a topic that does not say how many.
+        # The default replication factor for topics.
         "replication": Bounds(1, REPLICAS_MAX),
-        # A node that was not heard of for so long is fenced; its own lease must end before.
+        # A node is fenced after this long without a heartbeat. Its lease must expire earlier.
         "fence_timeout_ms": Bounds(1_000, 3_600_000),
         "lease_ms": Bounds(500, 3_600_000),
-        # What all nodes understand: new commands wait for it.
+        # The feature level that all nodes support.
         "feature_level": Bounds(0),
     }
 )
 
 
 def settings_problem(settings: Settings, known: Mapping[str, Bounds]) -> str | None:
-    """Why `settings` cannot be accepted, naming the key and what is allowed, or None."""
+    """Describe the first unknown or out-of-range setting, or return None."""
     for key, value in sorted(settings.items()):
         bounds = known.get(key)
         if bounds is None:
-            return f"unknown setting {quoted(key)}; known are {', '.join(sorted(known))}"
+            return f"unknown setting {quoted(key)}; valid settings: {', '.join(sorted(known))}"
         if not bounds.low <= value <= bounds.high:
             return f"setting {key}={value} must be between {bounds.low} and {bounds.high}"
     return None
 
 
 def frozen(settings: Settings) -> Settings:
-    """A read-only copy in key order, so that equal settings also encode equally."""
+    """Return a read-only copy in key order, so that equal settings encode identically."""
     return MappingProxyType(dict(sorted(settings.items())))

@@ -1,8 +1,7 @@
-"""The cluster's metadata as a deterministic state machine: state = fold(apply, commands).
+"""The cluster's metadata as a deterministic state machine.
 
-`apply` is total: whatever the bytes, it returns a `Result` and leaves a sound state; it validates
-before it changes anything, and reads no clock but the times inside the commands. Values are frozen
-and shared with the view; only the dictionaries that hold them change.
+Any input yields a `Result` and leaves a valid state. Commands are validated before anything
+changes, and time comes only from their timestamps. Values are immutable and shared with views.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ from chronosdb.raft.machine.view import ClusterView
 from chronosdb.raft.machine.voters import Voters, change_problem
 
 _IMAGE_VERSION = 4
-#: image version -> what it did not have yet, at the end: schedules, voters, cluster settings
+#: Image version -> defaults for the trailing fields it lacks: schedules, voters, settings.
 _EMPTY_SINCE: dict[int, list[Any]] = {1: [[], [0, ()], {}], 2: [[0, ()], {}], 3: [], 4: []}
 _log = logging.getLogger(__name__)
 
@@ -57,23 +56,23 @@ class ClusterState:
     """All metadata, changed only by `apply`."""
 
     def __init__(self) -> None:
-        #: The latest time any command carried. Invariant: never goes back.
+        #: The highest timestamp of any applied command.
         self.clock_ms = 0
-        #: Log index of the last command that changed what the view shows.
+        #: Log index of the last command that changed the view.
         self._version = 0
         #: Log index of the command being applied.
         self._index = 0
         self._topics = Topics()
-        #: Invariant: the topic of each is in `_topics`.
+        #: Invariant: every group's topic exists.
         self._groups = Groups()
         self._nodes = Nodes()
-        #: As far as it is applied; `membership.py` has it as far as it is in the log.
+        #: The applied voter set. `membership.py` tracks the latest one in the log.
         self._voters = Voters(0, ())
         self._settings: Settings = frozen({})
-        #: Invariant: the topic of each is in `_topics`.
+        #: Invariant: every schedule's topic exists.
         self._schedules = Schedules()
         self._sessions = Sessions()
-        #: By command; whatever is not in here is about schedules.
+        #: Handlers by command type. Unlisted types are schedule commands.
         self._appliers: dict[type, Callable[[Any], Result]] = {
             CreateTopic: self._create_topic,
             DeleteTopic: self._delete_topic,
@@ -88,12 +87,11 @@ class ClusterState:
             BumpEpochs: self._bump_epochs,
             Noop: lambda _: Result(Status.OK),
         }
-        #: Derived from the above; None when it has to be built again.
         self._view: ClusterView | None = None
 
     @property
     def view(self) -> ClusterView:
-        """An immutable copy, built at most once per change. Sharing the values makes it cheap."""
+        """An immutable view of the metadata, cached until the next change."""
         if self._view is None:
             self._view = ClusterView(
                 version=self._version,
@@ -110,7 +108,7 @@ class ClusterState:
 
     @classmethod
     def from_view(cls, view: ClusterView) -> ClusterState:
-        """Build a state that shows `view` and remembers no earlier requests."""
+        """Rebuild the state from a view, with no cached results."""
         state = cls()
         state._version = view.version
         state._topics = Topics.from_view(view.topics, view.next_topic_id)
@@ -122,24 +120,26 @@ class ClusterState:
         return state
 
     def result_of(self, request: Request) -> Result | None:
-        """The answer this request got before, if it was applied and is remembered."""
+        """Return the cached result of a request that was already applied, or None."""
         return self._sessions.recall(request.client_id, request.seq)
 
     def apply_blob(self, blob: bytes, index: int) -> Result:
-        """Apply the command at log position `index`. Bytes nobody can read are `unsupported`."""
+        """Decode and apply the command at log `index`. Undecodable input is `unsupported`."""
         try:
             return self.apply(decode(blob), index)
         except UnsupportedCommandError as error:
             return Result(Status.UNSUPPORTED, str(error))
         except MemoryError:
-            raise  # This replica's trouble alone: skipping the command here would fork the state.
+            raise  # A local failure: skipping the command would make this replica diverge.
         except Exception as error:  # noqa: BLE001 - see below
-            # An exception would stop every replica at this entry, for ever, restart after restart.
-            _log.exception("command at index %d skipped", index)
-            return Result(Status.INTERNAL, f"skipped after {type(error).__name__}")
+            # Raising would stop every replica at this entry, even after a restart.
+            _log.exception("cannot apply the metadata command at index %d; skipping it", index)
+            return Result(
+                Status.INTERNAL, f"the command was skipped after an internal {type(error).__name__}"
+            )
 
     def apply(self, request: Request, index: int) -> Result:
-        """Apply one request, once: a repeated request id gets its first answer back."""
+        """Apply a request exactly once; a repeated request id returns the original result."""
         known = self.result_of(request)
         if known is not None:
             return known
@@ -155,7 +155,7 @@ class ClusterState:
         return result
 
     def _parts(self) -> tuple[object, ...]:
-        """What the view shows; each part stays the same object until it changes."""
+        """Return the view's components, each of which keeps its identity until it changes."""
         parts = (self._topics, self._groups, self._nodes, self._schedules)
         return (*(part.view for part in parts), self._voters, self._settings)
 
@@ -163,8 +163,8 @@ class ClusterState:
         return self._appliers.get(type(command), self._change_schedules)(command)
 
     def _create_topic(self, c: CreateTopic) -> Result:
-        copies = self._settings.get("replication", 1)
-        return self._topics.create(c, self._index, self.clock_ms, self._nodes.racks(), copies)
+        replication = self._settings.get("replication", 1)
+        return self._topics.create(c, self._index, self.clock_ms, self._nodes.racks(), replication)
 
     def _delete_topic(self, c: DeleteTopic) -> Result:
         result = self._topics.delete(c)
@@ -178,23 +178,23 @@ class ClusterState:
 
     def _change_nodes(self, c: NodeCommand) -> Result:
         if isinstance(c, RemoveNode):
-            use = self._use_of(c.node)
-            if use:
-                return Result(Status.CONFLICT, f"node {quoted(c.node)} {use}")
+            problem = self._removal_problem(c.node)
+            if problem:
+                return Result(Status.CONFLICT, f"node {quoted(c.node)} {problem}")
         before = self._nodes.view.get(c.node)
         result = self._nodes.apply(c)
         if result.ok and isinstance(c, RemoveNode):
-            self._topics.spare(c.node)
+            self._topics.cancel_moves_to(c.node)
         last = before.incarnation if before is not None else 0
-        # One that says it twice has not lived twice.
+        # A repeated registration of the same incarnation keeps its leaderships.
         if result.ok and isinstance(c, RegisterIncarnation) and c.incarnation > last:
             self._topics.vacate(c.node, self._index)
         return result
 
-    def _use_of(self, node: str) -> str | None:
-        """Why a node cannot be spared, or None."""
+    def _removal_problem(self, node: str) -> str | None:
+        """Return the reason why a node cannot be removed, or None."""
         if node in self._voters.names:
-            return "votes; take its vote first"
+            return "is a voter; remove it from the voters first"
         topic = self._topics.held_by(node)
         return f"holds partitions of topic {quoted(topic)}; move them first" if topic else None
 
@@ -228,7 +228,7 @@ class ClusterState:
         return self._schedules.apply(c, self._index)
 
     def to_plain(self) -> list[Any]:
-        """The whole state as msgpack can carry it; laid out in FORMAT.md."""
+        """Serialize the whole state for a snapshot (FORMAT.md)."""
         return [
             _IMAGE_VERSION,
             self.clock_ms,
@@ -244,7 +244,7 @@ class ClusterState:
         ]
 
     def restore(self, plain: list[Any]) -> None:
-        """Become the state that `to_plain` described; raises ValueError for another version."""
+        """Load the state from a snapshot; raise ValueError for an unsupported version."""
         version, *rest = plain
         if version not in _EMPTY_SINCE:
             raise ValueError(f"state version {version}; this version reads 1 to {_IMAGE_VERSION}")

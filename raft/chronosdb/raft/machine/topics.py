@@ -1,4 +1,4 @@
-"""Topics and their partitions as replicated state: created, placed, led, moved, deleted."""
+"""The replicated state of topics and their partitions."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from chronosdb.raft.machine.commands import (
 )
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.partitions import (
-    bound_for,
     change_problem,
     changed,
-    led_anew,
-    spared,
     target_problem,
     vacated,
+    with_new_epochs,
+    with_targets,
+    without_moves_to,
 )
 from chronosdb.raft.machine.placement import evenly, place
 from chronosdb.raft.machine.result import Result, Status
@@ -45,35 +45,36 @@ class Topics:
 
     def __init__(self) -> None:
         self._topics: dict[str, TopicInfo] = {}
-        #: Invariant: above the id of every topic that ever was.
+        #: Invariant: greater than every topic id ever used.
         self.next_id = 1
         #: Invariant: the sum of all topics' partitions.
         self._partition_count = 0
-        #: Derived from `_topics`; None when it has to be built again.
         self._view: Mapping[str, TopicInfo] | None = None
 
     @property
     def view(self) -> Mapping[str, TopicInfo]:
-        """An immutable copy, and the same one until something changes."""
+        """An immutable copy of the topics, cached until the next change."""
         if self._view is None:
             self._view = MappingProxyType(dict(self._topics))
         return self._view
 
     def get(self, name: str) -> TopicInfo | None:
-        """One topic, or None."""
+        """Return the named topic, or None."""
         return self._topics.get(name)
 
-    def create(self, c: CreateTopic, index: int, now_ms: int, racks: Racks, copies: int) -> Result:
-        """`copies` is for a topic that does not say how many it wants.
+    def create(
+        self, c: CreateTopic, index: int, now_ms: int, racks: Racks, replication: int
+    ) -> Result:
+        """Create a topic, using `replication` unless its settings override that.
 
-        It gets as many as there are nodes, and the others from the controller when there are more.
+        If there are too few nodes, the controller adds the missing replicas later.
         """
-        copies = c.settings.get("replication", copies)
+        replication = c.settings.get("replication", replication)
         problem = (
             name_problem("topic", c.name)
             or _partitions_problem(c.partitions)
             or settings_problem(c.settings, TOPIC_SETTINGS)
-            or _insync_problem(c.settings, copies)
+            or _insync_problem(c.settings, replication)
         )
         if problem:
             return Result(Status.INVALID, problem)
@@ -86,13 +87,15 @@ class Topics:
             return too_many("topics", limits.TOPICS_MAX)
         if self._partition_count + c.partitions > limits.PARTITIONS_MAX:
             return too_many("partitions in all topics", limits.PARTITIONS_MAX)
-        return self._add(c, index, now_ms, racks, copies)
+        return self._add(c, index, now_ms, racks, replication)
 
-    def _add(self, c: CreateTopic, index: int, now_ms: int, racks: Racks, copies: int) -> Result:
+    def _add(
+        self, c: CreateTopic, index: int, now_ms: int, racks: Racks, replication: int
+    ) -> Result:
         topic_id = self.next_id
         self.next_id += 1
         self._partition_count += c.partitions
-        placed = _placed(topic_id, c.partitions, racks, copies)
+        placed = _placed(topic_id, c.partitions, racks, replication)
         self._put(
             TopicInfo(
                 name=c.name,
@@ -109,7 +112,7 @@ class Topics:
         return Result(Status.OK, created=True, id=topic_id)
 
     def delete(self, c: DeleteTopic) -> Result:
-        """Its id is never used again."""
+        """Delete a topic. Its id is never reused."""
         topic = self._topics.get(c.name)
         if topic is None or c.id not in {0, topic.id}:
             return missing_topic(c.name)
@@ -119,7 +122,7 @@ class Topics:
         return Result(Status.OK, id=topic.id)
 
     def set_replication(self, c: SetReplication, racks: Racks) -> Result:
-        """What it wants, not what it has."""
+        """Set a topic's desired replication factor, without changing its replicas."""
         topic = self._topics.get(c.topic)
         if topic is None:
             return missing_topic(c.topic)
@@ -165,73 +168,73 @@ class Topics:
         return Result(Status.OK, id=topic.id)
 
     def alter(self, c: AlterPartitions, index: int, may_hold: Callable[[str], bool]) -> Result:
-        """All of the changes, or none."""
+        """Apply a batch of partition changes atomically."""
         refusal = _batch_problem(c.changes) or _first(
-            self._change_refusal(one, may_hold) for one in c.changes
+            self._change_refusal(item, may_hold) for item in c.changes
         )
         if refusal is not None:
             return refusal
         by_topic: dict[str, list[PartitionChange]] = defaultdict(list)
-        for one in c.changes:
-            by_topic[one.topic].append(one)
+        for item in c.changes:
+            by_topic[item.topic].append(item)
         for name, changes in by_topic.items():
             self._put(changed(self._topics[name], changes, index))
         return Result(Status.OK)
 
     def _change_refusal(
-        self, one: PartitionChange, may_hold: Callable[[str], bool]
+        self, item: PartitionChange, may_hold: Callable[[str], bool]
     ) -> Result | None:
-        topic, where = self._topics.get(one.topic), _where(one)
+        topic, where = self._topics.get(item.topic), _where(item)
         if topic is None:
-            return missing_topic(one.topic)
-        if not 0 <= one.partition < topic.partitions:
+            return missing_topic(item.topic)
+        if not 0 <= item.partition < topic.partitions:
             return Result(Status.NOT_FOUND, f"there is no {where}")
-        version = topic.versions[one.partition]
-        if one.version != version:
-            return Result(Status.CONFLICT, f"{where} has version {version}, not {one.version}")
-        problem = change_problem(topic, one, may_hold)
+        version = topic.versions[item.partition]
+        if item.version != version:
+            return Result(Status.CONFLICT, f"{where} has version {version}, not {item.version}")
+        problem = change_problem(topic, item, may_hold)
         return Result(Status.INVALID, f"{where}: {problem}") if problem else None
 
     def plan(self, c: PlanMoves, may_hold: Callable[[str], bool]) -> Result:
-        """All of the moves, or none."""
+        """Record a batch of reassignment targets atomically."""
         refusal = _batch_problem(c.moves) or _first(
-            self._move_refusal(one, may_hold) for one in c.moves
+            self._move_refusal(item, may_hold) for item in c.moves
         )
         if refusal is not None:
             return refusal
         by_topic: dict[str, list[Move]] = defaultdict(list)
-        for one in c.moves:
-            by_topic[one.topic].append(one)
+        for item in c.moves:
+            by_topic[item.topic].append(item)
         for name, moves in by_topic.items():
-            self._put(bound_for(self._topics[name], moves))
+            self._put(with_targets(self._topics[name], moves))
         return Result(Status.OK)
 
-    def _move_refusal(self, one: Move, may_hold: Callable[[str], bool]) -> Result | None:
-        topic, where = self._topics.get(one.topic), _where(one)
+    def _move_refusal(self, item: Move, may_hold: Callable[[str], bool]) -> Result | None:
+        topic, where = self._topics.get(item.topic), _where(item)
         if topic is None:
-            return missing_topic(one.topic)
-        if not 0 <= one.partition < topic.partitions:
+            return missing_topic(item.topic)
+        if not 0 <= item.partition < topic.partitions:
             return Result(Status.NOT_FOUND, f"there is no {where}")
-        problem = target_problem(one.target, may_hold)
+        problem = target_problem(item.target, may_hold)
         return Result(Status.INVALID, f"{where}: {problem}") if problem else None
 
     def bump_epochs(self, node: str, index: int) -> None:
-        """A node alone started."""
+        """Start new epochs for a standalone node's partitions."""
         for topic in list(self._topics.values()):
-            self._put(led_anew(topic, node, index))
+            self._put(with_new_epochs(topic, node, index))
 
     def vacate(self, node: str, index: int) -> None:
-        """A node of a cluster began a new life."""
+        """Remove a restarted node from the leadership of all partitions."""
         for topic in list(self._topics.values()):
             self._put(vacated(topic, node, index))
 
-    def spare(self, node: str) -> None:
-        """A node was removed."""
+    def cancel_moves_to(self, node: str) -> None:
+        """Cancel the reassignments that target a removed node."""
         for topic in list(self._topics.values()):
-            self._put(spared(topic, node))
+            self._put(without_moves_to(topic, node))
 
     def held_by(self, node: str) -> str | None:
-        """A topic of which a node has partitions, or None."""
+        """Return the name of a topic with a replica on `node`, or None."""
         for topic in self._topics.values():
             if any(node in replicas for replicas in topic.replicas):
                 return topic.name
@@ -243,17 +246,17 @@ class Topics:
             self._view = None
 
     def to_plain(self) -> list[Any]:
-        """One list for each topic; laid out in FORMAT.md."""
+        """Serialize the topics for a snapshot (FORMAT.md)."""
         return [_plain(topic) for topic in self._topics.values()]
 
     @classmethod
     def from_plain(cls, plain: list[Any], next_id: int) -> Topics:
-        """Inverse of `to_plain`; reads the columns of older image versions, too."""
+        """Load the topics from a snapshot of any supported image version."""
         return cls.from_view({topic[0]: _from_plain(topic) for topic in plain}, next_id)
 
     @classmethod
     def from_view(cls, view: Mapping[str, TopicInfo], next_id: int) -> Topics:
-        """Build the state that shows this `view`."""
+        """Rebuild the topics from a view."""
         topics = cls()
         topics.next_id = next_id
         topics._topics = dict(view)
@@ -262,29 +265,29 @@ class Topics:
 
 
 def missing_topic(name: str) -> Result:
-    """The answer when there is none of that name."""
+    """Build the `not_found` result for a topic."""
     return Result(Status.NOT_FOUND, f"there is no topic {quoted(name)}")
 
 
 def too_many(what: str, most: int) -> Result:
-    """The answer when a bound is reached."""
+    """Build the result for an exceeded limit."""
     return Result(Status.LIMIT, f"at most {most:,} {what}; delete some first")
 
 
 def _too_few(nodes: int, fewest: int) -> Result:
     detail = (
-        f"{nodes} of the nodes can take copies now, and {fewest} must, so that nothing acknowledged is"
-        " lost with one disk: start those that are down, or end a drain"
+        f"the topic needs {fewest} available nodes to survive a disk loss, but has {nodes}: start "
+        "the nodes that are down, or end a drain"
     )
     return Result(Status.NOT_NOW, detail)
 
 
 def _placed(
-    topic_id: int, partitions: int, racks: Racks, copies: int
+    topic_id: int, partitions: int, racks: Racks, replication: int
 ) -> tuple[tuple[str, ...], ...]:
-    if copies == 1 and racks:
+    if replication == 1 and racks:
         return tuple((node,) for node in evenly(topic_id, [""] * partitions, racks))
-    return tuple(place(topic_id, p, racks, copies) for p in range(partitions))
+    return tuple(place(topic_id, p, racks, replication) for p in range(partitions))
 
 
 def _partitions_problem(partitions: int) -> str | None:
@@ -293,35 +296,38 @@ def _partitions_problem(partitions: int) -> str | None:
     return f"partitions={partitions} must be between 1 and {limits.PARTITIONS_PER_TOPIC_MAX}"
 
 
-def _insync_problem(settings: Settings, copies: int) -> str | None:
+def _insync_problem(settings: Settings, replication: int) -> str | None:
     least = settings.get("min_insync", 1)
-    if least <= copies:
+    if least <= replication:
         return None
-    return f"min_insync={least} is more than the replication, {copies}"
+    return f"min_insync={least} is more than the replication factor, {replication}"
 
 
-def _existing(topic: TopicInfo, asked: CreateTopic) -> Result:
-    if topic.matches(asked.partitions, asked.settings):
+def _existing(topic: TopicInfo, request: CreateTopic) -> Result:
+    if topic.matches(request.partitions, request.settings):
         return Result(Status.OK, id=topic.id)
     detail = (
         f"topic {quoted(topic.name)} exists with partitions={topic.partitions}, "
-        f"settings={dict(topic.settings)}; asked for partitions={asked.partitions}, "
-        f"settings={dict(sorted(asked.settings.items()))}"
+        f"settings={dict(topic.settings)}; asked for partitions={request.partitions}, "
+        f"settings={dict(sorted(request.settings.items()))}"
     )
     return Result(Status.CONFLICT, detail, id=topic.id)
 
 
 def _batch_problem(batch: tuple[PartitionChange, ...] | tuple[Move, ...]) -> Result | None:
     if not 1 <= len(batch) <= limits.PARTITION_CHANGES_MAX:
-        detail = f"{len(batch)} changes; there must be 1 to {limits.PARTITION_CHANGES_MAX}"
+        detail = (
+            f"a command must change 1 to {limits.PARTITION_CHANGES_MAX} partitions, not "
+            f"{len(batch)}"
+        )
         return Result(Status.INVALID, detail)
-    if len({(one.topic, one.partition) for one in batch}) < len(batch):
+    if len({(item.topic, item.partition) for item in batch}) < len(batch):
         return Result(Status.INVALID, "a partition is named twice")
     return None
 
 
-def _where(one: PartitionChange | Move) -> str:
-    return f"partition {one.partition} of topic {quoted(one.topic)}"
+def _where(item: PartitionChange | Move) -> str:
+    return f"partition {item.partition} of topic {quoted(item.topic)}"
 
 
 def _first(refusals: Iterable[Result | None]) -> Result | None:
@@ -337,9 +343,9 @@ def _plain(t: TopicInfo) -> list[Any]:
 
 def _from_plain(plain: list[Any]) -> TopicInfo:
     name, topic_id, settings, created_ms, leaders, epochs, *columns = plain
-    # Up to image version 2 a partition was with its leader alone, and had no version.
-    alone = [[leader] if leader != NO_LEADER else [] for leader in leaders]
-    replicas, isrs, versions, *newer = columns or (alone, alone, [0] * len(leaders))
+    # Up to image version 2, the leader was the only replica and partitions had no version.
+    single = [[leader] if leader != NO_LEADER else [] for leader in leaders]
+    replicas, isrs, versions, *newer = columns or (single, single, [0] * len(leaders))
     return TopicInfo(
         name,
         topic_id,
@@ -350,7 +356,7 @@ def _from_plain(plain: list[Any]) -> TopicInfo:
         tuple(map(tuple, replicas)),
         tuple(map(tuple, isrs)),
         tuple(versions),
-        # Up to version 3 nothing moved.
+        # Images up to version 3 have no reassignment targets.
         tuple(map(tuple, newer[0] if newer else ())),
         tuple(map(frozen, newer[1] if len(newer) > 1 else ())),
     )

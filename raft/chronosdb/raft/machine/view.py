@@ -1,4 +1,4 @@
-"""What readers see of the cluster: immutable values that are shared freely."""
+"""Immutable views of the cluster's metadata, safe to share between readers."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ NO_LEADER = ""
 
 
 class NodeState(StrEnum):
-    """What a node may do."""
+    """A node's lifecycle state."""
 
-    #: Hold replicas, and lead.
+    #: May host and lead replicas.
     ALIVE = "alive"
-    #: Not heard of, or not yet: it leads nothing and gets nothing new.
+    #: Has no recent heartbeat. Leads nothing and gets no new replicas.
     FENCED = "fenced"
-    #: Keeps what it has until it is moved, and gets nothing new.
+    #: Keeps its replicas until they are reassigned, and gets no new ones.
     DRAINING = "draining"
-    #: Given up by its operator, and silent: nobody waits for what it has.
+    #: Unreachable and declared lost by an operator. The cluster does not wait for its data.
     LOST = "lost"
     #: Removed. Its name is never accepted again.
     LEFT = "left"
@@ -30,35 +30,35 @@ class NodeState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TopicInfo:
-    """A topic. `leaders[p]`, `epochs[p]` and so on are partition p's."""
+    """A topic's metadata. `leaders`, `epochs` and the other columns are indexed by partition."""
 
     name: str
-    #: Never reused, also not by a later topic of the same name.
+    #: Never reused, even by a later topic with the same name.
     id: int
     settings: Settings
     created_ms: int
     leaders: tuple[str, ...]
-    #: An epoch only ever grows; each names one leadership.
+    #: Leader epochs, which only increase.
     epochs: tuple[int, ...]
-    #: Who holds it, the preferred leader first.
+    #: The nodes that host each partition, preferred leader first.
     replicas: tuple[tuple[str, ...], ...]
-    #: Who of them has everything that is committed. Invariant: a leader is among them.
+    #: The replicas that have all committed records. Invariant: includes the leader.
     isrs: tuple[tuple[str, ...], ...]
-    #: Log index of the command that last changed it: the precondition of the next change.
+    #: Log index of each partition's last change, which the next change must quote.
     versions: tuple[int, ...]
-    #: Where each shall go, () where it stays; no column at all if nothing moves.
-    #: Invariant: none equals the replicas.
+    #: Reassignment targets: () for a partition that stays, and empty if all stay.
+    #: Invariant: no target equals the current replicas.
     targets: tuple[tuple[str, ...], ...] = ()
-    #: Its settings before updates, oldest first: the original ones and the latest few.
+    #: Earlier settings, oldest first: the original ones and the latest few.
     former_settings: tuple[Settings, ...] = ()
 
     @property
     def partitions(self) -> int:
-        """How many it has, for life."""
+        """The partition count, which never changes."""
         return len(self.leaders)
 
     def matches(self, partitions: int, settings: Settings) -> bool:
-        """Return whether a request to create a topic like this means this topic.
+        """Return whether a create request with these parameters matches this topic.
 
         Programs create their topics at every start, so each setting may also have a former value.
         """
@@ -69,11 +69,11 @@ class TopicInfo:
         )
 
     def target(self, partition: int) -> tuple[str, ...]:
-        """Who shall hold a partition, the preferred leader first; () if it stays."""
+        """Return a partition's target replicas, or () if it is not being reassigned."""
         return self.targets[partition] if self.targets else ()
 
     def leaving(self, partition: int) -> tuple[str, ...]:
-        """The replicas that its leader should let go: all that stay, or came, are in sync."""
+        """Return the followers to drop from a reassigned partition once its targets are in sync."""
         target = self.target(partition)
         if not target or not set(target) <= set(self.isrs[partition]):
             return ()
@@ -90,72 +90,70 @@ class GroupInfo:
     mode: str
     settings: Settings
     created_ms: int
-    #: Log index of the command that last assigned its partitions, 0 if none did. It only grows.
+    #: Log index of the latest partition assignment, or 0 if there is none.
     generation: int = 0
-    #: By partition, which member reads it, "" for nobody; () if it was never assigned.
+    #: The member that owns each partition, or "". Empty before the first assignment.
     owners: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """A node. What it has not said yet is empty."""
+    """A node's metadata. Fields that the node has not reported yet are empty."""
 
     node: str
-    #: Where clients reach it.
+    #: The address for clients.
     address: str
-    #: Tells its successive lives apart: each is higher.
+    #: Increases with every start of the node.
     incarnation: int
-    #: Where its peers reach it.
     peer_address: str = ""
-    #: What it shares power and network with; empty if with nobody.
+    #: The failure domain; empty if the node shares none.
     rack: str = ""
-    #: Names its data directory. Invariant: once said it never changes.
+    #: The data directory id. Invariant: never changes once set.
     birth: str = ""
-    #: Invariant: LEFT is for good.
+    #: Invariant: LEFT is permanent.
     state: NodeState = NodeState.ALIVE
 
     @property
     def has_left(self) -> bool:
-        """Whether it was removed; what is still known of it keeps it from coming back."""
+        """Whether the node was removed. Its entry remains to prevent it from rejoining."""
         return self.state is NodeState.LEFT
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleInfo:
-    """A recurring schedule; what it says is opaque here."""
+    """A recurring schedule with an opaque definition."""
 
     name: str
     topic: str
     definition: bytes
     paused: bool
-    #: Log index of the command that made it so. Invariant: only ever grows, also over a deletion.
+    #: Log index of the last definition or resume. Only increases, even across deletion.
     generation: int
-    #: When it was put, by the clock of the node that was asked.
+    #: The time of the last definition, by the submitting node's clock.
     put_ms: int
-    #: Occurrences up to this one are done. Invariant: within a generation it never goes back.
+    #: Occurrences up to this time are complete. Never decreases within a generation.
     done_ms: int
 
     def says(self, topic: str, definition: bytes, *, paused: bool) -> bool:
-        """Whether to put this would change nothing."""
+        """Return whether the schedule already has this topic, definition and paused state."""
         return (self.topic, self.definition, self.paused) == (topic, definition, paused)
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The whole cluster as of log index `version`, the last that changed any of it."""
+    """The cluster's metadata. `version` is the log index of the last change."""
 
     version: int
     topics: Mapping[str, TopicInfo]
     #: Keyed by (topic, group).
     groups: Mapping[tuple[str, str], GroupInfo]
     nodes: Mapping[str, NodeInfo]
-    #: Above the id of every topic that ever was.
+    #: Greater than every topic id ever used.
     next_topic_id: int
     schedules: Mapping[str, ScheduleInfo]
-    #: Who votes since log entry `voters_base`; empty until a change of voters was applied.
+    #: The voters since log entry `voters_base`; empty until the first change is applied.
     voters: tuple[str, ...] = ()
     voters_base: int = 0
-    #: Of the whole cluster.
     settings: Settings = field(default_factory=dict)
 
     @property

@@ -1,8 +1,7 @@
-"""Who votes, and the one rule by which that changes (pure).
+"""The Raft voter set and the rule for changing it.
 
-The rule is a function of the log alone: whether a change takes effect depends on the changes before
-it and on nothing else. So the log's reader (`membership.py`, which Raft obeys as soon as an entry is
-appended) and the state machine (which applies it when committed) always come to the same voters.
+A change's validity depends only on earlier changes in the log. So `membership.py`, which acts on
+append, and the state machine, which acts on commit, always reach the same voters.
 """
 
 from __future__ import annotations
@@ -16,27 +15,29 @@ from chronosdb.raft.machine.names import name_problem
 
 @dataclass(frozen=True, slots=True)
 class Voters:
-    """The voters from log entry `index` on; 0 are those that a node was set up with."""
+    """The voters from log entry `index` on. Index 0 denotes the bootstrap configuration."""
 
     index: int
-    #: Sorted. In a state machine that no change has reached yet, empty.
+    #: Sorted. Empty in the state machine until the first change is applied.
     names: tuple[str, ...]
 
 
 def change_problem(current: Voters, change: ChangeVoters) -> str | None:
-    """Why `change` has no effect on `current`, or None if it has."""
+    """Return the reason why `change` cannot be applied to `current`, or None."""
     if change.base != current.index:
-        return f"the voters have changed since entry {change.base}: at entry {current.index}"
+        return (
+            f"the voter change is based on entry {change.base}, but the latest is {current.index}"
+        )
     if not 1 <= len(change.voters) <= VOTERS_MAX:
-        return f"{len(change.voters)} voters; there must be 1 to {VOTERS_MAX}"
+        return f"a cluster must have 1 to {VOTERS_MAX} voters, not {len(change.voters)}"
     if list(change.voters) != sorted(set(change.voters)):
         return "the voters must be sorted, each named once"
     for name in change.voters:
         problem = name_problem("node", name)
         if problem:
             return problem
-    # Two majorities of voters that differ by one always share a node; by two, perhaps not. Of the
-    # first change, which writes down what every node was set up with, the leader makes sure.
+    # Majorities are only guaranteed to overlap if the voter sets differ by one node. The first
+    # change records the bootstrap voters, and the leader validates it.
     if current.index and len(set(current.names) ^ set(change.voters)) > 1:
-        return f"voters change one at a time; now they are {', '.join(current.names)}"
+        return f"voters must change one at a time; current voters: {', '.join(current.names)}"
     return None
