@@ -90,7 +90,7 @@ async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
             await publish_until_refused(db, tally, 5)
     assert await node.ended() == 1
     assert "Input/output error" in node.log_text()
-    assert "accepts nothing more" in node.log_text()
+    assert "rejects all writes" in node.log_text()
     assert "Traceback" not in node.log_text()
 
     node.wrapper = ()

@@ -54,7 +54,7 @@ class _Line:
     def watch(self, *_: object) -> None:
         pass
 
-    def watch_hearing(self, *_: object) -> None:
+    def watch_inbound(self, *_: object) -> None:
         pass
 
     def send(self, _peer: str, _channel: int, body: bytes) -> bool:

@@ -256,7 +256,7 @@ async def test_a_node_is_drained_and_removed(clock: MockClock) -> None:
         found = await until_healthy(db, 3)
         assert [node.name for node in found.nodes] == NAMES
         assert {event.message_id async for event in db.replay("t", by="offset")} == ids
-        with pytest.raises(Conflict, match="was removed for good"):
+        with pytest.raises(Conflict, match="was removed"):
             await db.cluster.add("n4", "n4:9001")
 
 

@@ -115,7 +115,7 @@ async def test_a_drained_node_can_be_removed_permanently(autojump_clock: MockClo
         await life.ended.wait()
         assert [type(error) for error in life.errors] == [RemovedFromCluster]
         del cluster.world.machines["b"]
-        with pytest.raises(Conflict, match="removed for good"):
+        with pytest.raises(Conflict, match="was removed"):
             await cluster.operations.add_node("b", "b:1")
         assert await cluster.operations.remove_node("b") == 0
 

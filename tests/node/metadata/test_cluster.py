@@ -346,7 +346,7 @@ async def test_the_leader_cannot_be_removed(autojump_clock: MockClock) -> None:
         leader = await cluster.leader()
         with pytest.raises(ChronosError, match="transfer the leadership first"):
             await leader.metadata.change_voters(remove=leader.name)
-        with pytest.raises(Conflict, match="take its vote first"):
+        with pytest.raises(Conflict, match="is a voter"):
             await leader.metadata.submit(RemoveNode(leader.name))
 
 

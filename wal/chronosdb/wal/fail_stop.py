@@ -23,7 +23,7 @@ class FailStop:
         """Raise LogFailed if a write has failed."""
         if self.error is not None:
             raise LogFailed(
-                f"log {self._directory} rejects writes after an earlier error: {self.error!r}"
+                f"log {self._directory} rejects all writes after an earlier error: {self.error!r}"
             ) from self.error
 
     @contextmanager

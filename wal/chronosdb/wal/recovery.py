@@ -94,5 +94,5 @@ class Recovery:
         lines = "".join(f"\n  {line}" for line in self.damage)
         return (
             f"{text}; DAMAGED, nothing was changed:{lines}\n"
-            "Restore the directory from a replica or a backup; `chronos log verify` lists all problems."
+            "Restore the directory from a replica or a backup; `chronos log verify` has details."
         )

@@ -1,7 +1,7 @@
-"""Telling bad sectors from other read errors.
+"""Distinguishing bad sectors from other read errors.
 
-A block is bad if reading it fails with EIO twice in a row while its file is still accessible. Any
-other error (too many open files, a device that is gone) says nothing about the data and is passed on.
+A block is bad if reading it fails with EIO twice in a row while its file is still accessible. Other
+errors (too many open files, a missing device) say nothing about the data and propagate.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class SectorReader:
 
 
 def read_or_zeros(pread: Callable[[int, int], bytes], n: int, pos: int) -> bytes:
-    """Read with zeros in place of bad blocks. Use it only to search: zeros may be a valid payload."""
+    """Read with zeros in place of bad blocks. Only for searching: a payload may be zeros too."""
     try:
         return pread(n, pos)
     except UnreadableRecord:

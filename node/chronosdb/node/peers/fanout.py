@@ -1,8 +1,7 @@
-"""Asking other nodes for their part of what a client asked this one.
+"""Typed requests to other nodes on behalf of a client.
 
-A question is one call to a peer; its answer, or the error, comes back as if the client had asked there.
-A node that does not answer may or may not have done what it was asked: everything asked here is safe
-to ask again.
+A remote error is raised as if the client had contacted that node directly. A request that times out
+may still have been executed, so every request must be safe to retry.
 """
 
 from __future__ import annotations
@@ -31,9 +30,8 @@ from chronosdb.wire.errors import (
 
 logger = logging.getLogger(__name__)
 
-#: How long a node has to answer, unless its asker says otherwise.
 RESPONSE_TIMEOUT_MS: Final = 3_000
-#: What a call adds to its body.
+#: Space reserved in a frame for the RPC envelope.
 _CALL_BYTES: Final = 4096
 
 A = TypeVar("A", bound=m.Message)
@@ -42,7 +40,7 @@ Handler = Callable[[str, Any], Awaitable[m.Message]]
 
 
 class Fanout:
-    """One node's questions to the others, and its answers to theirs."""
+    """Sends typed requests to one or many nodes, and serves their requests."""
 
     def __init__(self, me: str, view: Callable[[], ClusterView], calls: RpcEndpoint | None) -> None:
         self.me = me
@@ -55,19 +53,19 @@ class Fanout:
             calls.serve("request", self._serve)
 
     def nodes(self) -> list[str]:
-        """All nodes that may lead something, by name: those that are neither fenced nor gone."""
+        """Return the sorted names of the nodes that are neither fenced nor removed."""
         if self.standalone:
             return [self.me]
-        may = {NodeState.ALIVE, NodeState.DRAINING, NodeState.LOST}
-        return sorted({name for name, node in self._view().nodes.items() if node.state in may})
+        states = {NodeState.ALIVE, NodeState.DRAINING, NodeState.LOST}
+        return sorted({name for name, node in self._view().nodes.items() if node.state in states})
 
     def has_node(self, node: str) -> bool:
-        """Whether a node has not been removed."""
+        """Return True unless the node has been removed."""
         known = self._view().nodes.get(node)
         return known is None or not known.has_left
 
     def serve(self, kind: type[Q], handler: Callable[[str, Q], Awaitable[m.Message]]) -> None:
-        """Answer questions of this kind with what `handler(who asks, message)` returns or raises."""
+        """Register `handler(sender, message)` for requests of type `kind`."""
         assert kind not in self._handlers, kind
         self._handlers[kind] = handler
 
@@ -75,108 +73,115 @@ class Fanout:
         self,
         node: str,
         message: m.Message,
-        answer: type[A],
+        response_type: type[A],
         *,
         within_ms: int = RESPONSE_TIMEOUT_MS,
     ) -> A:
-        """What `node` answers, which may be this one.
+        """Send a request to `node`, which may be this node, and return the response.
 
         Raises:
-            ChronosError: that of the node, or its answer is none.
-            Timeout: it did not answer, or cannot be reached.
-            InvalidArgument: the message is larger than what nodes send each other.
+            ChronosError: the node returned an error or a malformed response.
+            Timeout: the node is unreachable or did not respond in time.
+            InvalidArgument: the message exceeds the peer frame limit.
         """
         if self._calls is None:
             assert node == self.me, node
-            return _expected(node, answer, await self._answer(self.me, message))
+            return _expected(node, response_type, await self._dispatch(self.me, message))
         with trio.move_on_after(within_ms / 1000):
             if node == self.me:
-                return _expected(node, answer, await self._answer(self.me, message))
-            question = f.encode(f.RequestEnvelope(within_ms, cast("f.PeerRequest", message)))
-            _check_size(question)
+                return _expected(node, response_type, await self._dispatch(self.me, message))
+            envelope = f.encode(f.RequestEnvelope(within_ms, cast("f.PeerRequest", message)))
+            _check_size(envelope)
             try:
-                reply = f.decode_response(
-                    node, await self._calls.request(node, "request", question)
+                response = f.decode_response(
+                    node, await self._calls.request(node, "request", envelope)
                 )
             except RpcFailed as error:
                 raise Timeout(f"{error}; try again") from None
-            return _expected(node, answer, reply)
+            return _expected(node, response_type, response)
         raise Timeout(f"node {node} did not answer within {within_ms} ms; try again")
 
     async def request_all(
-        self, message: m.Message, answer: type[A], *, within_ms: int = RESPONSE_TIMEOUT_MS
+        self, message: m.Message, response_type: type[A], *, within_ms: int = RESPONSE_TIMEOUT_MS
     ) -> dict[str, A | ChronosError]:
-        """What each of `nodes` answers, or why it does not; all are asked at once."""
-        return await self.each(self.nodes(), message, answer, within_ms=within_ms)
+        """Send a request to all of `nodes()` concurrently; return each response or error."""
+        return await self.each(self.nodes(), message, response_type, within_ms=within_ms)
 
     async def each(
         self,
         nodes: list[str],
         message: m.Message,
-        answer: type[A],
+        response_type: type[A],
         *,
         within_ms: int = RESPONSE_TIMEOUT_MS,
     ) -> dict[str, A | ChronosError]:
-        """As `request_all`, of these nodes."""
-        answers: dict[str, A | ChronosError] = {}
+        """Send a request to the given nodes concurrently; return each response or error."""
+        responses: dict[str, A | ChronosError] = {}
 
         async def collect(node: str) -> None:
             try:
-                answers[node] = await self.request(node, message, answer, within_ms=within_ms)
+                responses[node] = await self.request(
+                    node, message, response_type, within_ms=within_ms
+                )
             except ChronosError as error:
-                answers[node] = error
+                responses[node] = error
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(collect, node)
-        return dict(sorted(answers.items()))
+        return dict(sorted(responses.items()))
 
-    async def _answer(self, asker: str, message: m.Message) -> m.Message:
+    async def _dispatch(self, sender: str, message: m.Message) -> m.Message:
         handler = self._handlers.get(type(message))
         if handler is None:
             raise Overloaded(f"node {self.me} is starting; try again")
         try:
-            return await handler(asker, message)
+            return await handler(sender, message)
         except WalError as error:
-            logger.warning("a request of node %s failed in the log: %s", asker, error)
+            logger.warning("storage error while serving a request from node %s: %s", sender, error)
             raise errors.from_log_error(error) from None
 
     async def _serve(self, peer: str, body: bytes) -> bytes:
-        reply = f.encode(await self._reply(peer, body))
+        response = f.encode(await self._respond(peer, body))
         try:
-            _check_size(reply)
+            _check_size(response)
         except InvalidArgument as error:
             return f.encode(_failed(error))
-        return reply
+        return response
 
-    async def _reply(self, peer: str, body: bytes) -> m.Message:
+    async def _respond(self, peer: str, body: bytes) -> m.Message:
         try:
-            question = f.decode_request(peer, body)
+            envelope = f.decode_request(peer, body)
         except ProtocolError as error:
             return _failed(error)
-        with trio.move_on_after(question.within_ms / 1000):
+        with trio.move_on_after(envelope.within_ms / 1000):
             try:
-                reply = await self._answer(peer, question.message)
+                response = await self._dispatch(peer, envelope.message)
             except ChronosError as error:
                 return _failed(error)
-            return reply
-        return _failed(Timeout(f"node {self.me} needed more than {question.within_ms} ms"))
+            return response
+        return _failed(
+            Timeout(f"the request timed out on node {self.me} after {envelope.within_ms} ms")
+        )
 
 
 def _check_size(body: bytes) -> None:
     if len(body) > FRAME_BYTES_MAX - _CALL_BYTES:
-        raise InvalidArgument(f"{len(body)} bytes are more than nodes send each other")
+        raise InvalidArgument(f"a message of {len(body)} bytes is too large to send between nodes")
 
 
-def _expected(node: str, kind: type[A], reply: m.Message) -> A:
-    match reply:
+def _expected(node: str, kind: type[A], response: m.Message) -> A:
+    match response:
         case m.Failed():
             raise error_from_wire(
-                reply.code, reply.message, retryable=reply.retryable, details=reply.details
+                response.code,
+                response.message,
+                retryable=response.retryable,
+                details=response.details,
             )
-        case _ if isinstance(reply, kind):
-            return reply
-    raise ProtocolError(f"node {node} answered {type(reply).__name__}, not {kind.__name__}")
+        case _ if isinstance(response, kind):
+            return response
+    raise ProtocolError(f"expected {kind.__name__} from node {node}, got {type(response).__name__}")
 
 
 def _failed(error: ChronosError) -> m.Failed:

@@ -161,7 +161,7 @@ class Core:
         return True
 
     def propose(self, blob: bytes, callback: Callable[[Result | RaftError], None]) -> None:
-        """Queue a command for the next `step`. `callback` must not raise; it may never be called."""
+        """Queue a command for the next `step`. `callback` must not raise, and may never run."""
         self._library.enter()
         self._library.propose(blob, callback)
 
@@ -235,9 +235,9 @@ class Core:
         elif self._is_for_library(peer, message):
             if guards.contradicts_applied(message, self._journal, self.applied_index):
                 raise StorageDamagedError(
-                    f"leader {peer} lacks metadata that this node knows to be committed: another node"
-                    " was rolled back. Start this node again; if that fails too, keep its data"
-                    " directory for `chronos log republish` and replace the node"
+                    f"leader {peer} lacks metadata that this node knows to be committed: another "
+                    "node was rolled back. Start this node again; if that fails too, keep its "
+                    "data directory for `chronos log republish` and replace the node"
                 )
             guarded = guards.incoming(message, self.term, self._journal)
             if guarded is not None:

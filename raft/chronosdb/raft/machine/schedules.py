@@ -145,8 +145,8 @@ def _problem(c: PutSchedule) -> str | None:
         )
     if len(c.definition) > limits.SCHEDULE_BYTES_MAX:
         return (
-            f"schedule {quoted(c.name)} has {len(c.definition)} bytes, payload and headers included;"
-            f" at most {limits.SCHEDULE_BYTES_MAX} are allowed"
+            f"schedule {quoted(c.name)} has {len(c.definition)} bytes, payload and headers "
+            f"included; at most {limits.SCHEDULE_BYTES_MAX} are allowed"
         )
     if not 0 <= c.now_ms <= limits.INTEGER_MAX:
         return f"time {c.now_ms} must be between 0 and {limits.INTEGER_MAX}"
