@@ -280,7 +280,7 @@ def test_a_missing_first_segment_is_corruption(disk, log):
     assert why in str(verify(disk, DIRECTORY))
 
 
-@pytest.mark.parametrize("what", ["the mark", "segment 0"])
+@pytest.mark.parametrize("missing", ["the mark", "segment 0"])
 def test_an_unexplained_log_start_is_corruption(disk, log, missing):
     if missing == "the mark":
         drop_three(log)

@@ -18,13 +18,13 @@ def test_the_table_has_exactly_one_row_for_every_case():
     assert set(VERDICTS) == set(product((False, True), TailContent))
 
 
-@pytest.mark.parametrize("behind", list(TailContent))
+@pytest.mark.parametrize("content", list(TailContent))
 def test_known_durable_data_is_never_truncated(content):
     assert VERDICTS[True, content] is Verdict.DAMAGED
 
 
 @pytest.mark.parametrize(
-    ("behind", "verdict"),
+    ("content", "verdict"),
     [
         (TailContent.NOTHING, Verdict.CLEAN),
         (TailContent.GARBAGE, Verdict.TORN),

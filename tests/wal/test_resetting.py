@@ -96,7 +96,7 @@ def test_old_records_are_out_of_range(disk):
 
 
 @pytest.mark.parametrize("start", STARTS)
-@pytest.mark.parametrize("trouble", ["dies", "power", "torn"])
+@pytest.mark.parametrize("fault", ["dies", "power", "torn"])
 def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start, fault):
     for n in range(1, 200):
         disk = MemoryDisk()

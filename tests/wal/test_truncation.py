@@ -216,7 +216,7 @@ def unsynced_log(disk: MemoryDisk, lsn: int) -> tuple[Log, list[Record]]:
 
 
 @pytest.mark.parametrize("lsn", [0, 84 * 30, 84 * 63, 84 * 85, 84 * 92])
-@pytest.mark.parametrize("trouble", ["dies", "power", "torn"])
+@pytest.mark.parametrize("fault", ["dies", "power", "torn"])
 def test_a_crash_at_any_call_leaves_the_old_or_truncated_log(lsn, fault):
     for n in range(1, 200):
         disk = MemoryDisk()
