@@ -1,4 +1,4 @@
-"""What all tests share."""
+"""Configuration and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from trio.testing import MockClock
 
 
 def pytest_configure() -> None:
-    """No example fails for taking long on a busy machine, and SIGINT means what it means at a terminal,
-    also where a CI runner has it ignored.
-    """
+    """Disable Hypothesis deadlines, and restore SIGINT in case a CI runner ignores it."""
     settings.register_profile("busy machine", deadline=None)
     settings.load_profile("busy machine")
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -20,5 +18,5 @@ def pytest_configure() -> None:
 
 @pytest.fixture
 def clock() -> MockClock:
-    """Trio's clock for the test that takes it: leaps to the next deadline when all tasks wait."""
+    """A trio clock that jumps to the next deadline when all tasks are waiting."""
     return MockClock(autojump_threshold=0)

@@ -1,10 +1,8 @@
-"""Every state machine against its model, again and again with other examples.
+"""Run every Hypothesis state machine against its model with many seeds.
 
     python -m tests.models --rounds 100 --seed 7 -j 2
 
-`make test` runs each with a modest number of examples. A round runs all of them with the examples
-that its seed chooses, so that a seed is enough to see a failure again:
-`pytest --hypothesis-seed=SEED` and the test's name.
+Each round uses one seed. Reproduce a failure with `pytest --hypothesis-seed=SEED TEST`.
 """
 
 from __future__ import annotations
@@ -21,19 +19,19 @@ from rich.console import Console
 from rich.progress import track
 
 ROOT: Final = Path(__file__).parents[1]
-#: What the test of every Hypothesis state machine is called.
+#: The test method name of every Hypothesis state machine.
 MACHINE: Final = "runTest"
 
 
 def machines() -> list[str]:
-    """The test files that hold a state machine."""
+    """Return the test files that define a state machine."""
     files = sorted(Path(__file__).parent.rglob("test_*.py"))
     found = [path for path in files if "(RuleBasedStateMachine)" in path.read_text()]
     return [str(path.relative_to(ROOT)) for path in found]
 
 
 def run_round(files: list[str], seed: int) -> str | None:
-    """Runs every machine with the examples of one seed; what pytest said if one failed."""
+    """Run every state machine with one seed. Return pytest's output on failure, else None."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", MACHINE]
     command += [f"--hypothesis-seed={seed}", *files]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -42,7 +40,7 @@ def run_round(files: list[str], seed: int) -> str | None:
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--rounds", type=click.IntRange(1), default=10, show_default=True)
-@click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Of the first.")
+@click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="First seed.")
 @click.option("-j", "jobs", type=click.IntRange(1, 64), default=2, show_default=True)
 def main(rounds: int, seed: int, jobs: int) -> None:
     """Compare every state machine with its model; exit with 1 if one differed."""
@@ -59,7 +57,7 @@ def main(rounds: int, seed: int, jobs: int) -> None:
                 failed += 1
                 console.print(f"[red]seed {one}[/]")
                 console.print(said, markup=False, highlight=False)
-    console.print(f"{len(files)} files of machines, {rounds} rounds, {failed} with a difference")
+    console.print(f"{len(files)} state machine files, {rounds} rounds, {failed} failed")
     sys.exit(1 if failed else 0)
 
 

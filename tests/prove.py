@@ -1,10 +1,9 @@
-"""Every machine that tries to break the promises, one after the other, each for its share of the time.
+"""Run every reliability campaign in turn, each for a share of the time.
 
     python -m tests.prove --minutes 3 --seed 17      (make prove, make campaign HOURS=8)
 
-What each of them does, and what it does not, is in docs/reliability.md. The amounts follow from the
-minutes alone, so that a seed and a number of minutes name the same work on every machine; how long
-they take on two cores of today is about that many minutes.
+docs/reliability.md describes the campaigns. The seed and the minutes determine the amount of work,
+which is the same on every host and takes about that long on two cores.
 """
 
 from __future__ import annotations
@@ -24,28 +23,28 @@ from rich.console import Console
 from rich.table import Table
 
 ROOT: Final = Path(__file__).parents[1]
-#: A campaign is repeated with other seeds in rounds of this length.
+#: Long runs are split into rounds of this length, each with a new seed.
 ROUND_MINUTES: Final = 30.0
-#: So many lines of one that failed are shown again at the end.
+#: The number of output lines of a failed campaign to repeat in the summary.
 LAST_WORDS_LINES: Final = 30
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """How much to do, and where chance begins."""
+    """The duration, seed and parallelism of one round."""
 
     minutes: float
     seed: int
     jobs: int
 
     def amount(self, per_minute: float) -> int:
-        """So many of something of which `per_minute` are done while all the others run too."""
+        """Scale a count per minute of the whole round to this budget."""
         return max(1, round(per_minute * self.minutes))
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One way to break the promises."""
+    """A named campaign and its command."""
 
     name: str
     #: Arguments of `python -m`.
@@ -121,35 +120,35 @@ def _fuzzing(budget: Budget) -> list[str]:
 
 
 MACHINES: Final = (
-    Machine("simulated worlds", _simulation),
-    Machine("simulated clusters", _clusters),
+    Machine("standalone simulation", _simulation),
+    Machine("cluster simulation", _clusters),
     Machine("crash states", _crash_states),
     Machine("models", _models),
     Machine("kill -9", _kills),
     Machine("mixed load", _mixed_load),
     Machine("real faults", _faults),
-    Machine("hostile bytes", _fuzzing),
+    Machine("fuzzing", _fuzzing),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How one of them ended."""
+    """The result of one campaign."""
 
     command: list[str]
     seconds: float
     status: int
-    #: The end of what it wrote, if that was not a terminal.
+    #: The last lines of output; empty when writing to a terminal.
     last_words: str
 
 
 @click.command()
 @click.option("--minutes", type=click.FloatRange(0.2), default=10.0, show_default=True)
-@click.option("--hours", type=click.FloatRange(0.1), help="In rounds with one seed after another.")
+@click.option("--hours", type=click.FloatRange(0.1), help="Run this long, in 30-minute rounds.")
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True)
 @click.option("-j", "--jobs", type=click.IntRange(1, 64), default=2, show_default=True)
 def main(*, minutes: float, hours: float | None, seed: int, jobs: int) -> None:
-    """Try to break every promise; exit with 1 if one was broken."""
+    """Run every reliability campaign. Exit with 1 if any fails."""
     console = Console()
     rounds = [minutes] if hours is None else _rounds(hours * 60)
     outcomes = [
@@ -167,7 +166,7 @@ def _rounds(minutes: float) -> list[float]:
 
 
 def _round(budget: Budget, console: Console) -> list[Outcome]:
-    """Each in turn; one that fails does not keep the others."""
+    """Run each campaign in turn, continuing after failures."""
     outcomes = []
     for machine in MACHINES:
         command = machine.command(budget)
@@ -179,7 +178,7 @@ def _round(budget: Budget, console: Console) -> list[Outcome]:
 
 
 def _run(command: list[str], *, keep: bool) -> tuple[int, str]:
-    """Its exit code, and the end of what it wrote if that is to be kept: a terminal has bars instead."""
+    """Run a module. Return its exit code and, if `keep` is set, its last lines of output."""
     words = [sys.executable, "-m", *command]
     if not keep:
         return subprocess.run(words, cwd=ROOT, check=False).returncode, ""
@@ -198,11 +197,11 @@ def _print(outcomes: list[Outcome], console: Console) -> None:
     for outcome in outcomes:
         verdict = "kept" if outcome.status == 0 else f"[red]BROKEN[/] (exit code {outcome.status})"
         table.add_row(f"python -m {' '.join(outcome.command)}", f"{outcome.seconds:.0f}", verdict)
-    console.rule("all of it")
+    console.rule("summary")
     console.print(table)
-    # Again, and last: of a long log people are shown the end.
+    # Repeat failures last, because CI shows only the end of a long log.
     for broken in (outcome for outcome in outcomes if outcome.status):
-        console.rule(f"the end of {broken.command[0]}")
+        console.rule(f"last output of {broken.command[0]}")
         console.print(broken.last_words, markup=False, highlight=False)
 
 

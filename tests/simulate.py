@@ -1,10 +1,10 @@
-"""Deterministic simulation: one run by its seed, or a campaign of many.
+"""Run the deterministic simulation with one seed or a range of seeds.
 
     python -m tests.simulate --seed 17 [--verbose] [--history FILE]
     python -m tests.simulate --seeds 0..1999 -j 2 --check-replay 1%
     python -m tests.simulate --nodes 3 --seeds 0..999 -j 2
 
-Exit code 0: nothing happened that must not. What a run is: tests/simulation/README.md.
+The exit code is 0 if there are no violations. See tests/simulation/README.md.
 """
 
 from __future__ import annotations
@@ -22,14 +22,20 @@ from tests.simulation.run import TROUBLE_S, run
 
 
 @click.command()
-@click.option("--seed", type=int, help="One run; prints its digest, the same each time.")
-@click.option("--verbose", is_flag=True, help="The story of that run.")
-@click.option("--history", type=click.Path(path_type=Path), help="A file for its history.")
-@click.option("--seeds", metavar="A..B", help="A campaign: the seeds from A to B, both included.")
-@click.option("--nodes", type=click.Choice(["1", "3", "5"]), default="1", help="In the cluster.")
+@click.option("--seed", type=int, help="Run one seed and print its reproducible digest.")
+@click.option("--verbose", is_flag=True, help="With --seed, print faults and node logs.")
+@click.option(
+    "--history", type=click.Path(path_type=Path), help="With --seed, save the history here."
+)
+@click.option("--seeds", metavar="A..B", help="Run the seeds from A to B, inclusive.")
+@click.option("--nodes", type=click.Choice(["1", "3", "5"]), default="1", help="Number of nodes.")
 @click.option("--trouble", type=float, default=TROUBLE_S, help="Simulated seconds of faults.")
-@click.option("-j", "--jobs", type=click.IntRange(1), default=1, help="Processes of a campaign.")
-@click.option("--check-replay", metavar="SHARE", default="1%", help="How many seeds to run twice.")
+@click.option(
+    "-j", "--jobs", type=click.IntRange(1), default=1, help="Number of parallel processes."
+)
+@click.option(
+    "--check-replay", metavar="SHARE", default="1%", help="Percentage of seeds to run twice."
+)
 def main(
     *,
     seed: int | None,
@@ -41,17 +47,17 @@ def main(
     jobs: int,
     check_replay: str,
 ) -> None:
-    """Run the real node in a simulated world, with every kind of fault."""
+    """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
-        raise click.UsageError("give --seed N or --seeds A..B")
+        raise click.UsageError("pass either --seed N or --seeds A..B")
     if seed is not None:
         sys.exit(_one(seed, verbose, history, trouble, int(nodes)))
     first, _, last = (seeds or "").partition("..")
     if not (first.isdigit() and last.isdigit() and int(first) <= int(last)):
-        raise click.UsageError(f"--seeds {seeds}: write it as 0..1999")
+        raise click.UsageError(f"--seeds {seeds}: expected a range such as 0..1999")
     share = check_replay.removesuffix("%")
     if not share.replace(".", "", 1).isdigit() or float(share) > 100:
-        raise click.UsageError(f"--check-replay {check_replay}: write it as 1%")
+        raise click.UsageError(f"--check-replay {check_replay}: expected a percentage such as 1%")
     console = Console()
     began_s = perf_counter()
     run_one = partial(run, tell=None, trouble_s=trouble, nodes=int(nodes))

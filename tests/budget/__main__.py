@@ -1,4 +1,4 @@
-"""What each hot path costs now, beside its budget: `python -m tests.budget [--write]`."""
+"""Compare each hot path with its instruction budget: `python -m tests.budget [--write]`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from tests.budget.table import budgets, write
 
 
 @click.command()
-@click.option("--write", "make_budget", is_flag=True, help="Make what it costs now the budget.")
+@click.option(
+    "--write", "make_budget", is_flag=True, help="Save the current counts as the budgets."
+)
 def main(make_budget: bool) -> None:
-    """Bytecode instructions for one event of each hot path."""
+    """Count the bytecode instructions per event on each hot path."""
     known = budgets()
-    table = Table("for one event", "instructions", "budget", "by part")
+    table = Table("per event", "instructions", "budget", "by component")
     figures = {}
     for name in track(list(PATHS), "counting"):
         figures[name] = parts = instructions(name)

@@ -1,7 +1,7 @@
-"""Counting what the interpreter does: bytecode instructions, by the part of the system that they are of.
+"""Count executed bytecode instructions by component.
 
-A count says what a path costs on any machine, however busy: the same code takes the same instructions.
-What C code does for one instruction (a hash, a copy, a system call) is not in it; loops in Python are.
+Unlike a timing, a count does not depend on the machine or its load. It includes Python loops but
+not work done in C, such as hashing, copying and system calls.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter
 from types import FrameType, TracebackType
 from typing import Any, Final, Self, final
 
-#: Parts by the folder that names them; the first that fits. What only tests have does not count.
+#: Maps path fragments to components; the first match wins. Test-only code is not counted.
 _PARTS: Final = (
     ("/tests/", ""),
     ("/chronosdb/testing/", ""),
@@ -28,7 +28,7 @@ PARTS: Final = ("client", "wire", "node", "libraries")
 
 @final
 class Instructions:
-    """Context manager: counts what this thread executes inside of it."""
+    """A context manager that counts the instructions executed by the current thread."""
 
     def __init__(self) -> None:
         self._by_code: Counter[str] = Counter()
@@ -47,11 +47,11 @@ class Instructions:
         sys.settrace(self._before)
 
     def everything(self) -> Counter[str]:
-        """Instructions by the file that they are in."""
+        """Return the instruction counts by source file."""
         return self._by_code
 
     def by_part(self) -> dict[str, int]:
-        """Instructions of each of PARTS."""
+        """Return the instruction count of each component in PARTS."""
         parts: Counter[str] = Counter()
         for filename, count in self._by_code.items():
             parts[_part(filename)] += count

@@ -1,4 +1,4 @@
-"""The hot paths, each run a few times on a node in this process, and counted."""
+"""Run the hot paths against an in-process node and count their instructions."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ _PAYLOAD: Final = b"x" * 256
 _HOUR_MS: Final = 3_600_000
 _BATCH: Final = 1000
 _CALLERS: Final = 64
-#: Each path is run so often before it is counted: connections and caches are there then.
+#: Uncounted warm-up runs, which open connections and fill caches.
 _WARM: Final = 2
 _COUNTED: Final = 3
 
-#: Runs once; how many events that were.
+#: Runs a path once and returns the number of events processed.
 Path: TypeAlias = Callable[[Broker, Client], Awaitable[int]]
 
 
 class HotPath(NamedTuple):
-    """A path, and what is made ready before each run of it, uncounted."""
+    """A measured code path, with an optional uncounted setup step before each run."""
 
     run: Path
     prepare: Path | None = None
@@ -45,7 +45,7 @@ async def _publish_by_many(node: Broker, db: Client) -> int:
 
 
 async def _publish_apart(node: Broker, db: Client) -> int:
-    """A request each, as of many clients: only the node can join them."""
+    """Send one request per event, as separate clients would, so only the node can batch them."""
     async with trio.open_nursery() as callers:
         for one in _events(node.now_ms + _HOUR_MS, count=_CALLERS):
             callers.start_soon(db.publish_many, "t", [one])
@@ -58,7 +58,7 @@ async def _publish_batch(node: Broker, db: Client) -> int:
 
 
 async def _publish_scattered(node: Broker, db: Client) -> int:
-    """Due at many times: the delivery order is not that of the log."""
+    """Publish with mixed due times, so that delivery order differs from log order."""
     await db.publish_many("t", _events(node.now_ms + 1000, every=7))
     await node.advance(2000)
     return _BATCH
@@ -77,7 +77,7 @@ async def _consume_reading(_: Broker, db: Client) -> int:
     return await _drain(db, read=True)
 
 
-#: By name; the order is that of the table.
+#: The hot paths, in the order of the documented table.
 PATHS: Final[dict[str, HotPath]] = {
     "publish, one caller": HotPath(_publish_one),
     "publish, 64 callers at once": HotPath(_publish_by_many),
@@ -90,7 +90,7 @@ PATHS: Final[dict[str, HotPath]] = {
 
 
 def instructions(name: str) -> dict[str, float]:
-    """What one event of this path costs, by part of the system."""
+    """Return a hot path's instructions per event, by component."""
     clock = MockClock(autojump_threshold=0)
     return trio.run(_count, clock, PATHS[name], clock=clock)
 
@@ -122,10 +122,10 @@ async def _drain(db: Client, *, read: bool) -> int:
     async with db.consume("t", group="g", credits=2 * _BATCH) as events:
         async for batch in events.batches(_BATCH):
             for event in batch if read else ():
-                assert event.message_id, "an id is never empty"
-                assert event.payload, "nor is a payload here"
+                assert event.message_id, "the message id is empty"
+                assert event.payload, "the payload is empty"
             count += len(batch)
             await batch.ack()
             if count == _BATCH:
                 return count
-    raise AssertionError("a subscription ends only when it is left")
+    raise AssertionError("the subscription ended unexpectedly")

@@ -1,4 +1,4 @@
-"""The budgets: one file of figures, and the same as a table in docs/performance.md."""
+"""Read and write the budgets in budgets.toml and their table in docs/performance.md."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.budget.counting import PARTS
 
-#: A path may cost so much more than its budget, or less: then the budget is to be lowered.
+#: The allowed relative deviation from a budget, in either direction.
 TOLERANCE: Final = 0.2
 
 _FILE: Final = Path(__file__).with_name("budgets.toml")
@@ -17,22 +17,22 @@ _DOCUMENT: Final = Path(__file__).parents[2] / "docs" / "performance.md"
 _BEGIN: Final = "<!-- what an event costs: made by `python -m tests.budget --write` -->\n"
 _END: Final = "<!-- end of what an event costs -->\n"
 
-#: Instructions for one event, by path, then by part.
+#: Instructions per event, by path and then by component.
 Budgets = Mapping[str, Mapping[str, float]]
 
 
 def budgets() -> Budgets:
-    """What each path may cost."""
+    """Load the budgets from budgets.toml."""
     return tomllib.loads(_FILE.read_text())
 
 
 def documented() -> str:
-    """The table in the document."""
+    """Return the budget table in docs/performance.md."""
     return _DOCUMENT.read_text().partition(_BEGIN)[2].partition(_END)[0]
 
 
 def as_table(figures: Budgets) -> str:
-    """The budgets for people."""
+    """Format the budgets as a Markdown table."""
     rows = [
         f"| for one event | {' | '.join(PARTS)} | together |\n",
         f"|---|{'---|' * len(PARTS)}---|\n",
@@ -44,7 +44,7 @@ def as_table(figures: Budgets) -> str:
 
 
 def write(figures: Budgets) -> None:
-    """Make these the budgets, and show them in the document."""
+    """Save `figures` as the new budgets and update the documented table."""
     lines = [
         "# Bytecode instructions for one event, CPython 3.11: `python -m tests.budget --write`.\n"
     ]

@@ -1,4 +1,4 @@
-"""No hot path becomes a fifth dearer unnoticed."""
+"""The instruction count of each hot path stays within 20% of its budget."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from tests.budget.table import TOLERANCE, as_table, budgets, documented
 
 pinned = pytest.mark.skipif(
     sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11),
-    reason="the budgets are in instructions of CPython 3.11; others have others",
+    reason="the budgets count CPython 3.11 instructions",
 )
 
 
 @pinned
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PATHS)
-def test_a_hot_path_costs_what_its_budget_says(name: str) -> None:
-    """Much less is news too: the budget follows, or the next one to make it dearer goes unnoticed."""
+def test_a_hot_path_stays_within_its_budget(name: str) -> None:
+    """A much lower count also fails, because a stale budget would hide later regressions."""
     spent, budget = sum(instructions(name).values()), sum(budgets()[name].values())
-    assert spent <= budget * (1 + TOLERANCE), "dearer: mend it, or say why it must be so"
-    assert spent >= budget * (1 - TOLERANCE), "cheaper: python -m tests.budget --write"
+    assert spent <= budget * (1 + TOLERANCE), "over budget: fix the regression or justify it"
+    assert spent >= budget * (1 - TOLERANCE), "under budget: run python -m tests.budget --write"
 
 
 def test_the_document_shows_the_budgets() -> None:
@@ -32,8 +32,7 @@ def test_the_document_shows_the_budgets() -> None:
 
 
 @pinned
-def test_one_more_turn_of_a_loop_is_counted() -> None:
-    """A counter that stood still would let everything pass."""
+def test_each_loop_iteration_is_counted() -> None:
 
     def loop(turns: int) -> None:
         for _ in range(turns):

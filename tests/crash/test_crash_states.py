@@ -1,4 +1,4 @@
-"""A share of the campaign; and it finds what it is there to find."""
+"""A short crash-state campaign, and proof that it detects planted bugs."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 @pytest.fixture(scope="module")
 def tallies() -> dict[int, Tally]:
-    """Two scripts of a log, and one of a partition."""
+    """The results of two log scripts and one partition script."""
     return {number: run_script(number) for number in (1, 2, 4)}
 
 
 @pytest.mark.slow
-def test_no_crash_state_breaks_a_promise(tallies: dict[int, Tally]) -> None:
-    """Of the first scripts; `python -m tests.crash` runs more."""
+def test_no_crash_state_violates_a_guarantee(tallies: dict[int, Tally]) -> None:
+    """Covers the first scripts only. Use `python -m tests.crash` for more."""
     total = Tally()
     for tally in tallies.values():
         total.add(tally)
@@ -39,19 +39,16 @@ def test_no_crash_state_breaks_a_promise(tallies: dict[int, Tally]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 4])
-def test_a_script_checks_the_same_states_whenever_it_runs(
-    tallies: dict[int, Tally], number: int
-) -> None:
-    """Its number is all it takes to see a violation again."""
+def test_a_script_is_reproducible_from_its_number(tallies: dict[int, Tally], number: int) -> None:
     assert run_script(number) == tallies[number]
 
 
 def nothing(*_: Any, **__: Any) -> None:
-    """In the place of what a bug leaves out."""
+    """Do nothing, in place of the call that a planted bug omits."""
 
 
 def sealed_without_sync(patch: pytest.MonkeyPatch) -> None:
-    """A segment is followed by the next before it is durable."""
+    """Bug: start a new segment before the previous one is durable."""
 
     def hasty(writer: SegmentWriter) -> None:
         writer._file.truncate(writer._end)
@@ -60,17 +57,17 @@ def sealed_without_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 def acked_without_sync(patch: pytest.MonkeyPatch) -> None:
-    """`Log.sync` returns before anything is durable."""
+    """Bug: return from `Log.sync` without syncing."""
     patch.setattr(SegmentWriter, "sync", nothing)
 
 
 def names_never_synced(patch: pytest.MonkeyPatch) -> None:
-    """A new segment may vanish with all that is in it."""
+    """Bug: never sync directories, so a new segment can vanish in a crash."""
     patch.setattr(MemoryDisk, "fsync_dir", nothing)
 
 
 def dropped_without_mark(patch: pytest.MonkeyPatch) -> None:
-    """The oldest segments go, and nothing says that they were to go."""
+    """Bug: delete the oldest segments without writing a start marker."""
 
     def removed(disk: MemoryDisk, directory: str, start_lsn: int) -> None:
         for name in disk.listdir(directory):
@@ -81,7 +78,7 @@ def dropped_without_mark(patch: pytest.MonkeyPatch) -> None:
 
 
 def mark_not_synced(patch: pytest.MonkeyPatch) -> None:
-    """The files below the mark go before it is durable."""
+    """Bug: delete the oldest segments before the start marker is durable."""
 
     def hasty(disk: MemoryDisk, directory: str, files: inventory.Inventory) -> None:
         for name in files.dropped:
@@ -91,17 +88,17 @@ def mark_not_synced(patch: pytest.MonkeyPatch) -> None:
 
 
 def damage_taken_for_torn(patch: pytest.MonkeyPatch) -> None:
-    """A bad record in the middle is cut off with all that follows."""
+    """Bug: treat corruption in the middle of a log as a torn tail."""
     patch.setitem(recovery.VERDICTS, (False, TailContent.WITNESS), Verdict.TORN)
 
 
 def timers_not_loaded(patch: pytest.MonkeyPatch) -> None:
-    """A restart begins without the timers of the last checkpoint."""
+    """Bug: restart without the timers of the last checkpoint."""
     patch.setattr(Timers, "load", nothing)
 
 
 def checkpoint_ahead_of_its_views(patch: pytest.MonkeyPatch) -> None:
-    """A checkpoint claims to have applied a record that it has not."""
+    """Bug: checkpoint an LSN whose record is missing from the views."""
     begin = PartitionState.begin_checkpoint
 
     def ahead(state: PartitionState) -> Any:
@@ -116,7 +113,7 @@ def checkpoint_ahead_of_its_views(patch: pytest.MonkeyPatch) -> None:
 
 
 def copied_in_one_write(patch: pytest.MonkeyPatch) -> None:
-    """A record is copied before that is durable which it says was durable before it."""
+    """Bug: replicate a record before syncing the earlier records that it declares durable."""
 
     def whole(records: Sequence[Record], first: int, room: int, _: int) -> int:
         return next_piece(records, first, room, records[-1].lsn)
@@ -125,7 +122,7 @@ def copied_in_one_write(patch: pytest.MonkeyPatch) -> None:
 
 
 def cut_without_mark(patch: pytest.MonkeyPatch) -> None:
-    """A log is cut file by file, and nothing says that the others are to follow."""
+    """Bug: truncate a log file by file without a truncation marker."""
 
     def hasty(disk: MemoryDisk, directory: str, files: inventory.Inventory) -> None:
         for name in files.cut_marks:
@@ -157,12 +154,12 @@ def cut_without_mark(patch: pytest.MonkeyPatch) -> None:
 def test_a_planted_bug_is_found(
     monkeypatch: pytest.MonkeyPatch, plant: Plant, number: int, says: str
 ) -> None:
-    """By the first few scripts, and named as what it breaks."""
+    """One of the first few scripts finds the bug and reports the expected violation."""
     plant(monkeypatch)
     assert any(says in violation.why for violation in found_from(number))
 
 
 def found_from(number: int) -> Iterator[Violation]:
-    """What the scripts of one kind find, from this number on."""
+    """Yield the violations of four scripts of the same kind, starting at `number`."""
     for n in range(number, number + 13, 4):
         yield from run_script(n).violations

@@ -1,4 +1,4 @@
-"""Every input that was ever worth keeping, tried again."""
+"""Replay the saved fuzzing corpus."""
 
 from __future__ import annotations
 
@@ -16,28 +16,26 @@ from tests.fuzz.targets.metadata import COMMANDS
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_every_kept_input_keeps_its_promises(name: str) -> None:
-    """Documented errors only, little time, little memory, and what is read can be written again."""
+def test_every_corpus_input_passes(name: str) -> None:
+    """Only documented errors occur, time and memory are bounded, and values round-trip."""
     target = TARGETS[name]
     for data in [*target.seeds(), *load(name)]:
         replay(target, data)
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_good_inputs_are_taken(name: str) -> None:
-    """A seed that is refused would leave what lies behind the refusal unseen."""
+def test_seed_inputs_are_accepted(name: str) -> None:
+    """A rejected seed would never reach the code after validation."""
     target = TARGETS[name]
     refused = target.run(b"\xc1 no such thing")
     assert [data for data in target.seeds() if target.run(data) == refused] == []
 
 
-def test_fuzzing_begins_with_every_message() -> None:
-    """One sample of each, and of every command, so that none is left out."""
+def test_every_message_and_command_has_a_sample() -> None:
     assert {type(message) for message in FROM_CLIENT} == set(get_args(m.ClientMessage))
     assert {type(message) for message in FROM_SERVER} == set(get_args(m.ServerMessage))
     assert {type(command) for command in COMMANDS} == set(get_args(Command))
 
 
-def test_every_file_of_the_corpus_is_a_targets() -> None:
-    """A renamed target takes its corpus along."""
+def test_every_corpus_file_belongs_to_a_target() -> None:
     assert {path.stem for path in CORPUS.iterdir()} <= set(TARGETS)

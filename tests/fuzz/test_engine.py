@@ -1,4 +1,4 @@
-"""The fuzzer finds bugs that are there: a check on the check."""
+"""The fuzzer finds deliberately planted bugs."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.fuzz.targets import TARGETS
 
 
 def runs_until_found(fuzzer: Fuzzer, runs_max: int) -> int | None:
-    """How many runs it took to find something; None: nothing was found."""
+    """Return the number of runs until the first finding, or None if there is no finding."""
     while not fuzzer.findings and fuzzer.executions < runs_max:
         fuzzer.try_input(fuzzer.next_input())
     return fuzzer.executions if fuzzer.findings else None
 
 
 def guarded(data: bytes) -> None:
-    """A bug behind three bytes, each of which is looked at by itself."""
+    """Fail on a three-byte prefix, comparing each byte in a separate branch."""
     if data[:1] != b"C":
         return
     if data[1:2] != b"H":
@@ -39,8 +39,8 @@ GUARDED = Target("guarded", guarded, lambda: [b"...."], largest=64)
 
 
 @pytest.mark.slow
-def test_new_ways_lead_to_a_bug_that_chance_does_not_find() -> None:
-    """One byte after the other, because an input that came further is kept."""
+def test_coverage_guidance_finds_a_bug_that_random_inputs_miss() -> None:
+    """Keeping inputs that reach new branches reveals the prefix one byte at a time."""
     assert runs_until_found(
         Fuzzer(GUARDED, 1, is_ours=lambda path: path.endswith(__file__)), 30_000
     )
@@ -48,18 +48,18 @@ def test_new_ways_lead_to_a_bug_that_chance_does_not_find() -> None:
 
 
 def reserving(self: FrameDecoder, length: int) -> int:
-    """Reserves what a stranger announces."""
+    """Bug: allocate the announced frame length before validating it."""
     bytearray(min(length, 1 << 22))
     return CHECKED(self, length)
 
 
 def trusting(header: bytes, body: bytes, lsn: int) -> Record:
-    """Takes any checksum."""
+    """Bug: accept any checksum."""
     return DECODE(pack("<I", crc32c(body, crc32c(header[4:]))) + header[4:], body, lsn)
 
 
 def forgetful(self: FrameDecoder) -> bytes | None:
-    """Drops what came behind a frame."""
+    """Bug: discard the bytes that follow a frame."""
     body = NEXT_FRAME(self)
     if body is not None:
         self._buffer.clear()
@@ -67,7 +67,7 @@ def forgetful(self: FrameDecoder) -> bytes | None:
 
 
 def unordered(self: EventBatch, indices: Sequence[int]) -> EventBatch:
-    """Gives the chosen events in the order of the batch."""
+    """Bug: return events in batch order instead of the requested order."""
     return SELECT(self, sorted(indices))
 
 
@@ -93,8 +93,7 @@ def test_a_planted_bug_is_found_within_a_thousand_runs(
     assert runs_until_found(Fuzzer(TARGETS[name], seed=1), 1000)
 
 
-def test_one_seed_gives_one_campaign() -> None:
-    """So that a finding can be found again."""
+def test_a_campaign_is_reproducible_from_its_seed() -> None:
     first, second = (Fuzzer(TARGETS["tokens"], seed=7) for _ in range(2))
     for _ in range(200):
         data = first.next_input()
@@ -102,8 +101,7 @@ def test_one_seed_gives_one_campaign() -> None:
         assert first.try_input(data) == second.try_input(data)
 
 
-def test_a_run_without_end_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also when the target catches every Exception."""
+def test_an_infinite_loop_is_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.fuzz.engine.TIME_S", 0.05)
 
     def endless(_: bytes) -> None:

@@ -1,9 +1,9 @@
-"""Seed bugs, one at a time, and see that each is noticed.
+"""Mutation testing: apply known bugs one at a time and check that a test catches each.
 
     python -m tests.mutants [-j 2] [--controls] [NAME…]
 
-Every bug of the tables goes into a private copy of the tree, where the check named beside it must
-fail within its budget. With `--controls` each check is first shown to pass without a bug.
+Each mutant is applied to a private copy of the tree, where its tests must fail within its time
+budget. `--controls` first checks that those tests pass on unmodified code.
 """
 
 from __future__ import annotations
@@ -31,16 +31,18 @@ T = TypeVar("T")
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("names", nargs=-1)
-@click.option("-j", "jobs", type=click.IntRange(1, 64), default=2, help="Trials at a time.")
-@click.option("--controls", is_flag=True, help="First show that every check passes without a bug.")
+@click.option(
+    "-j", "jobs", type=click.IntRange(1, 64), default=2, help="Number of parallel trials."
+)
+@click.option("--controls", is_flag=True, help="First run the tests on unmodified code.")
 @click.option(
     "-v",
     "--verbose",
     is_flag=True,
-    help="Show why each test failed, and what survivors' checks said.",
+    help="Show why each test failed, and the test output for uncaught mutants.",
 )
 def main(names: tuple[str, ...], jobs: int, *, controls: bool, verbose: bool) -> None:
-    """Seed the bugs NAMES (all of them, if none is named) and see that each is noticed."""
+    """Apply the mutants NAMES (default: all) and check that a test catches each."""
     console = Console()
     try:
         chosen = _chosen(all_mutants(), names)
@@ -59,19 +61,19 @@ def main(names: tuple[str, ...], jobs: int, *, controls: bool, verbose: bool) ->
 def _chosen(mutants: Sequence[Mutant], names: Sequence[str]) -> list[Mutant]:
     unknown = set(names) - {mutant.name for mutant in mutants}
     if unknown:
-        raise click.UsageError(f"there is no mutant {', '.join(sorted(unknown))}")
+        raise click.UsageError(f"unknown mutants: {', '.join(sorted(unknown))}")
     return [mutant for mutant in mutants if not names or mutant.name in names]
 
 
 def _run_controls(console: Console, pristine: Path, chosen: Iterable[Mutant], jobs: int) -> int:
-    """Run every check once without a bug; how many fail."""
+    """Run every check on unmodified code and return the number that fail."""
     selections = list(dict.fromkeys(mutant.selection for mutant in chosen))
     work = [partial(try_control, pristine, selection) for selection in selections]
     unfit = 0
     for selection, trial in zip(selections, _all(console, "controls", work, jobs), strict=True):
         if trial.verdict is not Verdict.SURVIVED:
             unfit += 1
-            console.print(f"[red]without any bug: {trial.verdict.value}[/] {' '.join(selection)}")
+            console.print(f"[red]control failed: {trial.verdict.value}[/] {' '.join(selection)}")
             console.print(trial.output, markup=False, highlight=False)
     console.print(f"{len(selections) - unfit} of {len(selections)} checks pass without a bug")
     return unfit
@@ -80,7 +82,7 @@ def _run_controls(console: Console, pristine: Path, chosen: Iterable[Mutant], jo
 def _run_mutants(
     console: Console, pristine: Path, chosen: Sequence[Mutant], jobs: int, *, verbose: bool
 ) -> int:
-    """Try every mutant; how many were not caught."""
+    """Try the chosen mutants and return the number that were not caught."""
     began_s = perf_counter()
     work = [partial(try_mutant, pristine, mutant) for mutant in chosen]
     trials = _all(console, "mutants", work, jobs)
@@ -112,7 +114,7 @@ def _caught_by(trial: Trial, *, verbose: bool) -> str:
 
 
 def _all(console: Console, what: str, work: Sequence[Callable[[], T]], jobs: int) -> list[T]:
-    """What each returns, some at a time, with a progress bar."""
+    """Run `work` in parallel with a progress bar and return the results in order."""
     columns = (*Progress.get_default_columns()[:2], MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=console) as progress, ThreadPoolExecutor(jobs) as pool:
         task = progress.add_task(what, total=len(work))

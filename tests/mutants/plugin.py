@@ -1,6 +1,6 @@
-"""A pytest plugin for trials: Hypothesis tells that a check fails, and spends no time on why.
+"""A pytest plugin that disables Hypothesis shrinking during mutant trials.
 
-Loaded by `-p` before any test is imported, so that tests with settings of their own inherit it.
+It is loaded with `-p` before any test is imported, so tests with custom settings inherit it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The seeded bugs: tables of small exact patches, each with the check that must notice it.
+"""Load the mutant tables: small patches, each with the tests that must catch it.
 
-A bug is one piece of a product file in other words. Where the piece is no longer found exactly once,
-the table is out of date, and that is an error: a patch that does not apply proves nothing.
+A patch replaces text that must occur exactly once in a product file. Any other count means that the
+table is out of date, and is an error.
 """
 
 from __future__ import annotations
@@ -16,95 +16,97 @@ from typing import Any, Self
 ROOT = Path(__file__).parents[2]
 TABLES = Path(__file__).parent
 PRODUCT = ("client/", "node/", "raft/", "sched/", "wal/")
-#: Of the design: I1 … I18 its promises, §n a chapter that promises more.
+#: A guarantee (I1 to I18) or a section of the design (§n).
 PROMISE = re.compile("I([1-9]|1[0-8])|§[1-9]|§1[01]")
 BUDGET_MAX_S = 60
 
 
 class TableError(Exception):
-    """The table and the product no longer fit; the message names the mutant."""
+    """A mutant's row is invalid or no longer matches the source."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One seeded bug."""
+    """A deliberate bug and the tests that must catch it."""
 
     name: str
-    #: What goes wrong, in a sentence.
+    #: A one-sentence description.
     bug: str
-    #: The promise that it breaks.
+    #: The guarantee that the bug violates.
     promise: str
-    #: The product's file, relative to the root.
+    #: The file to patch, relative to the repository root.
     file: str
     old: str
     new: str
-    #: What pytest is asked for: the cheapest selection that must fail.
+    #: The pytest arguments of the cheapest selection that must fail.
     check: str
-    #: How long that may take, in seconds.
+    #: The time limit of the check.
     budget_s: int
 
     @classmethod
     def of_row(cls, name: str, row: dict[str, Any]) -> Self:
-        """The mutant of a table's row.
+        """Build a mutant from a table row.
 
         Raises:
             TableError: a field is missing, unknown or out of bounds.
         """
         known = {field.name for field in fields(cls)} - {"name"}
         if row.keys() != known:
-            raise TableError(f"{name}: it has {sorted(row)}, it must have {sorted(known)}")
+            raise TableError(f"{name}: expected the fields {sorted(known)}, got {sorted(row)}")
         mutant = cls(name, **row)
         if not PROMISE.fullmatch(mutant.promise):
-            raise TableError(f"{name}: {mutant.promise!r} is no promise of the design")
+            raise TableError(f"{name}: {mutant.promise!r} is not a known guarantee")
         if not mutant.file.startswith(PRODUCT):
-            raise TableError(f"{name}: {mutant.file} is no file of the product")
+            raise TableError(f"{name}: {mutant.file} is not a product file")
         if not 0 < mutant.budget_s <= BUDGET_MAX_S:
-            raise TableError(f"{name}: its budget must be from 1 to {BUDGET_MAX_S} seconds")
+            raise TableError(f"{name}: budget_s must be from 1 to {BUDGET_MAX_S}")
         return mutant
 
     @property
     def selection(self) -> tuple[str, ...]:
-        """`check` as arguments."""
+        """The `check` field split into pytest arguments."""
         return tuple(shlex.split(self.check))
 
     def mutated(self, root: Path) -> str:
-        """The file with the bug, as it would read under `root`.
+        """Return the text of the file under `root` with the patch applied.
 
         Raises:
-            TableError: `old` is not in it exactly once, or the result is no Python.
+            TableError: `old` does not occur exactly once, or the result is not valid Python.
         """
         path = root / self.file
         if not path.exists():
-            raise TableError(f"{self.name}: there is no {self.file}")
+            raise TableError(f"{self.name}: {self.file} does not exist")
         text = path.read_text()
         found = text.count(self.old)
         if found != 1:
-            raise TableError(f"{self.name}: its old text is {found} times in {self.file}, not once")
+            raise TableError(f"{self.name}: `old` occurs {found} times in {self.file}, not once")
         mutated = text.replace(self.old, self.new)
         try:
             compile(mutated, self.file, "exec")
         except SyntaxError as error:
-            raise TableError(f"{self.name}: its new text is no Python: {error}") from error
+            raise TableError(
+                f"{self.name}: the patched file is not valid Python: {error}"
+            ) from error
         if mutated == text:
-            raise TableError(f"{self.name}: its new text is its old one")
+            raise TableError(f"{self.name}: `old` and `new` are identical")
         return mutated
 
 
 def read_table(path: Path) -> list[Mutant]:
-    """The mutants of one table; raises as `Mutant.of_row`."""
+    """Load the mutants of one table. Raise TableError if a row is invalid."""
     rows = tomllib.loads(path.read_text())
     return [Mutant.of_row(name, row) for name, row in rows.items()]
 
 
 def all_mutants() -> list[Mutant]:
-    """Every mutant of every table.
+    """Load the mutants of all tables.
 
     Raises:
-        TableError: a row is wrong, or two have one name.
+        TableError: a row is invalid, or two rows have the same name.
     """
     mutants = [mutant for path in sorted(TABLES.glob("*.toml")) for mutant in read_table(path)]
     names = [mutant.name for mutant in mutants]
     twice = {name for name in names if names.count(name) > 1}
     if twice:
-        raise TableError(f"names that are taken twice: {', '.join(sorted(twice))}")
+        raise TableError(f"duplicate mutant names: {', '.join(sorted(twice))}")
     return mutants

@@ -1,4 +1,4 @@
-"""The table of seeded bugs is true: each patch applies, names a promise, and asks for a check that exists."""
+"""Each mutant applies to the current source and names a guarantee and an existing test."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MUTANTS = all_mutants()
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_each_bug_applies_to_the_product_as_it_is(mutant: Mutant) -> None:
+def test_each_mutant_applies_to_the_current_source(mutant: Mutant) -> None:
     mutant.mutated(ROOT)
     paths = [argument.partition("::")[0] for argument in mutant.selection]
     named = [path for path in paths if path.startswith("tests/")]
@@ -21,7 +21,7 @@ def test_each_bug_applies_to_the_product_as_it_is(mutant: Mutant) -> None:
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
-def test_every_promise_is_broken_by_some_bug() -> None:
+def test_every_guarantee_has_a_mutant() -> None:
     promised = {f"I{n}" for n in range(1, 19)}
     assert promised - {mutant.promise for mutant in MUTANTS} == set()
 
@@ -40,19 +40,19 @@ ROW = {
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ({"promise": "I99"}, "is no promise"),
-        ({"file": "tests/conftest.py"}, "no file of the product"),
-        ({"file": "wal/chronosdb/wal/logs.py"}, "there is no"),
-        ({"budget_s": 3600}, "budget must be"),
-        ({"why": "…"}, "it must have"),
-        ({"old": "nowhere to be found"}, "is 0 times in"),
+        ({"promise": "I99"}, "is not a known guarantee"),
+        ({"file": "tests/conftest.py"}, "not a product file"),
+        ({"file": "wal/chronosdb/wal/logs.py"}, "does not exist"),
+        ({"budget_s": 3600}, "budget_s must be"),
+        ({"why": "…"}, "expected the fields"),
+        ({"old": "nowhere to be found"}, "occurs 0 times in"),
         ({"old": "self"}, "times in"),
-        ({"new": "def open("}, "is its old one"),
-        ({"new": "def open(("}, "is no Python"),
+        ({"new": "def open("}, "are identical"),
+        ({"new": "def open(("}, "is not valid Python"),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else value,
 )
-def test_a_row_that_proves_nothing_is_refused(change: dict[str, object], says: str) -> None:
+def test_an_invalid_row_is_rejected(change: dict[str, object], says: str) -> None:
     with pytest.raises(TableError, match=says):
         Mutant.of_row("one", ROW | change).mutated(ROOT)
 
@@ -65,10 +65,9 @@ def test_only_a_failed_test_catches_a_mutant() -> None:
 
 
 @pytest.mark.slow
-def test_a_trial_runs_its_check_against_the_bug_and_leaves_the_checkout_alone(
+def test_a_trial_catches_its_mutant_without_changing_the_checkout(
     tmp_path: Path,
 ) -> None:
-    """As `make mutants` does it for all of them."""
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "a_checksum_that_is_not_checked")
     before = (ROOT / mutant.file).read_text()
     copy_of(ROOT, tmp_path)

@@ -1,7 +1,7 @@
-"""One trial: a private copy of the tree, a bug in it or none, and whether the check notices.
+"""Run a check in a private copy of the tree, with or without a mutant.
 
-The checkout is never written to. Imports are led to the copy by PYTHONPATH, which comes before the
-editable installation, also in the processes that a test starts.
+The checkout is never modified. PYTHONPATH points to the copy and takes precedence over the editable
+installation, including in subprocesses.
 """
 
 from __future__ import annotations
@@ -21,42 +21,42 @@ from time import perf_counter
 
 from tests.mutants.table import PRODUCT, ROOT, Mutant
 
-#: The same examples every time, no shrinking, an end at the first failure.
+#: Use fixed examples, skip shrinking and stop at the first failure.
 PYTEST = (
     *("-m", "pytest", "-x", "-q", "-rfE", "-p", "no:cacheprovider"),
     *("-p", "tests.mutants.plugin", "--hypothesis-seed=0"),
 )
-#: Without a bug a check may take this long: it then runs to its end.
+#: The time limit on unmodified code, where a check runs to completion.
 CONTROL_BUDGET_S = 120
 _FAILED = re.compile(r"^(?:FAILED|ERROR) (tests/.+?)(?: - (.*))?$", re.MULTILINE)
 _TESTS_FAILED = 1
 
 
 class Verdict(Enum):
-    """What a trial came to."""
+    """The outcome of a mutant trial."""
 
     CAUGHT = "caught"
     SURVIVED = "SURVIVED"
     TOO_SLOW = "TOO SLOW"
-    #: The check could not run: no such test, or it cannot be imported. That is no proof.
+    #: The tests were not found or could not be imported.
     BROKEN = "BROKEN"
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """How a check ended."""
+    """The result of running one check."""
 
     verdict: Verdict
-    #: The test that failed, and its last words.
+    #: The test that failed, and its error message.
     by: str
     why: str
     seconds: float
-    #: All that pytest said.
+    #: The full pytest output.
     output: str
 
 
 def copy_tree(source: Path, target: Path) -> None:
-    """The repository as far as tests look at it; compiled files come along, and save seconds."""
+    """Copy the repository without dotfiles. Bytecode is included to speed up imports."""
     shutil.copytree(source, target, ignore=shutil.ignore_patterns(".*"), dirs_exist_ok=True)
 
 
@@ -75,7 +75,7 @@ def try_mutant(pristine: Path, mutant: Mutant) -> Trial:
 
 
 def try_control(pristine: Path, selection: tuple[str, ...]) -> Trial:
-    """Run a check without any bug: one that fails even then catches nothing."""
+    """Run a check on unmodified code, where it must pass."""
     with TemporaryDirectory(prefix="control-") as folder:
         tree = Path(folder)
         copy_tree(pristine, tree)
@@ -83,7 +83,7 @@ def try_control(pristine: Path, selection: tuple[str, ...]) -> Trial:
 
 
 def imported_from(tree: Path) -> Path:
-    """Where Python finds the product when a check of `tree` runs: inside it, or all is in vain."""
+    """Return the path from which a check in `tree` imports the product."""
     code = "import chronosdb.node; print(chronosdb.node.__file__)"
     command = [sys.executable, "-c", code]
     said = subprocess.run(
@@ -114,7 +114,7 @@ def _check(tree: Path, selection: tuple[str, ...], budget_s: float) -> Trial:
     except subprocess.TimeoutExpired:
         output, verdict = "", Verdict.TOO_SLOW
     finally:
-        # With everything that its tests started.
+        # Also kill any processes that the tests started.
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
@@ -124,18 +124,18 @@ def _check(tree: Path, selection: tuple[str, ...], budget_s: float) -> Trial:
 
 
 def verdict_of(exit_code: int) -> Verdict:
-    """What pytest's exit code says about a mutant."""
+    """Map a pytest exit code to a verdict."""
     if exit_code == 0:
         return Verdict.SURVIVED
     return Verdict.CAUGHT if exit_code == _TESTS_FAILED else Verdict.BROKEN
 
 
 def copy_of(checkout: Path, target: Path) -> None:
-    """Take the one copy that all trials of a run start from, whatever happens to the checkout."""
+    """Snapshot the checkout, so that later edits do not affect running trials."""
     copy_tree(checkout, target)
     found = imported_from(target)
     if not found.is_relative_to(target):
-        raise RuntimeError(f"the copy's checks would import {found}: nothing would be mutated")
+        raise RuntimeError(f"tests would import {found} instead of the mutated copy")
 
 
 __all__ = ["ROOT", "Trial", "Verdict", "copy_of", "try_control", "try_mutant", "verdict_of"]

@@ -1,4 +1,4 @@
-"""A place for nodes that are gone when the test is."""
+"""A fixture that starts node processes and stops them after the test."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.process.harness import NodeProcess
 
 
 class StartNode(Protocol):
-    """Starts a node and waits until it serves."""
+    """A callable that starts a node and waits until it is ready."""
 
     async def __call__(
         self, *options: str, data_dir: Path | None = None, wrapper: tuple[str, ...] = ()
@@ -22,7 +22,7 @@ class StartNode(Protocol):
 
 @pytest.fixture
 async def start_node(tmp_path: Path) -> AsyncIterator[StartNode]:
-    """Starts nodes, by default all on one data directory; none outlives the test."""
+    """Start nodes, by default on one shared data directory, and stop them after the test."""
     async with AsyncExitStack() as stack:
 
         async def start(

@@ -1,4 +1,4 @@
-"""Real nodes, the real command line, and what a test does with them again and again."""
+"""Helpers for tests that run real node processes and the real CLI."""
 
 from __future__ import annotations
 
@@ -46,12 +46,11 @@ GROUP = "billing"
 
 
 def now_ms() -> int:
-    """This machine's clock."""
     return time.time_ns() // 1_000_000
 
 
 def free_port() -> int:
-    """A port that nobody listens on now."""
+    """Return a loopback port that is currently free."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         port: int = server.getsockname()[1]
         return port
@@ -59,14 +58,14 @@ def free_port() -> int:
 
 @asynccontextmanager
 async def client(node: NodeProcess, timeout_s: float = 20.0) -> AsyncIterator[Client]:
-    """A client of `node`; the topic exists."""
+    """Connect to `node` and create the test topic."""
     async with connect(node.address, timeout=timeout_s) as db:
         await db.create_topic(TOPIC)
         yield db
 
 
 def events(count: int, due_ms: int, prefix: str = "event") -> list[Event]:
-    """Events with ids of their own, all due at one time."""
+    """Return events with distinct ids and the same due time."""
     return [
         Event(payload=f"{prefix} {n} ".encode() * 8, message_id=f"{prefix}-{n}", schedule_ts=due_ms)
         for n in range(count)
@@ -74,7 +73,7 @@ def events(count: int, due_ms: int, prefix: str = "event") -> list[Event]:
 
 
 async def publish(db: Client, tally: Ledger, batch: Sequence[Event]) -> None:
-    """Publish, and file what is answered."""
+    """Publish a batch and record the results in the ledger."""
     tally.expected |= {event.message_id or "": event for event in batch}
     for result in await db.publish_many(TOPIC, batch):
         tally.publish(result)
@@ -83,9 +82,9 @@ async def publish(db: Client, tally: Ledger, batch: Sequence[Event]) -> None:
 async def consume(
     db: Client, tally: Ledger, mode: str = "ordered", in_doubt: set[str] | None = None
 ) -> None:
-    """Be a member of the group for ever; file and ack everything that comes.
+    """Consume, record and ack events until cancelled.
 
-    An ack that is cut off may have reached the log or not: its ids go to `in_doubt`.
+    A cancelled ack may or may not have reached the log, so its ids are added to `in_doubt`.
     """
     async with db.consume(TOPIC, group=GROUP, mode=mode) as deliveries:
         async for batch in deliveries.batches():
@@ -103,7 +102,7 @@ async def consume(
 
 
 async def consume_all(db: Client, tally: Ledger, timeout_s: float = 20.0) -> None:
-    """Consume until every expected event is acked; fails when that takes too long."""
+    """Consume until every expected event is acked, or fail after `timeout_s`."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(consume, db, tally)
         with trio.fail_after(timeout_s):
@@ -113,24 +112,24 @@ async def consume_all(db: Client, tally: Ledger, timeout_s: float = 20.0) -> Non
 
 async def settled(tally: Ledger) -> None:
     """Wait until every expected event is acked."""
-    while not tally.complete:  # noqa: ASYNC110 - any of several tasks, in several lives, may be the last
+    while not tally.complete:  # noqa: ASYNC110 - any of several tasks may finish last
         await trio.sleep(0.01)
 
 
 def evidence(node: NodeProcess) -> Evidence:
-    """What the logs of a node that does not run say."""
+    """Read and audit the logs of a stopped node."""
     assert not node.running
     directory = DataDir(str(node.data_dir)).partitions
     return gather(read_histories(OsDisk(), directory), GROUP)
 
 
 def log_files(node: NodeProcess) -> list[Path]:
-    """The segments of every partition, oldest first."""
+    """Return the segment files of every partition, oldest first."""
     return sorted(node.data_dir.glob("partitions/*/*.log"))
 
 
 async def http_get(address: str, path: str) -> tuple[int, str]:
-    """Status and body of a GET."""
+    """Send a GET request and return the status and body."""
 
     def get() -> tuple[int, str]:
         connection = http.client.HTTPConnection(address, timeout=5)
@@ -144,7 +143,7 @@ async def http_get(address: str, path: str) -> tuple[int, str]:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """How a command ended."""
+    """The exit code and output of a command."""
 
     code: int
     out: str

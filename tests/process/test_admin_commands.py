@@ -1,4 +1,4 @@
-"""Groups, dead letters and the end of a topic, as an operator types it, against a node that runs."""
+"""The group, dead-letter and topic deletion commands against a real node."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.process.harness import chronos
 
 
 @pytest.mark.slow
-async def test_an_operators_afternoon(start_node: StartNode) -> None:
-    """A handler fails, its events are dead letters, are looked at, and come once more."""
+async def test_dead_letter_and_group_commands(start_node: StartNode) -> None:
+    """Dead letters can be listed, redriven and purged, and the group can be reset and deleted."""
     node = await start_node("--max-attempts", "1")
     async with connect(node.address) as db:
         await db.create_topic("orders")

@@ -1,4 +1,4 @@
-"""Short versions of the cluster's campaigns: `tests.process.cluster_load`, `_failover`, `_group` and `_scale`."""
+"""Short runs of the cluster load, failover, group and scale campaigns."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.process.cluster_network import Cables
 from tests.process.cluster_scale import scale
 from tests.process.harness import free_port
 
-#: What a run of any length must have judged.
+#: Guarantees that even the shortest run must exercise.
 JUDGED = {"I1", "I2", "I3", "I4", "I5", "I6", "I7", "I8", "I9", "I10", "I11", "I13", "I14", "I16"}
 
 
 @pytest.mark.slow
-def test_a_fault_breaks_no_promise(tmp_path: Path) -> None:
-    """A kill under load: zero violations, and all copies of a partition are level and agree."""
+def test_guarantees_hold_after_a_kill_under_load(tmp_path: Path) -> None:
+    """The history has no violations, and all replicas catch up and match."""
     plan = Plan(4, seed=3, rate=300, every_s=4, replacements=0, healed_ms=60_000)
     result, verdict = cluster_load(tmp_path, plan, lambda _world, _at_s: None)
     assert verdict.violations == []
@@ -32,8 +32,7 @@ def test_a_fault_breaks_no_promise(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_leader_that_is_killed_is_replaced(tmp_path: Path) -> None:
-    """And what it had acked is there."""
+def test_failover_keeps_acknowledged_events(tmp_path: Path) -> None:
     run = failover(tmp_path, kills=1, seed=1)
     assert len(run.outages_s) == 1
     assert len(run.acked) > 10
@@ -41,22 +40,22 @@ def test_a_leader_that_is_killed_is_replaced(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_many_partitions_start_together(tmp_path: Path) -> None:
-    """Each serves, and a leader can be moved."""
+    """Every partition accepts requests, and leadership can be transferred."""
     figures = trio.run(scale, tmp_path, 8, 0.5, 1, 4)
     assert figures.idle_percent.keys() == {"n1", "n2", "n3"}
     assert len(figures.moves_s) == 1
 
 
 @pytest.mark.slow
-def test_a_changed_group_settles(tmp_path: Path) -> None:
-    """Members come and go, a node is killed and comes back: each time every partition has one member that gets its events."""
+def test_a_group_rebalances_after_each_change(tmp_path: Path) -> None:
+    """After each join, leave, kill and restart, every partition delivers to one member."""
     run = Run(clients=3, members=2, rounds=1)
     trio.run(run.run, tmp_path, 8)
     assert [len(took_s) for took_s in run.took_s.values()] == [1] * 5
 
 
-async def test_a_cut_cable_lets_nothing_through_until_it_is_mended() -> None:
-    """Nor is anything lost: it waits. The other direction works meanwhile."""
+async def test_a_cut_link_holds_data_until_it_is_restored() -> None:
+    """No data is lost, and the opposite direction keeps working."""
     cables, port, listen = Cables(), free_port(), free_port()
     hello = _hello("n1")
 

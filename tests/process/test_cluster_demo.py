@@ -1,4 +1,4 @@
-"""`chronos demo --cluster`, on other ports and with shorter acts."""
+"""`chronos demo --cluster`, on free ports and with shorter phases."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.process.harness import free_port
 
 
 def free_pair() -> int:
-    """A port that nobody listens on, like the one below it, which is for clients."""
+    """Return a free peer port whose client port, one below, is also free."""
     while True:
         port = free_port()
         with suppress(OSError), socket.create_server(("127.0.0.1", port - 1)):
@@ -29,7 +29,7 @@ def free_pair() -> int:
 
 @pytest.mark.slow
 async def test_three_nodes_lose_nothing_when_one_is_killed(tmp_path: Path) -> None:
-    """Everything that was acked is there, once, and was consumed; the node is in sync again."""
+    """Every acknowledged event is stored once and consumed, and the node rejoins the ISR."""
     found: list[Findings] = []
     seen: list[ClusterState] = []
     said: list[str] = []
@@ -44,10 +44,10 @@ async def test_three_nodes_lose_nothing_when_one_is_killed(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("published", [0, 20])
-def test_ctrl_c_in_the_middle_is_no_broken_promise(
+def test_ctrl_c_is_not_reported_as_a_violation(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], published: int
 ) -> None:
-    """What was not consumed yet when somebody had seen enough was never checked."""
+    """Events still unconsumed at the interrupt do not count as lost."""
 
     async def play(story: ClusterScenario, **_: Any) -> None:
         story.findings.published = published

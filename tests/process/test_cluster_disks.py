@@ -1,4 +1,4 @@
-"""Three real nodes, one of which has a bad disk, or a full one: the others go on, and it comes right again."""
+"""A real three-node cluster stays available and recovers when one disk is corrupt or full."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.process.test_failing_disk import MIB, small_disk
 
 async def _until(holds: Callable[[], Awaitable[bool]], within_s: float = 60) -> None:
     with trio.fail_after(within_s):
-        while not await holds():  # noqa: ASYNC110 - another process makes it so
+        while not await holds():  # noqa: ASYNC110 - polls another process
             await trio.sleep(0.2)
 
 
 @pytest.mark.slow
-async def test_flipped_bytes_are_mended_by_the_others(tmp_path: Path) -> None:
-    """In the log of who led: it starts all the same, and everything is delivered once."""
+async def test_corrupt_records_are_repaired_from_other_replicas(tmp_path: Path) -> None:
+    """A former leader with a corrupt log restarts, and every event is delivered once."""
     cluster, tally = Cluster(tmp_path, ("--http", "off")), Ledger()
     async with cluster.running():
         async with connect(cluster.servers, timeout=30) as db:
@@ -59,8 +59,8 @@ async def test_flipped_bytes_are_mended_by_the_others(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_with_a_full_disk_lets_others_lead(tmp_path: Path) -> None:
-    """Publishing goes on without it; when there is space it is in sync again, without being started."""
+async def test_a_node_with_a_full_disk_gives_up_leadership(tmp_path: Path) -> None:
+    """Publishing continues, and the node rejoins the ISR without a restart once it has space."""
     with small_disk(tmp_path / "n2", 24 * MIB) as disk:
         ballast = disk / "ballast"
         ballast.write_bytes(bytes(12 * MIB))
@@ -96,5 +96,5 @@ async def test_a_node_with_a_full_disk_lets_others_lead(tmp_path: Path) -> None:
 
 
 def _large(prefix: str) -> list[Event]:
-    """About 100 KiB."""
+    """Return a batch of about 100 KiB."""
     return [Event(payload=bytes(10_000), message_id=f"{prefix}-{n}") for n in range(10)]

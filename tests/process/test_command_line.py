@@ -1,4 +1,4 @@
-"""The commands as a new user types them, against a node that runs."""
+"""Basic CLI commands against a real node."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.process.harness import chronos, client, free_port
 
 
 @pytest.mark.slow
-async def test_the_first_five_minutes(start_node: StartNode, tmp_path: Path) -> None:
-    """Create a topic, publish in every way, consume, get, look at the log: all of it as documented."""
+async def test_basic_commands_work_end_to_end(start_node: StartNode, tmp_path: Path) -> None:
+    """Create a topic, publish from each input, consume, get an event and inspect the log."""
     node = await start_node()
     created = await chronos("topic", "create", "orders", "--partitions", "2", node=node)
     assert created.code == 0, created.err
@@ -61,8 +61,8 @@ async def test_the_first_five_minutes(start_node: StartNode, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-async def test_mistakes_are_answered_in_one_line(start_node: StartNode) -> None:
-    """A naive time, an unknown topic, a missing event and no server: each says what to do."""
+async def test_user_errors_are_reported_in_one_line(start_node: StartNode) -> None:
+    """Covers a time without a zone, an unknown topic, a missing event and an unreachable node."""
     node = await start_node()
     naive = await chronos("publish", "orders", "x", "--at", "2030-01-31 08:00", node=node)
     unknown = await chronos("publish", "nowhere", "x", node=node)
@@ -84,7 +84,7 @@ async def test_mistakes_are_answered_in_one_line(start_node: StartNode) -> None:
 
 @pytest.mark.slow
 async def test_ctrl_c_ends_a_command_that_waits_for_stdin(start_node: StartNode) -> None:
-    """With 130 and no word; what was read before is published."""
+    """The command exits silently with 130. Lines already read are published."""
     node = await start_node()
     await chronos("topic", "create", "orders", node=node)
     script = str(Path(sys.executable).with_name("chronos"))
@@ -104,8 +104,8 @@ async def test_ctrl_c_ends_a_command_that_waits_for_stdin(start_node: StartNode)
 
 
 @pytest.mark.slow
-async def test_what_one_command_shows_another_publishes(start_node: StartNode) -> None:
-    """Pending events go from topic to topic through a pipe, with their ids and times."""
+async def test_pending_list_output_can_be_piped_to_publish(start_node: StartNode) -> None:
+    """The copied events keep their ids and due times."""
     node = await start_node()
     for topic in ("orders", "copies"):
         await chronos("topic", "create", topic, node=node)
@@ -121,7 +121,7 @@ async def test_what_one_command_shows_another_publishes(start_node: StartNode) -
 
 @pytest.mark.slow
 async def test_the_exit_code_says_whether_an_event_was_changed(start_node: StartNode) -> None:
-    """0: it is as asked; 3: there is no such event; 5: it was too late. As text and as JSON."""
+    """Exit codes are 0 (done), 3 (no such event) and 5 (too late), with or without --json."""
     node = await start_node()
     await chronos("topic", "create", "orders", node=node)
     await chronos("publish", "orders", "x", "--id", "later", "--after", "1h", node=node)

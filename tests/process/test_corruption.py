@@ -1,4 +1,4 @@
-"""Bytes of a log that are wrong: what was promised is never cut silently, what was not is."""
+"""Log corruption at startup: a torn tail is truncated, but acknowledged data never is."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.process.harness import (
 
 
 async def filled(start_node: StartNode) -> tuple[NodeProcess, Ledger, Path]:
-    """A node that was killed with 40 events in one log, and that log's only segment."""
+    """Publish 40 events and kill the node. Return the node, the ledger and the only segment."""
     node, tally = await start_node(), Ledger()
     async with client(node) as db:
         for n in range(4):
@@ -35,15 +35,14 @@ async def filled(start_node: StartNode) -> tuple[NodeProcess, Ledger, Path]:
 
 
 def flip(path: Path, position: int) -> None:
-    """Damage one byte."""
     content = bytearray(path.read_bytes())
     content[position] ^= 0x01
     path.write_bytes(content)
 
 
 @pytest.mark.slow
-async def test_damage_in_the_middle_is_refused(start_node: StartNode) -> None:
-    """The node does not start, names file and lsn, and touches nothing; `log verify` tells the same."""
+async def test_corruption_in_the_middle_prevents_startup(start_node: StartNode) -> None:
+    """The node and `log verify` both report the file and LSN, and the file is unchanged."""
     node, _, segment = await filled(start_node)
     middle = segment.read_bytes().index(b"batch-1 5")
     flip(segment, middle)
@@ -66,8 +65,8 @@ async def test_damage_in_the_middle_is_refused(start_node: StartNode) -> None:
 
 
 @pytest.mark.slow
-async def test_a_torn_tail_is_cut_and_reported(start_node: StartNode) -> None:
-    """Half a record behind the last sync, as a power cut leaves it, is cut; every answer still holds."""
+async def test_a_torn_tail_is_truncated_and_reported(start_node: StartNode) -> None:
+    """A partial record after the last sync is removed, and acknowledged events survive."""
     node, tally, segment = await filled(start_node)
     verified = await chronos("--json", "log", "verify", str(node.data_dir))
     end_lsn = json.loads(verified.out)["end_lsn"]
@@ -89,8 +88,7 @@ async def test_a_torn_tail_is_cut_and_reported(start_node: StartNode) -> None:
 
 
 @pytest.mark.slow
-async def test_a_missing_segment_is_refused(start_node: StartNode) -> None:
-    """A log whose first file is gone is not taken for an empty one."""
+async def test_a_missing_segment_prevents_startup(start_node: StartNode) -> None:
     node, _, segment = await filled(start_node)
     await node.start()
     assert await node.stop() == 0

@@ -1,4 +1,4 @@
-"""`chronos demo` on a short log: it keeps its promises, and leaves nothing behind when it is stopped."""
+"""`chronos demo` on a short log: the guarantees hold, and it cleans up when stopped."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.process.harness import chronos
 
 @pytest.fixture
 def log(tmp_path: Path) -> Path:
-    """300 lines over ten minutes, as a package manager writes them."""
+    """A package manager log with 300 lines spanning ten minutes."""
     start = dt.datetime(2026, 1, 31, 8, 0, tzinfo=dt.UTC)
     times = (start + dt.timedelta(seconds=2 * n) for n in range(300))
     path = tmp_path / "package.log"
@@ -29,13 +29,12 @@ def log(tmp_path: Path) -> Path:
 
 
 def left_behind(directory: Path) -> list[Path]:
-    """What demos did not clear away."""
     return list(directory.glob("chronos-demo-*"))
 
 
 @pytest.mark.slow
-async def test_the_demo_keeps_its_promises(log: Path) -> None:
-    """Every record is published, fired, delivered and acked once over a kill -9; the exit code is 0."""
+async def test_the_demo_reports_no_violations(log: Path) -> None:
+    """Every event is published, fired, delivered and acked once despite a kill -9."""
     ended = await chronos("--json", "demo", "--input", str(log), "--seconds", "3")
     assert ended.code == 0, ended
     report = json.loads(ended.out)
@@ -48,10 +47,9 @@ async def test_the_demo_keeps_its_promises(log: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_a_stopped_demo_takes_its_node_along(
+async def test_a_stopped_demo_removes_its_node_and_directory(
     log: Path, tmp_path: Path, number: signal.Signals
 ) -> None:
-    """Ctrl-C and SIGTERM end the demo, its node, and its directory."""
     process = await trio.lowlevel.open_process(
         [str(Path(sys.executable).with_name("chronos")), "demo", "--input", str(log)],
         stdout=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""The programs in docs/examples and the Python of docs/clients.md, against a real node."""
+"""Run the programs in docs/examples and the code in docs/clients.md against a real node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.tidy.repository import ROOT, read
 pytestmark = pytest.mark.slow
 
 EXAMPLES: Final = ROOT / "docs/examples"
-#: The last line of each program.
+#: The last line that each program prints.
 LAST_WORDS: Final = {
     "asyncio_service.py": "19 payments captured",
     "threads.py": "40 calls succeeded",
@@ -29,8 +29,7 @@ LAST_WORDS: Final = {
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.py")), ids=lambda path: path.stem)
-async def test_an_example_does_its_work_and_ends(path: Path, start_node: StartNode) -> None:
-    """Without a warning, in seconds, with nothing left undone."""
+async def test_an_example_finishes_without_warnings(path: Path, start_node: StartNode) -> None:
     node = await start_node()
     with trio.fail_after(20):
         done = await trio.run_process(
@@ -44,10 +43,9 @@ async def test_an_example_does_its_work_and_ends(path: Path, start_node: StartNo
     assert done.stdout.decode().splitlines()[-1] == LAST_WORDS[path.name]
 
 
-async def test_a_reminder_that_could_not_be_sent_comes_again(
+async def test_the_worker_example_retries_every_failed_reminder(
     start_node: StartNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Also the last one, after which the program ends."""
     monkeypatch.syspath_prepend(EXAMPLES)
     worker = importlib.import_module("trio_worker")
     send = worker.send
@@ -66,14 +64,13 @@ async def test_a_reminder_that_could_not_be_sent_comes_again(
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.py")), ids=lambda path: path.stem)
 def test_an_example_fits_on_a_page(path: Path) -> None:
-    """Less than 60 lines."""
     assert path.read_text().count("\n") < 60
 
 
-async def test_the_guide_for_clients_is_true(start_node: StartNode) -> None:
-    """Its blocks run in order, one after the other on one node; what they assert holds.
+async def test_the_code_in_the_client_guide_runs(start_node: StartNode) -> None:
+    """The code blocks run in order against one node.
 
-    A block that awaits goes on where the one before ended; any other is a program of its own.
+    Blocks that use await share a namespace. Every other block is a separate program.
     """
     node = await start_node()
     async with connect(node.address) as db:

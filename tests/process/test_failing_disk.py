@@ -1,4 +1,4 @@
-"""A disk that is full, and one that fails: the first is waited out, the second ends the node."""
+"""Disk faults: a node waits out a full disk and exits on a failed one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MIB = 1024 * 1024
 
 @contextmanager
 def small_disk(directory: Path, nbytes: int) -> Iterator[Path]:
-    """A file system of its own in memory; skips the test where mounting is not allowed."""
+    """Mount a tmpfs of `nbytes`, or skip the test if mounting is not permitted."""
     directory.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", f"size={nbytes}", "tmpfs", str(directory)]
     done = subprocess.run(command, capture_output=True, check=False)
@@ -30,19 +30,19 @@ def small_disk(directory: Path, nbytes: int) -> Iterator[Path]:
     try:
         yield directory
     finally:
-        # Lazily: the node is killed only after this, when the fixtures are taken down.
+        # Unmount lazily, because the node runs until fixture teardown.
         subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
 async def publish_until_refused(db: Client, tally: Ledger, size: int) -> None:
-    """Publish batch after batch; raises why the node does not take any more."""
+    """Publish batches until the node rejects one, and raise that error."""
     for n in range(10_000):
         await publish(db, tally, events(size, now_ms() + 500, f"batch-{n}"))
 
 
 @pytest.mark.slow
 async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path: Path) -> None:
-    """Publishers are told; events still fire and are acked; with space, publishing goes on."""
+    """Events still fire and can be acked, and publishing resumes once space is freed."""
     with small_disk(tmp_path / "disk", 16 * MIB) as disk:
         ballast = disk / "ballast"
         ballast.write_bytes(bytes(6 * MIB))
@@ -71,7 +71,7 @@ async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path
 
 @pytest.mark.slow
 async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
-    """After the first failed fsync nothing is answered, the node exits with 1, and no answer was a lie."""
+    """The node exits with 1, and every publish that it acknowledged survives."""
     strace = shutil.which("strace")
     if strace is None:
         pytest.skip("strace is not installed")
@@ -79,7 +79,7 @@ async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
     async with client(node):
         pass
     assert await node.stop() == 0
-    # -D: the tracer is the child, so that the process we started is the node.
+    # With -D the tracer runs as a child, so the started process is the node itself.
     node.wrapper = (
         *(strace, "-D", "-f", "-qq", "-o", "/dev/null"),
         *("-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO:when=60+"),

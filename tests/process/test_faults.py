@@ -1,4 +1,4 @@
-"""A strike of some faults; `python -m tests.process.faults` strikes as often as one likes."""
+"""Short fault injection runs. Use `python -m tests.process.faults` for longer ones."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.process.faults_kinds import FAULTS
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["pause", "power"])
-def test_a_fault_breaks_no_promise(tmp_path: Path, name: str) -> None:
-    """Work goes on around it; afterwards everything is there, once, settled, and was never early."""
+def test_guarantees_hold_under_a_fault(tmp_path: Path, name: str) -> None:
+    """Every event is stored once, settled, and never delivered early."""
     for reason in available([name])[1].values():
         pytest.skip(f"{name}: {reason}")
     result = run_faults(tmp_path, [name], seconds=0.5, seed=3, calm_s=0.2, horizon_ms=800)
@@ -25,15 +25,14 @@ def test_a_fault_breaks_no_promise(tmp_path: Path, name: str) -> None:
 
 @pytest.fixture
 def bare_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One without any tools, and without root."""
+    """Simulate a host without root or any fault injection tools."""
     monkeypatch.setattr("shutil.which", lambda _: None)
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     monkeypatch.setattr("tests.process.faults_machine._library", lambda: None)
 
 
 @pytest.mark.usefixtures("bare_machine")
-def test_what_a_machine_does_not_allow_is_skipped_with_the_reason() -> None:
-    """The others are struck all the same."""
+def test_unavailable_faults_are_skipped_with_a_reason() -> None:
     there, skipped = available(list(FAULTS))
     assert {fault.name for fault in there} == {"kill", "pause", "consumers"}
     assert skipped["power"] == "mkfs.ext4, mount, umount not installed"
@@ -42,8 +41,7 @@ def test_what_a_machine_does_not_allow_is_skipped_with_the_reason() -> None:
 
 
 @pytest.mark.usefixtures("bare_machine")
-def test_a_fault_asked_for_by_name_must_be_there() -> None:
-    """It is never green by silence."""
+def test_requesting_an_unavailable_fault_is_an_error() -> None:
     ended = CliRunner().invoke(main, ["--faults", "kill,power"])
     assert ended.exit_code == 2
     assert "SKIPPED power" in ended.output

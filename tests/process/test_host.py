@@ -1,4 +1,4 @@
-"""Real nodes on a host with little disk space, few descriptors, names and two IP versions."""
+"""Host conditions: low disk space, few file descriptors, host names and dual-stack IP."""
 
 import json
 import resource

@@ -1,4 +1,4 @@
-"""`/metrics` of a real node: the numbers after a small story, and the document that lists them."""
+"""A real node's `/metrics` has the right values and matches docs/metrics.md."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.tidy.repository import read
 Labels = frozenset[tuple[str, str]]
 Page = dict[tuple[str, Labels], float]
 
-#: What the Prometheus client says of any Python program.
+#: Prefixes of the Prometheus client's built-in metrics.
 FOREIGN = ("process_", "python_")
 
 
 def documented() -> dict[str, tuple[str, str, frozenset[str]]]:
-    """Meaning, type and labels of each metric of a node alone in docs/metrics.md."""
+    """Return the help text, type and labels of each standalone metric in docs/metrics.md."""
     rows = re.findall(
         r"^\| `(chronosdb_\w+)` \| (\w+) \|([^|]*)\| (.*?) \|$",
         read("docs/metrics.md").split("\nA node in a cluster has")[0],
@@ -34,12 +34,12 @@ def documented() -> dict[str, tuple[str, str, frozenset[str]]]:
 
 
 def described(text: str) -> dict[str, tuple[str, str, frozenset[str]]]:
-    """The same, as a scrape says it."""
+    """Return the help text, type and labels of each metric in a scrape."""
     found = {}
     for family in text_string_to_metric_families(text):
         if family.name.startswith(FOREIGN):
             continue
-        # The parser takes the suffix off; in the page, and for whoever queries it, it is there.
+        # The parser strips the `_total` suffix, which is part of the exposed name.
         name = family.name + ("_total" if family.type == "counter" else "")
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
         found[name] = (family.documentation, family.type, frozenset(labels))
@@ -47,7 +47,7 @@ def described(text: str) -> dict[str, tuple[str, str, frozenset[str]]]:
 
 
 def numbers(text: str) -> Page:
-    """Every sample, by name and labels."""
+    """Return the sample values by metric name and labels."""
     return {
         (sample.name, frozenset(sample.labels.items())): sample.value
         for family in text_string_to_metric_families(text)
@@ -56,12 +56,15 @@ def numbers(text: str) -> Page:
 
 
 def of_topic(page: Page, name: str, **labels: str) -> float:
-    """One sample of the topic of the harness."""
     return page[f"chronosdb_{name}", frozenset({"topic": TOPIC, **labels}.items())]
 
 
 async def tell_a_story(start_node: StartNode) -> str:
-    """Five events: one far away, one given up on, three acked; a duplicate, a conflict. Where metrics are."""
+    """Run a small workload on a new node and return its metrics address.
+
+    Of five events, one is cancelled, one dead-lettered and three acked. There is also one duplicate
+    publish and one conflict.
+    """
     node = await start_node("--http", "127.0.0.1:0", "--max-attempts", "1")
     async with client(node) as db:
         due_ms = now_ms()
@@ -78,8 +81,8 @@ async def tell_a_story(start_node: StartNode) -> str:
         async with db.consume(f"{TOPIC}.dlq", group="g") as letters:
             await (await anext(letters)).ack()
         await db.cancel(TOPIC, "far")
-        # The copy is stored before the original is settled.
-        while (await db.group(TOPIC, "g")).lag:  # noqa: ASYNC110 - only the node knows when
+        # The dead letter is stored before the original event is settled.
+        while (await db.group(TOPIC, "g")).lag:  # noqa: ASYNC110 - polls the node
             await trio.sleep(0.01)
     found = re.search("health and metrics are at (.+)", node.log_text())
     assert found is not None
@@ -87,7 +90,7 @@ async def tell_a_story(start_node: StartNode) -> str:
 
 
 async def until_the_loop_was_measured(address: str) -> None:
-    """The first 100 ms may not have passed yet."""
+    """Wait for the first event loop lag sample, which takes 100 ms."""
     with trio.fail_after(10):
         _, text = await http_get(address, "/metrics")
         while not numbers(text)["chronosdb_event_loop_lag_seconds_count", frozenset()]:
@@ -95,8 +98,7 @@ async def until_the_loop_was_measured(address: str) -> None:
 
 
 @pytest.mark.slow
-async def test_the_numbers_and_their_names(start_node: StartNode) -> None:
-    """A scrape counts what happened, and says of each metric what docs/metrics.md says of it."""
+async def test_metrics_match_the_workload_and_the_documentation(start_node: StartNode) -> None:
     address = await tell_a_story(start_node)
     status, text = await http_get(address, "/metrics")
     assert status == 200
@@ -118,8 +120,8 @@ async def test_the_numbers_and_their_names(start_node: StartNode) -> None:
 
 
 @pytest.mark.slow
-async def test_what_the_disk_did_is_not_forgotten_with_a_topic(start_node: StartNode) -> None:
-    """A benchmark makes a topic and deletes it; the alert on slow fsyncs must not take that for a restart."""
+async def test_fsync_counts_survive_topic_deletion(start_node: StartNode) -> None:
+    """A lower count would look like a restart to the slow-fsync alert."""
     address = f"127.0.0.1:{free_port()}"
     node = await start_node("--http", address)
     name = "chronosdb_wal_fsync_seconds_count", frozenset[tuple[str, str]]()

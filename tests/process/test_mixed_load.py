@@ -1,4 +1,4 @@
-"""A short mixed load; `make mixed` runs as long as one likes."""
+"""A short mixed-load run. Use `make mixed` for longer ones."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from tests.process.mixed_faults import DEATHS_MIN
 from tests.process.mixed_load import Plan, mixed_load
 
-#: What a run of any length must have judged. I15 and I17 are about faults that it does not have.
+#: Guarantees that even the shortest run must exercise. I15 and I17 need other faults.
 JUDGED = {"I1", "I2", "I3", "I4", "I5", "I6", "I7", "I8", "I9", "I12", "I13", "I14", "I16"}
 
 
 @pytest.mark.slow
-def test_a_few_seconds_break_no_promise(tmp_path: Path) -> None:
-    """Everything at once, with two deaths or more: zero violations, memory and disk bounded."""
+def test_guarantees_hold_under_mixed_load(tmp_path: Path) -> None:
+    """Over at least two restarts there are no violations, and memory and disk stay bounded."""
     result, verdict = mixed_load(tmp_path, Plan(6, seed=5, rate=300), lambda _world, _at_s: None)
     assert verdict.violations == []
     assert result.kept, result

@@ -1,4 +1,4 @@
-"""A node may have more files open than a shell's default allows."""
+"""A node raises its open file limit and uses few descriptors per partition."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.process.conftest import StartNode
 from tests.process.harness import client
 
 LIMIT = 64
-#: The store of views, the metadata, listeners, pipes.
+#: Allowance for the view store, metadata, listeners and pipes.
 FILES_OF_A_NODE = 40
 
 
 @contextmanager
 def few_files() -> Iterator[None]:
-    """What is started meanwhile may have few files open, until it raises that itself."""
+    """Lower the soft open file limit that child processes inherit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard <= 3 * LIMIT:
         pytest.skip("the system allows too few open files")
@@ -31,12 +31,10 @@ def few_files() -> Iterator[None]:
 
 
 def open_files(pid: int) -> int:
-    """How many it has, of any kind."""
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))
 
 
-async def test_more_partitions_than_open_files_by_default(start_node: StartNode) -> None:
-    """A node raises the limit that it was started with as far as the system lets it."""
+async def test_a_node_raises_its_open_file_limit(start_node: StartNode) -> None:
     with few_files():
         node = await start_node()
     async with client(node) as db:
@@ -44,8 +42,8 @@ async def test_more_partitions_than_open_files_by_default(start_node: StartNode)
         assert not (await db.publish("wide", b"x")).duplicate
 
 
-async def test_a_partition_at_rest_has_one_file_open(start_node: StartNode) -> None:
-    """After a crash and a start all logs are open for writing, and none for reading."""
+async def test_an_idle_partition_has_one_file_open(start_node: StartNode) -> None:
+    """After recovery, each log is open for writing only."""
     node = await start_node()
     async with client(node) as db:
         await db.create_topic("wide", 2 * LIMIT)

@@ -1,4 +1,4 @@
-"""What a node owes to those who trusted an earlier life of it."""
+"""Events, timers, cursors and deduplication survive restarts of a real node."""
 
 from __future__ import annotations
 
@@ -20,19 +20,20 @@ from tests.process.harness import (
     publish,
 )
 
-#: Far more than a node needs, far less than what a test would wait for in vain.
+#: The allowed lateness: generous, but still low enough to detect a missed timer.
 PUNCTUAL_MS = 500
 
 
 def assert_kept(tally: Ledger) -> None:
-    """Everything was delivered as published, nothing of it early."""
+    """Assert that every event was delivered unaltered and not early."""
     assert tally.complete
     assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
 
 
 @pytest.mark.slow
-async def test_due_while_down_and_nobody_subscribed(start_node: StartNode) -> None:
-    """Events that came due while the node was killed, or before anyone subscribed, are delivered."""
+async def test_events_due_during_downtime_or_before_subscribing_are_delivered(
+    start_node: StartNode,
+) -> None:
     node, tally = await start_node(), Ledger()
     async with client(node) as db:
         await publish(db, tally, events(20, now_ms(), "unwatched"))
@@ -46,8 +47,7 @@ async def test_due_while_down_and_nobody_subscribed(start_node: StartNode) -> No
 
 
 @pytest.mark.slow
-async def test_two_kills_in_a_row(start_node: StartNode) -> None:
-    """A second kill -9, while the node still recovers from the first, takes nothing away."""
+async def test_a_second_kill_during_recovery_loses_nothing(start_node: StartNode) -> None:
     node, tally = await start_node(), Ledger()
     async with client(node) as db:
         await publish(db, tally, events(200, now_ms()))
@@ -64,7 +64,7 @@ async def test_two_kills_in_a_row(start_node: StartNode) -> None:
 
 
 def tally_due(tally: Ledger) -> int:
-    """The due time that all expected events share."""
+    """Return the due time shared by all expected events."""
     [due_ms] = {event.schedule_ts for event in tally.expected.values()}
     assert due_ms is not None
     return due_ms
@@ -72,7 +72,7 @@ def tally_due(tally: Ledger) -> int:
 
 @pytest.mark.slow
 async def test_pending_events_survive_twenty_restarts(start_node: StartNode) -> None:
-    """After 20 restarts, clean and by kill -9 in turn, what is pending fires once and on time."""
+    """After alternating clean stops and kills, pending events fire once and on time."""
     node, tally = await start_node("--checkpoint-interval", "100ms"), Ledger()
     first_ms = now_ms()
     async with client(node) as db:
@@ -102,8 +102,8 @@ async def test_pending_events_survive_twenty_restarts(start_node: StartNode) -> 
 
 
 @pytest.mark.slow
-async def test_the_views_can_be_thrown_away(start_node: StartNode) -> None:
-    """Without the LevelDB folder a node starts as ever: same duplicates, same cursor, same timers."""
+async def test_deleted_views_are_rebuilt(start_node: StartNode) -> None:
+    """Deduplication, cursors and timers are the same after the LevelDB directory is deleted."""
     node, tally = await start_node(), Ledger()
     batch = events(50, now_ms())
     async with client(node) as db:
@@ -122,8 +122,8 @@ async def test_the_views_can_be_thrown_away(start_node: StartNode) -> None:
 
 
 @pytest.mark.slow
-async def test_damaged_views_are_rebuilt(start_node: StartNode) -> None:
-    """Flipped bytes in every file of the views cost a rebuild, which is logged, and nothing else."""
+async def test_corrupt_views_are_rebuilt(start_node: StartNode) -> None:
+    """The node logs the rebuild and loses no events."""
     node, tally = await start_node(), Ledger()
     async with client(node) as db:
         await publish(db, tally, events(50, now_ms()))
@@ -141,5 +141,4 @@ async def test_damaged_views_are_rebuilt(start_node: StartNode) -> None:
 
 
 def flip_every_byte(path: Path) -> None:
-    """Leave nothing of a file but its length."""
     path.write_bytes(bytes(byte ^ 0xFF for byte in path.read_bytes()))

@@ -1,4 +1,4 @@
-"""A real node is killed again and again while it deletes the oldest part of its log."""
+"""Kill a real node repeatedly while retention deletes old segments."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, NodeProcess, client, log_files, now_ms
 
 FAR = 6000
-#: A node that deletes whatever it may, from its start on.
+#: Settings that make retention delete segments right after startup.
 SETTINGS = (
     *("--segment-bytes", "1MB", "--dedup-window", "1s", "--retention", "1s"),
     *("--log-level", "info"),
@@ -22,13 +22,13 @@ KILLS = 4
 
 
 def far(n: int) -> Event:
-    """An event of next year."""
+    """Return an event that is due in a year."""
     due_ms = now_ms() // 86_400_000 * 86_400_000 + 365 * 86_400_000 + n
     return Event(payload=b"%d " % n * 20, message_id=f"far-{n}", schedule_ts=due_ms)
 
 
 async def fill(db: Client) -> None:
-    """8 MB, most of it over; each batch holds some events of next year too."""
+    """Publish 8 MB of events, mostly due now, interleaved with events due in a year."""
     for first in range(0, FAR, 300):
         over = [Event(payload=b"x" * 1000, message_id=f"over-{first}-{n}") for n in range(250)]
         await db.publish_many(TOPIC, [far(n) for n in range(first, first + 300)])
@@ -36,7 +36,7 @@ async def fill(db: Client) -> None:
 
 
 async def check(node: NodeProcess) -> None:
-    """Every event of next year is there, found by its id too, with its bytes."""
+    """Assert that the events due in a year are intact and can be looked up by id."""
     async with client(node) as db:
         found = {event.message_id: event.payload async for event in db.pending(TOPIC)}
         assert found == {f"far-{n}": b"%d " % n * 20 for n in range(FAR)}
@@ -48,7 +48,7 @@ async def check(node: NodeProcess) -> None:
 
 @pytest.mark.slow
 async def test_kill_9_while_old_segments_are_carried_and_deleted(start_node: StartNode) -> None:
-    """No pending event is lost, and in the end the log holds little more than these."""
+    """No pending event is lost, and the log shrinks to little more than the pending events."""
     node = await start_node("--segment-bytes", "1MB")
     async with client(node) as db:
         await fill(db)
@@ -63,7 +63,7 @@ async def test_kill_9_while_old_segments_are_carried_and_deleted(start_node: Sta
     node = await start_node(*SETTINGS)
     await check(node)
     with trio.fail_after(60):
-        while len(log_files(node)) > full // 3:  # noqa: ASYNC110 - it is another process
+        while len(log_files(node)) > full // 3:  # noqa: ASYNC110 - polls another process
             await trio.sleep(0.1)
     await check(node)
     await node.stop()

@@ -1,4 +1,4 @@
-"""The scrub in real processes, on real files."""
+"""Scrubbing with real processes and files."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def overwrite(node, old, new):
 
 
 @pytest.mark.slow
-async def test_corruption_of_every_replica_is_reported_and_one_good_copy_repairs_it(tmp_path):
+async def test_corruption_of_every_replica_is_reported_and_one_good_replica_repairs_it(tmp_path):
     cluster = Cluster(
         tmp_path, ("--http", "off", "--scrub-interval", "1s", "--segment-bytes", "1MB")
     )
@@ -30,7 +30,7 @@ async def test_corruption_of_every_replica_is_reported_and_one_good_copy_repairs
         await until(lambda: all(len(log_files(node)) > 1 for node in nodes), 60)
         before = [min(log_files(node)).read_bytes() for node in nodes]
         for one in cluster.nodes.values():
-            one.pause()  # or it could repair the record before the others have lost it
+            one.pause()  # Prevents a repair before every replica is corrupt.
             overwrite(one.process, b"batch-3 5 ", b"corrupted!")
         for one in cluster.nodes.values():
             one.resume()

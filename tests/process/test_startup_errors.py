@@ -1,4 +1,4 @@
-"""A node that cannot start says why in one line, exits with 1 or 2, and harms nobody."""
+"""A node that cannot start prints a one-line error and exits with 1 or 2."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from tests.process.harness import NodeDied, client, free_port, http_get
 
 
 def last_line(error: NodeDied) -> str:
-    """What the node said at the end; it never shows a traceback."""
+    """Return the node's last output line, and assert that there is no traceback."""
     assert "Traceback" not in str(error)
     return str(error).splitlines()[-1]
 
 
 @pytest.mark.slow
 async def test_health_and_readiness(start_node: StartNode) -> None:
-    """A serving node answers /health with OK and /ready with READY."""
     address = f"127.0.0.1:{free_port()}"
     await start_node("--http", address)
     assert await http_get(address, "/health") == (200, "OK")
@@ -31,7 +30,7 @@ async def test_health_and_readiness(start_node: StartNode) -> None:
 
 @pytest.mark.slow
 async def test_a_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
-    """The second node on one port names the address; the first goes on."""
+    """The second node reports the address, and the first keeps running."""
     first = await start_node()
     with pytest.raises(NodeDied) as refused:
         await start_node("--listen", first.address, data_dir=tmp_path / "other")
@@ -44,7 +43,6 @@ async def test_a_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_an_http_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
-    """So does a node whose HTTP port is taken."""
     first = await start_node()
     with pytest.raises(NodeDied) as refused:
         await start_node("--http", first.address, data_dir=tmp_path / "other")
@@ -54,7 +52,7 @@ async def test_an_http_port_in_use(start_node: StartNode, tmp_path: Path) -> Non
 
 @pytest.mark.slow
 async def test_a_second_node_on_one_directory(start_node: StartNode) -> None:
-    """The second node names the process that holds the directory; the first goes on."""
+    """The second node reports which process holds the lock, and the first keeps running."""
     first = await start_node()
     with pytest.raises(NodeDied) as refused:
         await start_node()
@@ -66,7 +64,7 @@ async def test_a_second_node_on_one_directory(start_node: StartNode) -> None:
 
 @pytest.mark.slow
 async def test_a_directory_of_another_node(start_node: StartNode) -> None:
-    """That is a mistake in the settings, which no further start mends: exit code 2."""
+    """A node id mismatch is a configuration error, so the exit code is 2."""
     first = await start_node("--node-id", "ann")
     assert await first.stop() == 0
     with pytest.raises(NodeDied) as refused:
@@ -77,7 +75,7 @@ async def test_a_directory_of_another_node(start_node: StartNode) -> None:
 
 @contextmanager
 def read_only(directory: Path) -> Iterator[None]:
-    """A mount that even root cannot write to; skips the test where mounting is not allowed."""
+    """Mount `directory` read-only, or skip the test if mounting is not permitted."""
     directory.mkdir()
     for command in (
         ["mount", "--bind", str(directory), str(directory)],
@@ -94,7 +92,6 @@ def read_only(directory: Path) -> Iterator[None]:
 
 @pytest.mark.slow
 async def test_a_read_only_directory(start_node: StartNode, tmp_path: Path) -> None:
-    """A node that may not write says so and names the path."""
     directory = tmp_path / "read-only"
     with read_only(directory), pytest.raises(NodeDied) as refused:
         await start_node(data_dir=directory)

@@ -1,4 +1,4 @@
-"""SIGTERM and SIGINT: drain, sync, exit 0, while publishers and consumers are at work."""
+"""On SIGTERM or SIGINT, a node drains, syncs and exits with 0, even under load."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.process.harness import client, consume, events, evidence, now_ms, pub
 
 
 async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
-    """One batch after the other; what was answered is in the tally."""
+    """Publish batches until one fails, recording the results in the ledger."""
     try:
         for n in range(1_000_000):
             await publish(db, tally, events(50, now_ms(), f"{name}-{n}"))
@@ -30,7 +30,7 @@ async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
 async def test_a_stop_under_load_loses_nothing(
     start_node: StartNode, number: signal.Signals
 ) -> None:
-    """The node exits with 0 within 10 s, and everything that was answered is in the log once."""
+    """The node exits with 0 within 10 s, and every acknowledged event is in the log once."""
     node, tally = await start_node(), Ledger()
     async with client(node, timeout_s=3) as db, trio.open_nursery() as nursery:
         for name in ("left", "right"):
@@ -50,10 +50,9 @@ async def test_a_stop_under_load_loses_nothing(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_signals_on_the_way_out_do_no_harm(
+async def test_repeated_signals_still_give_a_clean_shutdown(
     start_node: StartNode, number: signal.Signals
 ) -> None:
-    """An impatient operator keeps Ctrl-C pressed until the node is gone: still a clean stop."""
     node = await start_node()
     while node.running:
         node.send(number)
@@ -62,7 +61,7 @@ async def test_signals_on_the_way_out_do_no_harm(
     assert "Traceback" not in node.log_text()
 
 
-#: A service that is asked to stop while it is being made: nobody listens for signals yet.
+#: A service that is signalled in its constructor, before the signal receiver is running.
 _ASKED_EARLY = """
 import signal, trio
 from chronosdb.node.configuration.config import Config
@@ -86,7 +85,6 @@ live(Config(), Service, trio.TASK_STATUS_IGNORED)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
 def test_a_signal_during_the_start_is_not_lost(name: str) -> None:
-    """It stops the node as soon as there is something to stop."""
     program = _ASKED_EARLY.format(name=name)
     ended = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=20, check=False
@@ -96,8 +94,8 @@ def test_a_signal_during_the_start_is_not_lost(name: str) -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_runs_where_nobody_listens(start_node: StartNode) -> None:
-    """Started with a closed stderr, it gives that number to no file of its own."""
+async def test_a_node_starts_with_stderr_closed(start_node: StartNode) -> None:
+    """Descriptor 2 points to /dev/null, so no data file can be opened as stderr."""
     node = await start_node(wrapper=("/bin/sh", "-c", 'exec "$@" 2>&-', "sh"))
     assert str(await trio.Path(f"/proc/{node.pid}/fd/2").readlink()) == os.devnull
     assert await node.stop() == 0

@@ -1,4 +1,4 @@
-"""The client without await, from threads, against a real node."""
+"""The synchronous client, used from threads against a real node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 
 async def in_thread(start_node: StartNode, work: Callable[[SyncClient, str], None]) -> None:
-    """Run `work` in a thread with a client of a fresh node that has a topic "t", and its address."""
+    """Call `work(client, address)` in a thread, against a new node that has a topic "t"."""
     node = await start_node()
 
     def run() -> None:
@@ -48,8 +48,7 @@ async def in_thread(start_node: StartNode, work: Callable[[SyncClient, str], Non
         (Schedules, SyncSchedules),
     ],
 )
-def test_every_method_has_its_twin(kind: type, twin: type) -> None:
-    """Name for name, with the same parameters."""
+def test_sync_classes_have_the_same_methods_and_parameters(kind: type, twin: type) -> None:
 
     def surface(kind: type) -> dict[str, list[str]]:
         members = inspect.getmembers(kind, inspect.isfunction)
@@ -59,7 +58,7 @@ def test_every_method_has_its_twin(kind: type, twin: type) -> None:
 
 
 async def test_publish_consume_and_settle_without_await(start_node: StartNode) -> None:
-    """A block that succeeds acks, one that raises nacks; both times the loop goes on."""
+    """`with event` acks on success and nacks on an exception, and iteration continues."""
 
     def work(db: SyncClient, _: str) -> None:
         db.publish("t", b"good", message_id="good")
@@ -82,7 +81,7 @@ async def test_publish_consume_and_settle_without_await(start_node: StartNode) -
 
 
 async def test_many_threads_share_one_client(start_node: StartNode) -> None:
-    """Twenty threads publish at once; one drains in batches while they do."""
+    """Twenty threads publish concurrently while another consumes in batches."""
 
     def work(db: SyncClient, _: str) -> None:
         def publish(n: int) -> None:
@@ -107,7 +106,7 @@ async def test_many_threads_share_one_client(start_node: StartNode) -> None:
 
 
 async def test_pending_events_are_an_ordinary_for_loop(start_node: StartNode) -> None:
-    """In due order over partitions; leaving early is fine; errors are the same errors."""
+    """The iterator is sorted by due time, can be abandoned, and raises the usual errors."""
 
     def work(db: SyncClient, _: str) -> None:
         base = now_ms() + 3_600_000
@@ -125,10 +124,10 @@ async def test_pending_events_are_an_ordinary_for_loop(start_node: StartNode) ->
     await in_thread(start_node, work)
 
 
-async def test_a_loop_that_was_left_half_way_does_not_keep_the_client(
+async def test_an_unfinished_iterator_does_not_block_closing(
     start_node: StartNode,
 ) -> None:
-    """Leaving the block ends it; whoever goes on with it, or with the client, is told."""
+    """After the client closes, both the client and the iterator raise ConnectionLost."""
     left: list[Callable[[], object]] = []
 
     def work(db: SyncClient, _: str) -> None:
@@ -144,8 +143,8 @@ async def test_a_loop_that_was_left_half_way_does_not_keep_the_client(
             use()
 
 
-async def test_a_forked_process_is_told_to_connect_itself(start_node: StartNode) -> None:
-    """As servers fork their workers after they have loaded the application."""
+async def test_an_inherited_client_raises_in_a_forked_process(start_node: StartNode) -> None:
+    """Pre-fork servers create their workers after loading the application."""
 
     def work(db: SyncClient, _: str) -> None:
         reader, writer = os.pipe()
@@ -165,7 +164,7 @@ async def test_a_forked_process_is_told_to_connect_itself(start_node: StartNode)
     await in_thread(start_node, work)
 
 
-#: In a process of its own, because only a main thread is interrupted by signals.
+#: Runs in a subprocess, because signals interrupt only the main thread.
 _INTERRUPTED = """
 import signal, sys
 from chronosdb.client.sync import connect
@@ -189,10 +188,10 @@ with connect(sys.argv[1]) as db, db.consume("t", group="g") as events:
 """
 
 
-async def test_a_wait_that_a_signal_interrupts_takes_no_event_with_it(
+async def test_an_interrupted_wait_loses_no_event(
     start_node: StartNode,
 ) -> None:
-    """As time limits of task queues do. What was waited for goes to whoever waits next."""
+    """Task queues use signals for time limits. The next wait must receive the event."""
 
     def work(_: SyncClient, address: str) -> None:
         command = [sys.executable, "-c", _INTERRUPTED, address]
@@ -201,8 +200,7 @@ async def test_a_wait_that_a_signal_interrupts_takes_no_event_with_it(
     await in_thread(start_node, work)
 
 
-async def test_a_client_that_is_left_by_an_error_is_closed_as_well(start_node: StartNode) -> None:
-    """Who goes on with it is told so, in the words of any other client."""
+async def test_an_exception_in_the_with_block_closes_the_client(start_node: StartNode) -> None:
 
     def work(_: SyncClient, address: str) -> None:
         left: list[Callable[[], object]] = []
@@ -224,10 +222,10 @@ async def test_a_client_that_is_left_by_an_error_is_closed_as_well(start_node: S
     await in_thread(start_node, work)
 
 
-async def test_threads_that_try_again_are_told_when_the_client_is_closed(
+async def test_closing_the_client_fails_retrying_threads(
     start_node: StartNode,
 ) -> None:
-    """Their requests wait for a node that is away."""
+    """Requests that are waiting for an unreachable node raise ConnectionLost."""
     node = await start_node()
     found: list[Exception] = []
 
@@ -235,7 +233,7 @@ async def test_threads_that_try_again_are_told_when_the_client_is_closed(
         def use(request: Callable[[], object]) -> None:
             try:
                 request()
-            except Exception as error:  # noqa: BLE001 - which one is what the test is about
+            except Exception as error:  # noqa: BLE001 - the test checks the type
                 found.append(error)
 
         with connect(node.address) as db:
@@ -253,10 +251,10 @@ async def test_threads_that_try_again_are_told_when_the_client_is_closed(
     assert {type(error) for error in found} == {ConnectionLost}
 
 
-async def test_a_forked_process_can_leave_the_blocks_that_it_was_forked_in(
+async def test_a_forked_process_can_exit_inherited_with_blocks(
     start_node: StartNode,
 ) -> None:
-    """It ends with what it ends with, and the client of the other process lives."""
+    """The child keeps its exit code, and the parent's client keeps working."""
 
     def work(db: SyncClient, address: str) -> None:
         db.publish("t", b"")
@@ -281,8 +279,7 @@ async def test_a_forked_process_can_leave_the_blocks_that_it_was_forked_in(
         await in_thread(start_node, work)
 
 
-async def test_what_is_delivered_has_the_same_names_without_await(start_node: StartNode) -> None:
-    """Also those that are no methods."""
+async def test_sync_results_have_the_attributes_of_async_results(start_node: StartNode) -> None:
 
     def work(db: SyncClient, _: str) -> None:
         with db.publisher("t") as publisher:
@@ -301,8 +298,7 @@ async def test_what_is_delivered_has_the_same_names_without_await(start_node: St
     await in_thread(start_node, work)
 
 
-async def test_a_slow_loop_over_large_events_holds_few_of_them(start_node: StartNode) -> None:
-    """What is read ahead is bounded in bytes; still, each event comes once."""
+async def test_replay_read_ahead_is_bounded_in_bytes(start_node: StartNode) -> None:
 
     def work(db: SyncClient, _: str) -> None:
         for n in range(40):
@@ -319,5 +315,4 @@ async def test_a_slow_loop_over_large_events_holds_few_of_them(start_node: Start
 
 
 def resident_bytes() -> int:
-    """The memory that this process has now."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()

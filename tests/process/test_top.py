@@ -12,8 +12,8 @@ from tests.process.harness import TOPIC, chronos, client, now_ms
 
 
 @pytest.mark.slow
-async def test_top_and_status_show_what_the_node_has(start_node: StartNode) -> None:
-    """As lines for programs, and as a table; where there is no terminal, top ends by itself."""
+async def test_top_and_status_report_the_node_state(start_node: StartNode) -> None:
+    """Both commands support text and JSON. Without a terminal, top exits by itself."""
     node = await start_node()
     async with client(node) as db:
         due_ms = now_ms() + 90_000

@@ -1,4 +1,4 @@
-"""Ten rounds of the torture; `python -m tests.process.torture` runs as many as one likes."""
+"""Ten kill -9 cycles. Use `python -m tests.process.torture` for more."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.process.torture import torture
 
 
 @pytest.mark.slow
-def test_ten_kills_break_no_promise(tmp_path: Path) -> None:
-    """Publishers, a consumer group and kill -9 at ten random moments: nothing lost, early or altered."""
+def test_guarantees_hold_over_ten_kills(tmp_path: Path) -> None:
+    """No event is lost, early or altered when a loaded node is killed at random times."""
     result = torture(tmp_path, cycles=10, seed=7, after_each=lambda: None)
     assert result.report.kept, result.report
     assert result.report.figures["published"] > 100

@@ -1,4 +1,4 @@
-"""Views that go bad under a running node stop it once, and the next start rebuilds them."""
+"""View corruption stops a running node, and the next start rebuilds the views."""
 
 import os
 import signal
@@ -27,7 +27,7 @@ async def fail_to_get(db):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("damage", "exit_code"), [(corrupt, 1), (truncate, -signal.SIGBUS)])
-async def test_damage_met_by_a_request_ends_in_a_rebuild(start_node, damage, exit_code):
+async def test_corruption_found_by_a_request_leads_to_a_rebuild(start_node, damage, exit_code):
     node = await start_node(wrapper=("sh", "-c", 'ulimit -c 0; exec "$@"', "sh"))
     async with client(node) as db:
         await db.publish_many(TOPIC, events(100, now_ms() + 3_600_000))

@@ -32,7 +32,7 @@ def print_verdict(console: Console, path: Path, verdict: Verdict) -> None:
 
 
 def verdict_table(verdict: Verdict) -> Table:
-    """One row for each invariant. One that found nothing to judge says so."""
+    """One row for each invariant. One that found nothing to check says so."""
     table = Table("", "promise", "judged", "broken")
     for invariant, meaning in INVARIANTS.items():
         judged = verdict.judged.get(invariant, Counter())
@@ -41,7 +41,7 @@ def verdict_table(verdict: Verdict) -> Table:
         colour = "red" if broken else "green" if what else "yellow"
         figure = f"{broken:,}" if what or broken else "-"
         table.add_row(
-            invariant, meaning, what or "nothing to judge", f"[{colour}]{figure}[/{colour}]"
+            invariant, meaning, what or "nothing to check", f"[{colour}]{figure}[/{colour}]"
         )
     return table
 

@@ -1,4 +1,4 @@
-"""The checker finds nothing wrong with the real node, and finds what is wrong with the golden histories."""
+"""The checker accepts the real node's histories and rejects the bad golden histories."""
 
 from __future__ import annotations
 
@@ -24,13 +24,12 @@ GOLDEN = sorted(Path(__file__).with_name("golden").glob("*.jsonl"))
 
 
 def invariant_of(path: Path) -> str:
-    """By the name of its file."""
     return path.stem.split("-")[0]
 
 
 @pytest.mark.parametrize("path", GOLDEN, ids=lambda path: path.stem)
 def test_golden(path: Path) -> None:
-    """A good history breaks nothing, and is judged; a bad one breaks what it is named after, alone."""
+    """Each history exercises the invariant in its name. A bad one violates only that one."""
     verdict = check(read_history(path))
     invariant = invariant_of(path)
     assert sum(verdict.judged[invariant].values()) > 0
@@ -38,7 +37,6 @@ def test_golden(path: Path) -> None:
 
 
 def test_every_invariant_has_a_good_and_a_bad_history() -> None:
-    """But for those that only traces of several nodes can show."""
     for kind in ("good", "bad"):
         assert {invariant_of(path) for path in GOLDEN if path.stem.endswith(kind)} == set(
             INVARIANTS
@@ -48,8 +46,8 @@ def test_every_invariant_has_a_good_and_a_bad_history() -> None:
 @pytest.mark.parametrize(
     "path", [p for p in GOLDEN if p.stem.endswith("-bad")], ids=lambda p: p.stem
 )
-def test_a_violation_is_proved_by_lines_that_are_there(path: Path) -> None:
-    """Whoever reads the verdict is shown the lines, cut to the rows in question."""
+def test_a_violation_cites_history_lines(path: Path) -> None:
+    """The verdict prints the relevant rows of each cited line."""
     verdict = check(read_history(path))
     console = Console(width=200, record=True, file=io.StringIO())
     print_verdict(console, path, verdict)
@@ -60,15 +58,15 @@ def test_a_violation_is_proved_by_lines_that_are_there(path: Path) -> None:
         assert all(f"line {line}: {{" in said for line, _ in one.proof)
 
 
-def test_nothing_judged_is_said() -> None:
-    """An empty history breaks nothing, and no row of the table is green."""
+def test_unchecked_invariants_are_reported() -> None:
+    """An empty history does not count as a pass for any invariant."""
     console = Console(width=200, record=True, file=io.StringIO())
     console.print(verdict_table(check([])))
-    assert console.export_text().count("nothing to judge") == len(INVARIANTS)
+    assert console.export_text().count("nothing to check") == len(INVARIANTS)
 
 
-async def test_the_real_node_keeps_every_promise(clock: MockClock) -> None:
-    """A small life of everything, with a power cut in the middle: nothing is broken, nothing unjudged."""
+async def test_the_real_node_keeps_every_guarantee(clock: MockClock) -> None:
+    """A short workload with a power cut exercises the invariants and violates none."""
     sink = io.BytesIO()
     async with broker(clock) as node, node.library() as client:
         recorder = Recorder(sink, lambda: round(trio.current_time() * 1e9), lambda: node.now_ms)
@@ -81,8 +79,8 @@ async def test_the_real_node_keeps_every_promise(clock: MockClock) -> None:
     assert set(verdict.judged) >= {f"I{n}" for n in (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 13, 14, 16)}
 
 
-async def test_a_log_without_its_beginning(clock: MockClock) -> None:
-    """Retention has deleted what is over, and carried what was pending: still nothing is broken."""
+async def test_a_log_trimmed_by_retention_passes(clock: MockClock) -> None:
+    """Retention has deleted finished events and carried pending ones forward."""
     sink = io.BytesIO()
     settings = {"dedup_window_ms": 60_000, "retention_ms": 120_000}
     async with broker(clock, segment_bytes=16 * 1024) as node, node.library() as client:

@@ -1,4 +1,4 @@
-"""What the log of a stopped node says, as a history."""
+"""Dumping a stopped node's logs as history lines."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from tests.proof.history import Recorder, content_of, read_history
 from tests.support.in_process import DATA_DIR, broker
 
 
-async def test_a_whole_life(clock: MockClock) -> None:
-    """Every record of every partition is there, under the topic's name."""
+async def test_every_record_is_dumped_with_its_topic_and_partition(clock: MockClock) -> None:
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t", partitions=2)
         events = [Event(payload=b"x", message_id=f"e{n}", key=b"k") for n in range(3)]

@@ -1,4 +1,4 @@
-"""What the recording client files, with the real node under virtual time."""
+"""The history that the recording client writes, with a real node in virtual time."""
 
 from __future__ import annotations
 
@@ -15,19 +15,17 @@ from tests.support.in_process import Broker, broker
 
 
 def recorder(node: Broker, sink: io.BytesIO) -> Recorder:
-    """On the node's own clocks."""
     return Recorder(sink, lambda: round(trio.current_time() * 1e9), lambda: node.now_ms)
 
 
 def lines(sink: io.BytesIO, f: str) -> list[Line]:
-    """All lines about `f`, returns included."""
+    """Return all history lines of operation `f`, including its results."""
     history = list(read_history(sink.getvalue().splitlines(keepends=True)))
     calls = {line.n for line in history if line.f == f and line.n >= 0}
     return [line for line in history if line.f == f or line.n in calls]
 
 
-async def test_a_life_on_record(clock: MockClock) -> None:
-    """Publish, deliver, ack and replay leave a call and a return each, and sights in between."""
+async def test_calls_results_and_deliveries_are_recorded(clock: MockClock) -> None:
     sink = io.BytesIO()
     async with broker(clock) as node, node.library() as client:
         db = Recorded(client, recorder(node, sink), "p")
@@ -53,8 +51,8 @@ async def test_a_life_on_record(clock: MockClock) -> None:
     assert [line.proc for line in lines(sink, "left")] == ["m"]
 
 
-async def test_what_an_error_says(clock: MockClock) -> None:
-    """An error that says so is "fail"; one that may hide a success, or a cancelled call, is "unknown"."""
+async def test_errors_are_recorded_as_fail_or_unknown(clock: MockClock) -> None:
+    """A definite rejection is "fail". A call that may have succeeded is "unknown"."""
     sink = io.BytesIO()
     async with broker(clock) as node, node.library(timeout_s=1) as client:
         db = Recorded(client, recorder(node, sink), "p")
@@ -72,8 +70,8 @@ async def test_what_an_error_says(clock: MockClock) -> None:
     assert outcomes == ["ok", "fail", "unknown", "unknown"]
 
 
-async def test_a_lost_lease_is_in_doubt(clock: MockClock) -> None:
-    """A nack that comes too late may be the second attempt of one that did not."""
+async def test_a_lost_lease_has_an_unknown_outcome(clock: MockClock) -> None:
+    """A rejected nack may be the retry of a nack that succeeded."""
     sink = io.BytesIO()
     async with broker(clock, ack_timeout_ms=100) as node, node.library() as client:
         db = Recorded(client, recorder(node, sink), "p")
@@ -87,8 +85,8 @@ async def test_a_lost_lease_is_in_doubt(clock: MockClock) -> None:
     assert [line.outcome for line in lines(sink, "nack")] == [None, "unknown"]
 
 
-async def test_a_replay_goes_on_where_it_was_left(clock: MockClock) -> None:
-    """The second call names the first, and begins behind the last event that is on record."""
+async def test_a_resumed_replay_is_linked_to_the_original(clock: MockClock) -> None:
+    """The second call refers to the first and starts after the last recorded event."""
     sink = io.BytesIO()
     async with broker(clock) as node, node.library() as client:
         db = Recorded(client, recorder(node, sink), "p")
@@ -107,8 +105,7 @@ async def test_a_replay_goes_on_where_it_was_left(clock: MockClock) -> None:
     assert set(rest) <= {1, 2}
 
 
-def test_a_history_cut_off_in_its_last_line_is_read() -> None:
-    """Only the last line may be half a line."""
+def test_only_the_last_history_line_may_be_truncated() -> None:
     whole = b'{"t_ns":1,"wall_ms":2,"f":"crash","seen":{}}\n'
     assert len(list(read_history([b"# about\n", whole, whole[:9]]))) == 1
     with pytest.raises(BadHistory, match="line 2"):

@@ -1,4 +1,4 @@
-"""Time in the simulation."""
+"""The simulation's virtual clock."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from tests.simulation.leaping_clock import LeapingClock, call_at, sleep
 from tests.simulation.virtual_time import in_virtual_time
 
 
-def test_time_passes_only_while_everybody_waits_and_then_to_the_first_deadline() -> None:
-    """However much is done meanwhile."""
+def test_time_jumps_to_the_next_deadline_only_when_all_tasks_wait() -> None:
     seen: list[tuple[str, float]] = []
 
     async def wake(name: str, after_s: float) -> None:
@@ -30,8 +29,8 @@ def test_time_passes_only_while_everybody_waits_and_then_to_the_first_deadline()
 
 
 @in_virtual_time
-async def test_calls_come_at_their_times_among_the_deadlines_of_tasks() -> None:
-    """Of one time in the order of asking."""
+async def test_callbacks_and_task_deadlines_run_in_time_order() -> None:
+    """Callbacks with equal times run in the order they were scheduled."""
     seen = list[tuple[str, float]]()
 
     def see(name: str) -> None:
@@ -46,7 +45,7 @@ async def test_calls_come_at_their_times_among_the_deadlines_of_tasks() -> None:
 
 
 @in_virtual_time
-async def test_who_sleeps_can_be_cancelled() -> None:
+async def test_sleep_can_be_cancelled() -> None:
     with trio.move_on_after(1):
         await sleep(60)
     assert trio.current_time() == 1.0

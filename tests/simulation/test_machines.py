@@ -1,4 +1,4 @@
-"""What becomes of a disk when its process or its power goes, and of a clock that somebody sets."""
+"""Simulated disks after a kill or power cut, and simulated wall clocks."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.simulation.trace import Trace
 from tests.simulation.wall_clock import DriftingWall
 
 
-def test_a_killed_process_leaves_what_it_wrote_and_loses_its_handles() -> None:
-    """The cache is the operating system's; so is the lock, which is free again."""
+def test_a_kill_keeps_unsynced_writes_and_invalidates_handles() -> None:
+    """The page cache outlives the process, and its file lock is released."""
     disk = MemoryDisk()
     disk.lock("/lock")
     file = disk.open("/f", create=True)
@@ -23,7 +23,7 @@ def test_a_killed_process_leaves_what_it_wrote_and_loses_its_handles() -> None:
     disk.lock("/lock").release()
 
 
-def test_a_power_cut_takes_what_a_killed_process_left_unsynced() -> None:
+def test_a_power_cut_after_a_kill_loses_unsynced_writes() -> None:
     disk = MemoryDisk()
     file = disk.open("/f", create=True)
     file.pwrite([b"synced"], 0)
@@ -35,8 +35,7 @@ def test_a_power_cut_takes_what_a_killed_process_left_unsynced() -> None:
     assert disk.read_file("/f") == b"synced"
 
 
-def test_a_wall_clock_drifts_and_is_stepped_against_the_monotonic_one() -> None:
-    """What it has gained stays; a step changes it at once."""
+def test_wall_clock_drift_and_steps_accumulate() -> None:
     clock = LeapingClock()
     wall = DriftingWall(clock, Trace(clock.current_time), "a", start_ms=1000)
     wall.set(drift_ppm=500_000)

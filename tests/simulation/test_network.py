@@ -14,14 +14,14 @@ from tests.simulation.virtual_time import in_virtual_time
 
 
 async def pair(network: Network) -> tuple[AnyioStream, trio.abc.HalfCloseableStream]:
-    """The ends of a connection from "a" to "b"."""
+    """Connect "a" to "b" and return both ends."""
     [listener] = await network.interface("b").listen("b", 9000)
     return AnyioStream(await network.dial("a", "b", 9000)), await listener.accept()
 
 
 @pytest.fixture
 def network() -> Network:
-    """Each way takes a second, without jitter."""
+    """A network with a latency of one second in each direction and no jitter."""
     one = Network(Trace(trio.current_time), Random(0), short_reads=0)
     for way in (("a", "b"), ("b", "a")):
         link = one.link(*way)
@@ -43,8 +43,8 @@ async def test_bytes_arrive_in_order_one_latency_later(network: Network) -> None
 
 
 @in_virtual_time
-async def test_a_blocked_way_delays_and_loses_nothing(network: Network) -> None:
-    """The other way is open meanwhile."""
+async def test_a_blocked_link_delays_data_without_losing_it(network: Network) -> None:
+    """The opposite direction stays open."""
     a, b = await pair(network)
     network.block("a", "b", True)
     await a.send(b"late")
@@ -57,8 +57,8 @@ async def test_a_blocked_way_delays_and_loses_nothing(network: Network) -> None:
 
 
 @in_virtual_time
-async def test_a_connection_breaks_after_the_byte_one_names(network: Network) -> None:
-    """What came before it arrives, then both ends learn of it."""
+async def test_a_connection_breaks_after_the_chosen_byte(network: Network) -> None:
+    """Earlier bytes arrive, and then both ends get an error."""
     a, b = await pair(network)
     [connection] = network.connections("b")
     connection.there.breaks_after = 5
@@ -72,8 +72,8 @@ async def test_a_connection_breaks_after_the_byte_one_names(network: Network) ->
 
 
 @in_virtual_time
-async def test_a_machine_without_power_says_nothing(network: Network) -> None:
-    """Who waits for it waits until it is back, and forgets the connection."""
+async def test_a_machine_without_power_does_not_respond(network: Network) -> None:
+    """Peers hang until the power returns, and then their connections are reset."""
     a, _ = await pair(network)
     network.power_lost("b")
     with trio.move_on_after(3600) as patience:
@@ -90,7 +90,7 @@ async def test_a_machine_without_power_says_nothing(network: Network) -> None:
 
 
 @in_virtual_time
-async def test_a_close_arrives_behind_what_was_sent(network: Network) -> None:
+async def test_a_close_arrives_after_the_sent_data(network: Network) -> None:
     a, b = await pair(network)
     await a.send(b"last words")
     await a.aclose()
@@ -102,7 +102,6 @@ async def test_a_close_arrives_behind_what_was_sent(network: Network) -> None:
 
 @in_virtual_time
 async def test_a_machine_listens_on_several_ports(network: Network) -> None:
-    """As a node does, for clients and for its peers."""
     node = network.interface("b")
     [clients], [peers] = await node.listen("b", 9000), await node.listen("b", 9001)
     here = await network.interface("a").open_stream("b", 9001)

@@ -1,4 +1,4 @@
-"""What we expect of the names that trio keeps private (tests/support/seeded_trio.py)."""
+"""Check the private trio APIs that tests/support/seeded_trio.py relies on."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.seeded_trio import schedule_by
 
 
 def order(seed: int) -> list[int]:
-    """In which order thirty tasks that can all run at once do."""
+    """Return the order in which trio runs thirty runnable tasks."""
     ran: list[int] = []
 
     async def note(number: int) -> None:
@@ -26,7 +26,6 @@ def order(seed: int) -> list[int]:
 
 
 def test_a_seed_decides_the_order_of_tasks() -> None:
-    """The same one each time, another one for another seed, and never that of their birth."""
     assert order(1) == order(1)
     assert order(1) != order(2)
     assert order(1) != sorted(order(1))

@@ -1,4 +1,4 @@
-"""A process that stands still (tests/support/stopped_tasks.py)."""
+"""Pausing a simulated process (tests/support/stopped_tasks.py)."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from tests.support.stopped_tasks import Process
 
 
 @in_virtual_time
-async def test_a_stopped_process_does_nothing_and_finds_its_timers_run_out() -> None:
-    """Its children neither; everybody else goes on."""
+async def test_a_paused_process_runs_its_expired_timers_on_resume() -> None:
+    """Child tasks pause too, while other processes keep running."""
     process, seen = Process(), list[tuple[str, float]]()
 
     async def tick(name: str) -> None:
@@ -37,7 +37,7 @@ async def test_a_stopped_process_does_nothing_and_finds_its_timers_run_out() -> 
 
 
 @in_virtual_time
-async def test_what_is_cancelled_while_it_stands_still_ends_when_it_goes_on() -> None:
+async def test_a_task_cancelled_while_paused_ends_on_resume() -> None:
     process, ended = Process(), trio.Event()
 
     async def wait(scope: trio.CancelScope) -> None:

@@ -13,7 +13,7 @@ from tests.simulation.virtual_time import in_virtual_time
 
 
 def slow_threads(disk: MemoryDisk) -> SteppedThreads:
-    """Each call of the disk takes a second."""
+    """Return worker threads for which each disk call takes one second."""
     threads = SteppedThreads(lambda _: 1.0)
     disk.overheard = lambda call, _: threads.on_disk_call(call)
     return threads
@@ -27,8 +27,8 @@ def write_and_sync(disk: MemoryDisk) -> str:
 
 
 @in_virtual_time
-async def test_the_loop_goes_on_between_the_calls_of_a_worker() -> None:
-    """A worker stops before each; what it has done by then can be seen."""
+async def test_the_event_loop_runs_between_disk_calls() -> None:
+    """A worker pauses before each disk call, so its partial work is visible."""
     disk = MemoryDisk()
     threads = slow_threads(disk)
     results: list[str] = []
@@ -49,8 +49,7 @@ async def test_the_loop_goes_on_between_the_calls_of_a_worker() -> None:
 
 
 @in_virtual_time
-async def test_cancelling_who_waits_does_not_stop_the_work() -> None:
-    """As with real threads: it is waited for."""
+async def test_a_cancelled_caller_waits_for_the_worker() -> None:
     disk = MemoryDisk()
     threads = slow_threads(disk)
     with trio.move_on_after(1.5):
@@ -61,8 +60,8 @@ async def test_cancelling_who_waits_does_not_stop_the_work() -> None:
 
 
 @in_virtual_time
-async def test_the_end_of_the_process_stops_the_work_where_it_is() -> None:
-    """In the middle of a write, of which some may be there; what was to come after it never is."""
+async def test_a_kill_stops_the_worker_immediately() -> None:
+    """The current write may be partly applied, and no later call runs."""
     disk = MemoryDisk()
     threads = slow_threads(disk)
     with trio.CancelScope() as life:
@@ -78,8 +77,7 @@ async def test_the_end_of_the_process_stops_the_work_where_it_is() -> None:
 
 
 @in_virtual_time
-async def test_what_the_work_raises_is_raised_where_it_is_waited_for() -> None:
-    """And the worker can be used again."""
+async def test_an_exception_reaches_the_caller_and_the_worker_is_reusable() -> None:
     disk = MemoryDisk()
     threads = slow_threads(disk)
     disk.fail_at(2)
@@ -90,7 +88,7 @@ async def test_what_the_work_raises_is_raised_where_it_is_waited_for() -> None:
 
 
 @in_virtual_time
-async def test_work_at_a_disk_that_takes_no_time_is_done_at_once_and_in_no_thread() -> None:
+async def test_work_runs_inline_when_the_disk_has_no_latency() -> None:
     threads = SteppedThreads(None)
     began_s = trio.current_time()
     assert await threads.run(threading.get_ident) == threading.get_ident()
