@@ -30,8 +30,8 @@ TOPIC: Final = "bench"
 #: 20,000 events a second for 20 s.
 WINDOW_EVENTS: Final = 400_000
 WINDOW_MS: Final = 20_000
-#: Ten million events are still pending after three runs that fire a window each.
-SPARE_WINDOWS: Final = 3
+#: Ten million events are still pending after `drain` has fired three windows and `lateness` three more.
+SPARE_WINDOWS: Final = 6
 LARGE: Final = 10_000_000 + SPARE_WINDOWS * WINDOW_EVENTS
 
 #: Time for the clients to connect between the node's start and the first due time.

@@ -1,4 +1,4 @@
-"""Measure the figures that the README quotes, the most important first."""
+"""Measure the figures that the README quotes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from bench.pieces import burst, drain, latency, lateness, pending, publish, stea
 def pieces() -> list[Piece]:
     """Return the pieces, reduced to the quoted cases."""
     return [
-        _without(lateness.piece(), "published last"),
+        # First, so that the events of all its cases have fired in bulk.
         _without(drain.piece(), "cold", "log order, singly"),
+        _without(lateness.piece(), "published last"),
         pending.piece(),
         steady.piece(),
         publish.piece(callers=(8,), batch=(1000,)),

@@ -94,6 +94,14 @@ class NodeProcess:
         """Return the CPU time used so far by all of the node's threads."""
         return cpu_s(self._process.pid)
 
+    def wait_until_idle(self) -> None:
+        """Wait for the work that follows a start, such as filling the timing wheel."""
+        for _ in range(100):
+            before_s = self.cpu_s()
+            time.sleep(0.3)
+            if self.cpu_s() - before_s < 0.03:
+                return
+
     def rss_bytes(self) -> int:
         """Return the node's current resident memory."""
         return self._memory_bytes("VmRSS:")

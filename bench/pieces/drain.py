@@ -44,6 +44,7 @@ def _measure(shape: Shape, events: int, seconds: float, lab: Lab, *, cold: bool)
     with open_dataset(lab, shape) as dataset:
         events = min(events, dataset.fire(shape.windows_for(events)))
         with dataset.node(cold=cold) as node:
+            node.wait_until_idle()
             usage = Usage(node)
             spent = lab.run(drain, node.address, TOPIC, events, seconds)
             return {

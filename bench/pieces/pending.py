@@ -52,6 +52,7 @@ def _measure(shape: Shape, lab: Lab) -> Figures:
 
 
 def _list(lab: Lab, node: NodeProcess, rows: int) -> Figures:
+    node.wait_until_idle()
     usage = Usage(node)
     spent = lab.run(list_pending, node.address, TOPIC, rows)
     cost = usage.figures(rows)

@@ -137,6 +137,8 @@ class _Cursor:
         self._selection = selection
         self._partition = partition
         self._limit = max(_PAGE_ROWS_MIN, _PAGE_ROWS // partitions)
+        #: Pages double in size: the first rows come quickly, and a long listing takes few requests.
+        self._limit_max = max(_PAGE_ROWS_MIN, MAX_PAGE_ROWS // partitions)
         self._page_bytes = max(_PAGE_BYTES_MIN, _PAGE_BYTES // partitions)
         self._rows: list[StoredEvent] = []
         self._after: Place | None = None
@@ -149,6 +151,7 @@ class _Cursor:
             page = await self._cluster.call(self._ask, m.PendingPage, partition)
             self._rows = _events(self._partition, page)[::-1]
             self._after = page.next
+            self._limit = min(2 * self._limit, self._limit_max)
             self._more = page.next is not None
         return self._rows.pop() if self._rows else None
 

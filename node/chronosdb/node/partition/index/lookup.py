@@ -62,7 +62,7 @@ class Lookup:
 
         Raises:
             OutOfRange: the first event is not stored.
-            DamagedRecord: the first event is corrupt.
+            CorruptRecord: the first event is corrupt.
         """
         count = min(len(offsets), EVENTS_MAX)
         while True:

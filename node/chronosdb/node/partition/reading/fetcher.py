@@ -26,7 +26,7 @@ READ_BYTES: Final = 4 * 1024 * 1024
 class Fetcher:
     """Reads one partition's events.
 
-    The async methods raise OutOfRange if the first event is not stored, DamagedRecord if it is
+    The async methods raise OutOfRange if the first event is not stored, CorruptRecord if it is
     corrupt, and LogClosed after the partition has stopped.
     """
 
