@@ -5,7 +5,7 @@ import trio
 
 from chronosdb.node.integrity import quarantine
 from chronosdb.node.integrity.republish import Republisher
-from chronosdb.raft import MetadataFailedError
+from chronosdb.raft import DeleteTopic, MetadataFailedError, Move, PlanMoves, SetReplication
 from chronosdb.wal import Log, LogOptions
 from tests.support.data_loss import FileCopy, Snapshot, truncate_journal, truncate_logs
 from tests.support.in_cluster import cluster
@@ -269,3 +269,78 @@ async def test_a_running_node_stops_rather_than_mix_two_metadata_histories(autoj
         await kill(intact)
         await start(intact)
         assert intact.view.topics == hurt.view.topics
+
+
+async def reassign_away(c, node, via):
+    """Remove the replica of topic t from a node that is down or isolated."""
+    target = tuple(name for name in c.nodes if name != node.name)
+    await via.mode.metadata.submit(SetReplication("t", 2))
+    await via.mode.metadata.submit(PlanMoves((Move("t", 0, target),)))
+    with trio.fail_after(30):
+        while node.name in via.view.topics["t"].replicas[0]:
+            await via.mode.metadata.changed.wait()
+
+
+@pytest.mark.parametrize("case", ["metadata kept", "metadata lost", "no restart"])
+async def test_a_reassigned_replica_quarantines_what_the_cluster_lost(autojump_clock, case):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        await hurt.mode.metadata.transfer(hurt.name)
+        early = Snapshot(hurt)
+        await kill(away)
+        await trio.sleep(5)
+        snapshot = early if case == "metadata lost" else Snapshot(hurt)
+        await publish(c, "a")
+        if case == "no restart":
+            c.hosts.isolate(intact.name, [hurt.name, away.name])
+            await kill(hurt)
+            snapshot.restore()
+            await start(hurt, away)
+        else:
+            await roll_back_unnoticed(snapshot, intact, hurt, away)
+        await reassign_away(c, intact, hurt)
+        c.hosts.heal()
+        await (start() if case == "no restart" else start(intact))
+        [(path, manifest)] = awaiting(intact).items()
+        assert (manifest.from_lsn == 0) == (case == "metadata lost")
+        await republish(c, intact, path)
+        assert await stored(c) == ["a", "old"]
+
+
+@pytest.mark.parametrize("lost_entries", [0, 50])
+async def test_a_lost_topic_whose_id_was_reused_and_deleted_is_quarantined(
+    autojump_clock, lost_entries
+):
+    async with cluster(autojump_clock, **PATIENT) as c:
+        intact, hurt, away = await roles(c)
+        snapshot = Snapshot(hurt)
+        await kill(away)
+        await trio.sleep(5)
+        await c.topic("lost", 1, replication=2)
+        await publish(c, "a", topic="lost")
+        for _ in range(lost_entries):  # the lost journal is shorter or longer than the new one
+            await intact.mode.metadata.read()
+        await roll_back_unnoticed(snapshot, intact, hurt, away)
+        await c.topic("same-id", 1, replication=2)
+        await hurt.mode.metadata.submit(DeleteTopic("same-id"))
+        await start(intact)
+        assert "lost" in {manifest.topic for manifest in awaiting(intact).values()}
+
+
+@pytest.mark.parametrize("replicas_respond", [True, False])
+async def test_routine_removals_during_downtime_raise_no_alert(autojump_clock, replicas_respond):
+    async def unavailable(_peer, _body):
+        return b""
+
+    async with cluster(autojump_clock, **PATIENT) as c:
+        leader, *others = await roles(c)
+        await c.topic("deleted", 1)
+        await kill(leader)
+        await publish(c, "a")
+        await others[0].mode.metadata.submit(DeleteTopic("deleted"))
+        await reassign_away(c, leader, others[0])
+        for node in [] if replicas_respond else others:
+            node.mode._cluster.calls.serve("record", unavailable)
+        await start(leader)
+        kept = [name.rpartition("-")[0] for name in leader.disk.listdir(PARTITIONS)]
+        assert kept == ([] if replicas_respond else ["1-0.tail"])

@@ -94,7 +94,7 @@ def test_a_trimmed_history_matches_the_trimmed_log(
     for log in _logs(terms):
         start = min(start, len(log))
         history = EpochHistory(_extent(log).epoch_starts)
-        history.begin_at(start)
+        history.begin_at(start, keep=0)
         kept = [(epoch, max(lsn, start)) for epoch, lsn in history.epoch_starts]
         assert kept == [tuple(entry) for entry in _extent(log, start).epoch_starts] or start == len(
             log

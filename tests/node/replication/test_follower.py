@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.configuration.settings import ConfigError
+from chronosdb.node.integrity.quarantine import awaiting_republish
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -260,6 +261,46 @@ async def test_a_replica_behind_the_leaders_log_start_is_reset(autojump_clock: M
         leader = await w.leader()
         assert leader.find(b"far") is not None
         assert list(leader.state.groups) == ["late"]
+
+
+@pytest.mark.parametrize("diverged", [False, True])
+async def test_divergence_is_detected_after_retention_deleted_its_epochs(autojump_clock, diverged):
+    async with world(autojump_clock, "a", "b", **SMALL) as w:
+        await publish(await w.leader(), "shared")
+        shared_lsn = await w.settled()
+        if diverged:
+            w.cut_off("b")
+            await publish(await w.leader(), "lost")
+        await trio.sleep(2)
+        await w["a"].crash()
+        for epoch in (2, 3, 4):
+            w.change(FIRST, leader="b", epoch=epoch, isr=("b",))
+            await _fill(w, 60)
+        w.hosts.heal()
+        await w["a"].start()
+        await w.settled()
+        found = awaiting_republish(w["a"].disk, "/d").values()
+        assert [manifest.from_lsn for manifest in found] == [shared_lsn] * diverged
+
+
+async def test_a_replica_that_is_reset_twice_raises_no_alert(autojump_clock):
+    async with world(autojump_clock, "a", "b", **SMALL) as w:
+        await w.leader()
+        await w["b"].crash()
+        w.change(FIRST, isr=("a",))
+        await _fill(w, 60)
+        await w["b"].start()
+        with trio.fail_after(10):
+            while w["b"].replica_manager.status(FIRST).end_lsn < 4096:  # noqa: ASYNC110
+                await trio.sleep(0.005)
+        await w["b"].crash()
+        assert w["b"].records() == []
+        await trio.sleep(2)  # the ids leave the dedup window
+        await _fill(w, 60)
+        assert w["a"].log().start_lsn > w["b"].log().end_lsn
+        await w["b"].start()
+        await w.settled()
+        assert w["b"].replica_manager.repairs.quarantined == 0
 
 
 def _lose_files(host: Host) -> None:

@@ -72,9 +72,9 @@ def is_republished(disk: Disk, directory: str) -> bool:
     return disk.exists(layout.join(directory, _REPUBLISHED))
 
 
-def move_aside(disk: Disk, directory: str, now_ms: int) -> str:
+def move_aside(disk: Disk, directory: str, now_ms: int, infix: str = ASIDE) -> str:
     """Rename the directory of a closed log durably, and return its new path."""
-    aside = f"{directory}{ASIDE}{now_ms}"
+    aside = f"{directory}{infix}{now_ms}"
     while disk.exists(aside):
         aside += "+"
     disk.rename(directory, aside)
@@ -93,6 +93,14 @@ def quarantine(disk: Disk, directory: str, manifest: Manifest) -> str:
         aside,
     )
     return aside
+
+
+def save_as_tail(disk: Disk, directory: str, manifest: Manifest) -> str:
+    """Keep a whole closed log as a saved tail, and return its new path. Raises DiskFull."""
+    write_manifest(disk, directory, manifest)
+    saved = move_aside(disk, directory, manifest.created_ms, TAIL)
+    logger.warning("cannot compare a reassigned log with other replicas; it is saved in %s", saved)
+    return saved
 
 
 def awaiting_republish(disk: Disk, partitions: str) -> dict[str, Manifest]:

@@ -36,6 +36,7 @@ class Mark(IntEnum):
     RAFT_TERM = 5
     RAFT_INDEX = 6
     SYNCED_EPOCH = 7
+    RAFT_ENTRY = 8
 
 
 class Cell:

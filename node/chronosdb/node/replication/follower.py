@@ -202,6 +202,8 @@ class Follower:
         if not self._agreed:
             self._check_committed(item)
             if item.reset is not None:
+                if item.forked_lsn is not None and item.forked_lsn < log.end_lsn:
+                    await self._save_tail(self._committed_lsn)
                 return self._reset_log(item.reset)
             await self._cut(item)
             self._agreed = True
@@ -223,27 +225,29 @@ class Follower:
         self.end_session()
         return Status.AGAIN
 
+    @property
+    def _committed_lsn(self) -> int:
+        return max(self.high_watermark, self._watermarks.committed.value)
+
     def _check_committed(self, item: AppendItem) -> None:
         """Raise CommittedLost if the leader lacks committed records of this log."""
-        committed_lsn = max(self.high_watermark, self._watermarks.committed.value)
-        shared_lsn = item.lsn if item.forked_lsn is None else min(item.lsn, item.forked_lsn)
+        committed_lsn, shared_lsn = self._committed_lsn, item.lsn
+        # A log that was just reset shares no epoch with the leader, but has nothing to lose.
+        if item.forked_lsn is not None and committed_lsn > self._opened.log.start_lsn:
+            shared_lsn = min(shared_lsn, item.forked_lsn)
         if shared_lsn < committed_lsn:
             raise CommittedLost(
                 f"{self._name}: the log diverges from the leader of epoch {item.epoch} at lsn"
                 f" {shared_lsn}, but everything up to {committed_lsn} was committed: a node was"
                 " rolled back, an election was unclean, or power failed with fsync = periodic",
-                shared_lsn,
+                0 if item.fork_is_inexact else shared_lsn,
             )
 
     async def _cut(self, item: AppendItem) -> None:
         """Remove the records that the leader lacks, after saving a copy of them."""
         log = self._opened.log
         if item.lsn < log.end_lsn:
-            saved = await self._env.threads.run(save_tail, self._plan, log, item.lsn)
-            if saved is not None:
-                logger.warning(
-                    "%s: records not known to be committed are saved in %s", self._name, saved
-                )
+            await self._save_tail(item.lsn)
             await self._env.threads.run(self._watermarks.lower, item.lsn)
             logger.info(
                 "%s: truncating the log from lsn %d to %d to match the leader of epoch %d",
@@ -255,6 +259,13 @@ class Follower:
             await self._env.threads.run(log.truncate, item.lsn)
             self._opened.epochs.truncate(item.lsn)
             self._applier.forget()
+
+    async def _save_tail(self, lsn: int) -> None:
+        saved = await self._env.threads.run(save_tail, self._plan, self._opened.log, lsn)
+        if saved is not None:
+            logger.warning(
+                "%s: records not known to be committed are saved in %s", self._name, saved
+            )
 
     async def _take(self, item: AppendItem) -> bool:
         """Write and sync the records. Return False if the disk lacks space for some."""

@@ -86,6 +86,7 @@ class FollowerProgress:
         self._next_lsn = 0
         self._reset: PlainPoint | None = None
         self._forked_lsn: int | None = None
+        self._fork_is_inexact = False
         #: The end of the follower's log in its last acknowledgement.
         self._acked_lsn = 0
         #: The unsent remainder of a record that is sent in pieces.
@@ -163,6 +164,7 @@ class FollowerProgress:
         lsn = common_prefix_end(mine, before_fork(mine, theirs))
         start = log.segments()[0].start
         self._reset = self._forked_lsn = None
+        self._fork_is_inexact = lsn is None
         if lsn is None or lsn < start.lsn:
             self._forked_lsn = epochs.epoch_starts[0].lsn if lsn is None else lsn
             lsn = start.lsn
@@ -201,6 +203,7 @@ class FollowerProgress:
             piece,
             self._forked_lsn,
             regressed=self._next_lsn < self._acked_lsn,
+            fork_is_inexact=self._fork_is_inexact,
         )
 
     def appended(

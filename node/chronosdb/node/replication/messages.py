@@ -111,6 +111,8 @@ class AppendItem(Struct, frozen=True, array_like=True):
     forked_lsn: _Number | None = None
     #: The follower has less than it acknowledged to this leader.
     regressed: bool = False
+    #: The logs share no known epoch, so they may diverge anywhere before `forked_lsn`.
+    fork_is_inexact: bool = False
 
 
 class AppendResult(Struct, frozen=True, array_like=True):

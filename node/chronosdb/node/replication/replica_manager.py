@@ -119,6 +119,8 @@ class ReplicaManager:
         self.on_led: Callable[[Partition], None] = lambda _partition: None
         #: Called once when a served partition stops accepting and delivering events.
         self.on_deposed: Callable[[Partition], None] = lambda _partition: None
+        #: Awaited when a dropped replica is closed, while its watermarks still exist.
+        self.on_dropped: Callable[[PartitionId], Awaitable[None]] | None = None
         # Late binding: the callbacks are assigned after construction.
         hooks = LeaderHooks(
             lambda partition: self.on_opened(partition),  # noqa: PLW0108
@@ -192,6 +194,8 @@ class ReplicaManager:
         replica = self._replicas.pop(_key(identity))
         replica.drop()
         await replica.closed.wait()
+        if self.on_dropped is not None:
+            await self.on_dropped(identity)
         async with self._recording:
             self._watermarks.release(identity.log_id)
         # On a full disk the entries stay, which is harmless.

@@ -7,27 +7,37 @@ registered, and each of its replicas is *unverified* until it has caught up. The
 - the Raft term or journal is behind its watermark;
 - the watermarks or the fences are gone;
 - the cluster has registered a later start of this node than the directory remembers.
+
+It also detects the reverse, that the cluster has lost metadata which this node applied. Logs that
+the surviving metadata would delete are then quarantined.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from typing import Final
+
+import trio
 
 from chronosdb.node.integrity.quarantine import Manifest, quarantine
 from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.removal import has_replica
+from chronosdb.node.partition.removal import has_replica, is_being_removed
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import ClusterView, FeatureLevel, Replica
+from chronosdb.raft import FeatureLevel, Replica
 from chronosdb.wal.layout import DataDir
 
 logger = logging.getLogger(__name__)
 
 #: Replaces the directory's identity in its cell, so that a suspicion survives a restart.
 _SUSPECT: Final = 1
+#: The last applied entry's index and term share one cell, so that a crash cannot mix two entries.
+_TERM_MODULUS: Final = 1 << 24
+#: Replaces that entry once the cluster is known to have lost it.
+_ENTRY_LOST: Final = 1
 
 
 class RollbackGuard:
@@ -44,6 +54,7 @@ class RollbackGuard:
         self._incarnation = watermarks.cell(NODE, Mark.INCARNATION)
         self._term = watermarks.cell(NODE, Mark.RAFT_TERM)
         self._index = watermarks.cell(NODE, Mark.RAFT_INDEX)
+        self._entry = watermarks.cell(NODE, Mark.RAFT_ENTRY)
         self._replica: Replica | None = None
 
     @property
@@ -71,6 +82,10 @@ class RollbackGuard:
         # The applied index starts low after a restart. Entry 1 counts as applied without a sync.
         if replica.applied_index > max(1, self._index.value):
             self._index.set(replica.applied_index)
+        index = self._entry.value // _TERM_MODULUS
+        if self._entry.value != _ENTRY_LOST and replica.applied_index >= max(2, index):
+            is_kept = _entry_id(replica, index) in {0, self._entry.value}
+            self._entry.set(_entry_id(replica, replica.applied_index) if is_kept else _ENTRY_LOST)
 
     def check_incarnation(self, incarnation: int) -> None:
         """Compare the incarnation about to be registered with the last one, and record it."""
@@ -87,14 +102,27 @@ class RollbackGuard:
         self._incarnation.set(incarnation)
         self._watermarks.sync()
 
-    def finish(self, view: ClusterView, me: str, data_dir: DataDir) -> None:
+    async def finish(
+        self, me: str, data_dir: DataDir, preserve: Callable[[PartitionId], Awaitable[None]]
+    ) -> None:
         """Pass a suspicion on to the replicas, once the node is registered and before they open.
+
+        `preserve` is awaited for each replica that was removed while the node was down.
 
         Raises:
             DiskFull: the node cannot start.
         """
         assert self._replica is not None
-        self._quarantine_forgotten_topics(view, data_dir)
+        checked: set[PartitionId] = set()
+        # The metadata can remove more replicas while others are being checked.
+        while removed := [one for one in self._sort_logs(me, data_dir) if one not in checked]:
+            checked.update(removed)
+            async with trio.open_nursery() as nursery:
+                for identity in removed:
+                    nursery.start_soon(preserve, identity)
+        view = self._replica.view
+        self._entry.set(_entry_id(self._replica, self._replica.applied_index))
+        self._index.set(self._replica.applied_index)
         held = [
             PartitionId(topic.name, topic.id, index)
             for topic in view.topics.values()
@@ -105,14 +133,18 @@ class RollbackGuard:
         if self.is_suspect:
             # Includes replicas that the directory is too old to know about.
             self._fences.mark_unverified([one.directory for one in held])
-            self._index.set(self._replica.applied_index)
             self._directory.set(self._identity)
             self._watermarks.sync()
             self._replica.restore_vote()
 
-    def _quarantine_forgotten_topics(self, view: ClusterView, data_dir: DataDir) -> None:
-        """Quarantine logs of topics whose creation the metadata lost; their ids get reused."""
-        disk, by_id = self._env.disk, {topic.id: topic for topic in view.topics.values()}
+    def _sort_logs(self, me: str, data_dir: DataDir) -> list[PartitionId]:
+        """Quarantine the logs of lost metadata, and list the others that are about to be deleted."""
+        assert self._replica is not None
+        disk, view, entry = self._env.disk, self._replica.view, self._entry.value
+        # The node has just registered, so it has applied every entry that the cluster still has.
+        lost_metadata = entry == _ENTRY_LOST or entry // _TERM_MODULUS > self._replica.applied_index
+        by_id = {topic.id: topic for topic in view.topics.values()}
+        removed = []
         for name, topic_name in self._fences.topics.items():
             identity, directory = PartitionId.of_directory(name), data_dir.partition(name)
             if identity is None:
@@ -120,13 +152,17 @@ class RollbackGuard:
             topic = by_id.get(identity.topic_id)
             if topic is None:
                 forgotten = identity.topic_id >= view.next_topic_id
-            else:
+            else:  # The id of a topic whose creation was lost gets reused.
                 forgotten = topic.name != topic_name or identity.partition >= topic.partitions
-            if forgotten:
-                if disk.exists(directory):
+            is_removed = topic is None or not has_replica(topic, identity.partition, me)
+            if forgotten or (is_removed and lost_metadata):
+                if not is_being_removed(disk, directory):
                     quarantine(disk, directory, Manifest(topic_name, 0, self._env.clock.now_ms()))
                 self._watermarks.release(identity.log_id)
                 self._fences.forget(name)
+            elif is_removed and disk.exists(directory):
+                removed.append(PartitionId(topic_name, identity.topic_id, identity.partition))
+        return removed
 
     def _suspect(self, why: str) -> None:
         logger.warning(
@@ -136,3 +172,9 @@ class RollbackGuard:
         )
         self._directory.set(_SUSPECT)
         self._watermarks.sync()
+
+
+def _entry_id(replica: Replica, index: int) -> int:
+    """Pack a journal entry's index and term; 0 if the journal no longer holds the entry."""
+    term = replica.term_at(index)
+    return 0 if term is None else index * _TERM_MODULUS + term % _TERM_MODULUS

@@ -10,10 +10,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from chronosdb.wal import Record
 from chronosdb.wal.crc import crc32c
+
+#: Epochs remembered after retention has deleted their records. They show whether a replica that
+#: returns after a long absence has only fallen behind, or holds records that the cluster lost.
+_DELETED_EPOCHS: Final = 256
 
 
 class EpochStart(NamedTuple):
@@ -55,9 +59,9 @@ class EpochHistory:
         while self.epoch_starts and self.epoch_starts[-1].lsn >= lsn:
             self.fingerprints.pop(self.epoch_starts.pop().epoch, None)
 
-    def begin_at(self, lsn: int) -> None:
-        """Drop the epochs that end at or before `lsn`, the new start of the log."""
-        gone = bisect_right(self.epoch_starts, lsn, key=lambda start: start.lsn) - 1
+    def begin_at(self, lsn: int, keep: int = _DELETED_EPOCHS) -> None:
+        """Drop all but `keep` of the epochs that end at or before `lsn`, the new log start."""
+        gone = bisect_right(self.epoch_starts, lsn, key=lambda start: start.lsn) - 1 - keep
         if gone > 0:
             for start in self.epoch_starts[:gone]:
                 self.fingerprints.pop(start.epoch, None)
@@ -95,7 +99,7 @@ def before_fork(leader: Extent, follower: Extent) -> Extent:
 
 def _is_whole(log: Extent, lsn: int) -> bool:
     """Tell whether an epoch first seen at `lsn` began there, and not in a deleted segment."""
-    return lsn > log.start_lsn or lsn == 0
+    return lsn > min(log.start_lsn, log.epoch_starts[0][1]) or lsn == 0
 
 
 def common_prefix_end(leader: Extent, follower: Extent) -> int | None:
