@@ -63,7 +63,7 @@ def test_growing_adds_one_replica_that_has_all_committed_records(
         assert quorum.holds(larger, synced, high)
 
 
-@pytest.mark.parametrize(("copies", "smallest"), [(1, 1), (2, 1), (3, 2), (4, 3), (5, 3), (7, 4)])
+@pytest.mark.parametrize(("replicas", "smallest"), [(1, 1), (2, 1), (3, 2), (4, 3), (5, 3), (7, 4)])
 def test_min_insync_defaults_to_a_majority_except_with_two_replicas(
     replicas: int, smallest: int
 ) -> None:

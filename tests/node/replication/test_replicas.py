@@ -97,7 +97,7 @@ async def test_nothing_is_visible_before_it_is_committed(autojump_clock: MockClo
         assert (committer.end_offset, committer.end_position) == (2, 1)
 
 
-@pytest.mark.parametrize(("acks", "copies"), [(Acks.LEADER, 1), (Acks.QUORUM, 2), (Acks.ALL, 3)])
+@pytest.mark.parametrize(("acks", "replicas"), [(Acks.LEADER, 1), (Acks.QUORUM, 2), (Acks.ALL, 3)])
 async def test_a_publish_waits_for_exactly_the_requested_acks(
     autojump_clock: MockClock, acks: Acks, replicas: int
 ) -> None:
