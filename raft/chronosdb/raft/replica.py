@@ -93,6 +93,10 @@ class Replica:
         """The index of the journal's last entry, committed or not."""
         return self._store.journal.last_index
 
+    def term_at(self, index: int) -> int | None:
+        """Return the term of a journal entry, or None if the journal does not hold it."""
+        return self._store.journal.term_at(index)
+
     @property
     def is_leader(self) -> bool:
         """Whether this node considers itself the leader. Two may briefly; only one can commit."""

@@ -43,6 +43,7 @@ from chronosdb.node.peers.handshake import LocalNode
 from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment
+from chronosdb.node.replication.departure import DepartureCheck
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.replica_manager import ReplicaManager
@@ -113,6 +114,8 @@ class ClusterMode:
             lease=self.heartbeats,
             options=ReplicationOptions(config.replica_lag_max_ms, config.catch_up_bytes),
         )
+        self._departures = DepartureCheck(env, data_dir, watermarks, calls, lambda: metadata.view)
+        self.replica_manager.on_dropped = self._departures.preserve
         self.controller.hold(self.replica_manager)
         self.controller.reaches = cluster.peers.is_up
         self.partition_manager = ReplicatedPartitions(
@@ -207,7 +210,8 @@ class ClusterMode:
     async def register_incarnation(self, address: str) -> None:
         """Register this start, which lets other nodes take over the node's former leaderships."""
         self._incarnation = await self._register(address)
-        self._guard.finish(self.metadata.view, self._me, DataDir(self._config.data_dir))
+        data_dir = DataDir(self._config.data_dir)
+        await self._guard.finish(self._me, data_dir, self._departures.preserve)
 
     async def start_heartbeats(self) -> None:
         """Start heartbeats and wait briefly for the node lease.
