@@ -269,7 +269,7 @@ def test_no_wait_reports_the_remaining_partitions(
 ) -> None:
     stub.left = [2]
     assert chronos("drain", "n3", "--no-wait") is Exit.OK
-    assert capsys.readouterr().out.startswith("2 partitions to move; `chronos cluster status`")
+    assert capsys.readouterr().out.startswith("2 partitions to move; follow the progress")
     stub.left = [2]
     assert chronos("remove", "n3", "--yes", "--no-wait", "--json") is Exit.OK
     assert json.loads(capsys.readouterr().out) == {"node": "n3", "left": 2}
