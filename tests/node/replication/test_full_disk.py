@@ -24,6 +24,12 @@ async def _fill(w: World, prefix: str, count: int) -> None:
         await trio.sleep(0.1)
 
 
+def _exhaust(disk):
+    """Leave no free space, even after the replica deletes its event indexes to make some."""
+    indexes = sum(len(disk.read_file(path)) for path in disk.files() if path.endswith(".events"))
+    disk.capacity = disk.used_bytes - indexes
+
+
 @pytest.mark.parametrize("elected", [False, True])
 async def test_a_follower_frees_space_by_itself(elected: bool, autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", **SMALL) as w:
@@ -39,7 +45,7 @@ async def test_a_follower_frees_space_by_itself(elected: bool, autojump_clock: M
             assert w["b"].replica_manager.leading(FIRST) is None
             w.change(FIRST, leader="a", epoch=3)
         else:
-            w["b"].disk.capacity = w["b"].disk.used_bytes
+            _exhaust(w["b"].disk)
         await _fill(w, "y", 20)
         leader = await w.leader()
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
@@ -58,7 +64,7 @@ async def test_a_request_for_an_event_deleted_to_free_space_fails_cleanly(
         await _fill(w, "x", 100)
         await w.settled()
         await trio.sleep(2)
-        w["b"].disk.capacity = w["b"].disk.used_bytes
+        _exhaust(w["b"].disk)
         w.change(FIRST, isr=("a",))
         await _fill(w, "y", 20)
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
