@@ -193,7 +193,7 @@ def _run(command: list[str], *, keep: bool) -> tuple[int, str]:
 
 
 def _print(outcomes: list[Outcome], console: Console) -> None:
-    table = Table("command", "seconds", "promises", box=None)
+    table = Table("command", "seconds", "guarantees", box=None)
     for outcome in outcomes:
         verdict = "kept" if outcome.status == 0 else f"[red]BROKEN[/] (exit code {outcome.status})"
         table.add_row(f"python -m {' '.join(outcome.command)}", f"{outcome.seconds:.0f}", verdict)

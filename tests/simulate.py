@@ -23,7 +23,7 @@ from tests.simulation.run import TROUBLE_S, run
 
 @click.command()
 @click.option("--seed", type=int, help="Run one seed and print its reproducible digest.")
-@click.option("--verbose", is_flag=True, help="With --seed, print faults and node logs.")
+@click.option("--verbose", is_flag=True, help="With --seed, print each fault and restart.")
 @click.option(
     "--history", type=click.Path(path_type=Path), help="With --seed, save the history here."
 )

@@ -1,9 +1,9 @@
-"""Cut the power at every disk operation of random lives, and recover from all that may be left.
+"""Cut the power at every disk operation of random workloads, and check recovery.
 
     python -m tests.crash --states 100000 -j 2 --seed 0
 
-Scripts are numbered from the seed on; what a script does and which states it checks follows from its
-number alone. To see a violation of script 17 again: `--seed 17 --states 1`.
+Scripts are numbered from the seed, and the number determines a script's actions and crash states.
+Reproduce a violation in script 17 with `--seed 17 --states 1`.
 """
 
 from __future__ import annotations
@@ -24,22 +24,24 @@ from tests.crash.watch import Violation
 _SHOWN = 20
 
 _MEANING = {
-    "durable": "only what was synced; names in any combination",
-    "cached": "all that was written, synced or not",
-    "torn": "the last write cut at some byte",
-    "length": "the length of writes without their bytes",
-    "prefix": "writes up to some point",
+    "durable": "only synced data, with any subset of directory changes",
+    "cached": "all writes, synced or not",
+    "torn": "part of the last write",
+    "length": "the new file length without the data",
+    "prefix": "a prefix of the writes",
     "reordered": "any sectors of any writes",
-    "flipped": "one bit of durable bytes is wrong",
+    "flipped": "one flipped bit in durable data",
 }
 
 
 @click.command()
-@click.option("--states", default=100_000, show_default=True, help="Stop after so many states.")
+@click.option(
+    "--states", default=100_000, show_default=True, help="Number of crash states to check."
+)
 @click.option("--seed", default=0, show_default=True, help="Number of the first script.")
 @click.option("-j", "--jobs", default=2, show_default=True, help="Processes.")
 def main(states: int, seed: int, jobs: int) -> None:
-    """Check crash states; exit with 1 if one was not recovered as promised."""
+    """Check recovery from crash states. Exit with 1 if there is a violation."""
     logging.disable()
     console = Console()
     kinds: Counter[str] = Counter()
@@ -59,12 +61,12 @@ def main(states: int, seed: int, jobs: int) -> None:
         console.print(
             f"[red]script {number}, state {violation.number} ({violation.kind}):[/]", violation.why
         )
-    console.print(f"{len(found)} violations" if found else "no promise was broken")
+    console.print(f"{len(found)} violations" if found else "no violations")
     sys.exit(bool(found))
 
 
 def _print(console: Console, scripts: int, kinds: Counter[str], seconds: float) -> None:
-    table = Table("states", "of a disk that kept", box=None)
+    table = Table("states", "disk contents after the crash", box=None)
     for kind, n in kinds.most_common():
         table.add_row(f"{n:,}", _MEANING[kind])
     console.print(table)

@@ -1,4 +1,4 @@
-"""Running many scripts, in number order, until enough states were checked."""
+"""Run crash scripts in order until enough states have been checked."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from tests.crash.log_script import LogScript
 from tests.crash.partition_script import PartitionScript
 from tests.crash.watch import Tally, Violation
 
-#: One script in so many is of a whole partition, whose states take five times as long to check.
+#: Every Nth script tests a whole partition, whose states take five times as long to check.
 _PARTITION_EVERY: Final = 4
 
 
 def run_script(number: int) -> Tally:
-    """The script of this number: always the same states."""
+    """Run the script with this number. The result is deterministic."""
     script = (LogScript if number % _PARTITION_EVERY else PartitionScript)(number)
     try:
         script.run()
-    except Exception as error:  # noqa: BLE001 - a life that cannot go on is a finding
+    except Exception as error:  # noqa: BLE001 - any failure of the script is a finding
         why = f"{type(error).__name__}: {error}"
         script.tally.violations.append(Violation(script.tally.states, "life", why))
     return script.tally
 
 
 def run_campaign(first: int, states: int, jobs: int) -> Iterator[tuple[int, Tally]]:
-    """Scripts from number `first` on, until they have checked so many states; how each went."""
+    """Yield each script's number and result, from `first` until `states` states are checked."""
     done = 0
     for number, tally in _scripts(first, jobs):
         yield number, tally
@@ -40,7 +40,7 @@ def run_campaign(first: int, states: int, jobs: int) -> Iterator[tuple[int, Tall
 
 
 def _scripts(first: int, jobs: int) -> Iterator[tuple[int, Tally]]:
-    """All scripts from `first` on, for ever, in order."""
+    """Run scripts from `first` indefinitely and yield their results in order."""
     if jobs == 1:
         yield from ((number, run_script(number)) for number in count(first))
         return

@@ -1,8 +1,7 @@
-"""What a power cut may leave of a disk: every kind of state that its page cache allows.
+"""Generate the disk states that a power cut can leave.
 
-A `MemoryDisk` knows what is durable and which writes, sizes and names are not yet. From these few
-facts all states follow: any part of the unsynced writes, in any order, the last one cut anywhere, its
-length without its bytes; any of the names.
+A `MemoryDisk` tracks unsynced writes, size changes and directory changes. Any subset of them may
+survive, the last write may be torn at any byte, and a file may grow without its data.
 """
 
 from __future__ import annotations
@@ -14,32 +13,32 @@ from typing import Final, TypeAlias
 
 from chronosdb.testing.memory_disk import SECTOR_BYTES, Inode, MemoryDisk, apply_size, apply_write
 
-#: A write: where, and what; an empty one stands for a write of which only the length came through.
-#: A change of size: the size, and None.
+#: (position, data) is a write; empty data means that only the new length survived. (size, None) is
+#: a size change.
 Change: TypeAlias = tuple[int, bytes | None]
 
-#: Random states of one moment, of each kind.
+#: The number of random states of each kind per crash point.
 _SAMPLES: Final = 4
 _FLIPS: Final = 2
-#: So many unsynced changes of names are tried in each combination; of more, some.
+#: Try all subsets of up to this many unsynced directory changes, and sample beyond that.
 _NAMES_WHOLE: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """One disk that a power cut may leave."""
+    """One possible disk state after a power cut."""
 
     kind: str
     names: tuple[int, ...]
     files: Mapping[Inode, bytes] = field(repr=False)
 
     def disk(self, before: MemoryDisk) -> MemoryDisk:
-        """The disk, ready to be opened again."""
+        """Build a new disk that is in this state."""
         return before.survivor(self.names, lambda inode: self.files.get(inode, inode.durable))
 
 
 def states(disk: MemoryDisk, rng: Random) -> Iterator[State]:
-    """What may be left if the power failed now, each once; the first kept nothing unsynced."""
+    """Yield distinct states that a power cut now could leave, starting with synced data only."""
     seen = set()
     for state in _all_states(disk, rng):
         key = (state.names, tuple(state.files.values()))
@@ -49,7 +48,7 @@ def states(disk: MemoryDisk, rng: Random) -> Iterator[State]:
 
 
 def flipped(disk: MemoryDisk, rng: Random) -> Iterator[tuple[MemoryDisk, str, int]]:
-    """Disks in which one durable bit has flipped: the disk, the file, and which byte of it."""
+    """Yield (disk, path, byte offset) for disks with one flipped durable bit."""
     for _ in range(_FLIPS):
         everything = rng.random() < 0.5
         files = {i: _applied(i, i.pending if everything else ()) for i in disk.unsynced()}
@@ -79,7 +78,7 @@ def _all_states(disk: MemoryDisk, rng: Random) -> Iterator[State]:
 
 
 def _names(count: int, rng: Random) -> Iterator[tuple[int, ...]]:
-    """Which of the unsynced changes of names may have come through."""
+    """Yield subsets of the unsynced directory changes that may survive."""
     if count <= _NAMES_WHOLE:
         for mask in range(1 << count):
             yield tuple(i for i in range(count) if mask >> i & 1)
@@ -92,7 +91,7 @@ def _names(count: int, rng: Random) -> Iterator[tuple[int, ...]]:
 
 
 def _parts(pending: Sequence[Change], rng: Random) -> Iterator[tuple[str, list[Change]]]:
-    """Which of a file's unsynced changes may have come through, besides none and all."""
+    """Yield partial sets of a file's unsynced changes that may survive."""
     writes = [i for i, (_, piece) in enumerate(pending) if piece]
     if writes:
         last = writes[-1]
@@ -109,14 +108,14 @@ def _parts(pending: Sequence[Change], rng: Random) -> Iterator[tuple[str, list[C
 
 
 def _cuts(size: int, rng: Random) -> list[int]:
-    """Where a write may end early: around the fields of a header, at each sector, anywhere."""
+    """Return offsets at which to tear a write: header fields, sector boundaries and random."""
     places = {0, 1, 7, 8, 9, size - 1, rng.randrange(size), rng.randrange(size)}
     places.update(range(SECTOR_BYTES, size, SECTOR_BYTES))
     return sorted(n for n in places if n < size)
 
 
 def _reordered(pending: Sequence[Change], rng: Random) -> Iterator[Change]:
-    """Sizes come through in order, up to some point: a file system journals them. Sectors, anyhow."""
+    """Yield random sectors of the writes, and a prefix of the size changes (as journaled)."""
     sizes = rng.randint(0, len(pending))
     share = rng.random()
     for i, (pos, piece) in enumerate(pending):

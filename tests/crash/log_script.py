@@ -1,7 +1,7 @@
-"""A log that lives a random life on a disk whose every crash state is recovered and checked.
+"""Run random operations on a log, and check recovery from every crash state.
 
-Truth is a list: what was appended, how much of it was synced, and where the log may begin. While records
-are being taken back there are two truths, of which a crash may leave either.
+The model holds the appended records, the synced LSN and the allowed start LSNs. During a truncation
+or reset there are two models, and a crash may leave either.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ OPTIONS: Final = LogOptions(
 )
 STEPS: Final = 40
 _ORIGIN: Final = Point(0, 0, 0, 0)
-#: Of the recovered logs, one in so many is also verified, lives on, and is watched while it recovers.
+#: One in N recovered logs is also verified, appended to, or crashed again during recovery.
 _VERIFIED: Final = 8
 _LIVES_ON: Final = 24
 _WATCHED: Final = 120
@@ -39,65 +39,64 @@ _WATCHED: Final = 120
 
 @dataclass(slots=True)
 class Truth:
-    """What a log must hold after a crash."""
+    """The expected contents of a log after a crash."""
 
     written: list[Record] = field(default_factory=list)
     """Every record that was ever appended and not lost in an earlier crash."""
     synced_lsn: int = 0
     starts: tuple[int, ...] = (0,)
-    """Where it may begin: two places while its oldest segments are being dropped."""
+    """The allowed start LSNs. There are two while old segments are being dropped."""
     origin: Point = _ORIGIN
-    """Where it began before anything was dropped."""
+    """The start of the log before any segment was dropped."""
 
     @property
     def end(self) -> Point:
-        """Where it ends if nothing is lost."""
+        """The end of the log if no record is lost."""
         return self.written[-1].end if self.written else self.origin
 
     def cut(self, lsn: int) -> Truth:
-        """What is true once the log is cut there; all that is left is durable then."""
+        """Return the model after truncating at `lsn`, which also syncs the remaining records."""
         kept = [record for record in self.written if record.lsn < lsn]
         return Truth(kept, lsn, self.starts, self.origin)
 
     def check(self, log: Log, found: list[Record]) -> None:
-        """Nothing that was synced is lost, nothing is invented, all is in its place (I1, I2, I6)."""
+        """Assert that the log has all synced records and no phantom ones (I1, I2, I6)."""
         self.check_bytes(log, found)
         assert log.end_lsn >= self.synced_lsn, (
             f"I1: the log ends at {log.end_lsn}, but was synced up to {self.synced_lsn}"
         )
 
     def check_bytes(self, log: Log, found: list[Record]) -> None:
-        """What is there is what was written (I2, I14)."""
+        """Assert that the recovered records are a prefix of the written ones (I2, I14)."""
         assert log.start_lsn in self.starts, f"the log begins at {log.start_lsn}, not {self.starts}"
         stored = [record for record in self.written if record.lsn >= log.start_lsn]
-        assert found == stored[: len(found)], "I2: other records than were appended"
+        assert found == stored[: len(found)], "I2: the records differ from those appended"
         end = found[-1].next_lsn if found else log.start_lsn
         assert log.end_lsn == end, f"the log ends at {log.end_lsn}, its records at {end}"
 
 
 def open_log(disk: MemoryDisk, *, writable: bool = True) -> Log:
-    """The log of every script."""
     return Log.open(disk, DIRECTORY, OPTIONS, log_id=LOG_ID, writable=writable)
 
 
 @final
 class LogScript:
-    """One life: the same for the same seed."""
+    """A random sequence of log operations, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.tally = Tally()
         self._rng = Random(seed)
-        #: Not that of the life: how states are checked must not change what happens.
+        #: A separate generator, so that checking states does not affect the workload.
         self._dice = Random(f"{seed} checks")
         self._truth = Truth()
-        #: What will be true as soon as what is being done is done.
+        #: The expected state once the current truncation or reset completes.
         self._coming: Truth | None = None
         self._disk = MemoryDisk()
         self._log: Log | None = None
         self._appended = 0
 
     def run(self) -> Tally:
-        """Live, and check every state on the way."""
+        """Run the workload and check every crash state."""
         with Watch(self._disk, self._dice, self.tally, self._check, self._check_flipped):
             self._reopen()
             for _ in range(STEPS):
@@ -105,10 +104,10 @@ class LogScript:
                 action(self)
         return self.tally
 
-    # What happens in a life.
+    # Workload actions.
 
     def append(self) -> None:
-        """A group, with space reserved for it or not."""
+        """Append a write group, with or without reserving space first."""
         log = self._opened()
         group = [self._draft() for _ in range(self._rng.choice((1, 1, 2, 4)))]
         while sum(draft.nbytes for draft in group) > OPTIONS.group_bytes_max:
@@ -118,15 +117,14 @@ class LogScript:
         self._truth.written += log.append(group)
 
     def sync(self) -> None:
-        """What a caller does before it acks."""
         self._opened().sync()
 
     def reserve(self) -> None:
-        """Space for a large group: often another segment."""
+        """Reserve space for a large write group, which often starts a new segment."""
         self._opened().reserve(self._rng.randint(1, OPTIONS.group_bytes_max))
 
     def copy(self) -> None:
-        """Groups of another log, each written when all before it was durable there."""
+        """Append encoded write groups, as a follower does when replicating."""
         log = self._opened()
         point = log.point(log.end_lsn)
         raw, expected = b"", list[Record]()
@@ -136,12 +134,12 @@ class LogScript:
             buffers, records, point = encode_group(group, point, synced_lsn)
             raw += b"".join(buffers)
             expected += records
-        # Any of them may be in the log before the call is over.
+        # Any of these records may reach the disk before the call returns.
         self._truth.written += expected
         assert log.copy(raw) == expected
 
     def truncate(self) -> None:
-        """The newest records are taken back."""
+        """Remove the newest records."""
         log = self._opened()
         ends = [record.lsn for record in self._truth.written if record.lsn >= log.start_lsn]
         lsn = self._rng.choice([*ends[-8:], *ends[-3:], *ends[:1], log.end_lsn])
@@ -151,7 +149,7 @@ class LogScript:
         self._arrive()
 
     def reset(self) -> None:
-        """All is forgotten, and the log begins anew: above or below, or where it was."""
+        """Discard all records and restart the log at a lower, higher or equal LSN."""
         log = self._opened()
         lsn = self._rng.choice((0, log.start_lsn, log.end_lsn, self._rng.randrange(20_000)))
         start = Point(lsn, self._rng.randrange(99), self._rng.randrange(99), lsn)
@@ -165,13 +163,13 @@ class LogScript:
         self._truth, self._coming = self._coming, None
 
     def look_up(self) -> None:
-        """Needs the indexes of sealed segments, and mends those that are missing."""
+        """Look up a random offset, which rebuilds a sealed segment's index if it is missing."""
         log = self._opened()
         if log.next_offset > log.segments()[0].start.offset:
             log.at_offset(self._rng.randrange(log.segments()[0].start.offset, log.next_offset))
 
     def lose_sidecar(self) -> None:
-        """An index is gone; it is only a shortcut."""
+        """Delete the index file of a sealed segment."""
         sealed = self._opened().segments()[:-1]
         if sealed:
             path = f"{DIRECTORY}/{self._rng.choice(sealed).start.lsn:020d}.idx"
@@ -179,7 +177,7 @@ class LogScript:
                 self._disk.unlink(path)
 
     def drop(self) -> None:
-        """The oldest segments go."""
+        """Drop the oldest segments."""
         log = self._opened()
         ends = [segment.start.lsn for segment in log.segments()]
         target = self._rng.choice(ends)
@@ -188,19 +186,19 @@ class LogScript:
         self._truth.starts = (target,)
 
     def close(self) -> None:
-        """A clean stop and a new start."""
+        """Close the log cleanly and reopen it."""
         self._opened().close()
         self._note_synced()
         self._reopen()
 
     def kill(self) -> None:
-        """The process dies; its successor finds the page cache as it was."""
+        """Kill the process and reopen the log with the page cache intact."""
         self._note_synced()
         self._disk.abandon()
         self._reopen()
 
     def cut_power(self) -> None:
-        """What survives is left to chance, and life goes on from there."""
+        """Cut the power, keep a random part of the unsynced data, and reopen the log."""
         self._note_synced()
         self._disk.crash(self._rng if self._rng.random() < 0.8 else None)
         self._reopen()
@@ -232,13 +230,13 @@ class LogScript:
             epoch=self._appended // 50,
         )
 
-    # What is checked.
+    # Checks.
 
     def _note_synced(self) -> None:
         self._truth.synced_lsn = max(self._truth.synced_lsn, self._opened().synced_lsn)
 
     def _check(self, disk: MemoryDisk) -> None:
-        """A disk after a power cut."""
+        """Recover and check the log after a power cut."""
         if self._log is not None:
             self._note_synced()
         if self._dice.randrange(_VERIFIED) == 0 and disk.exists(DIRECTORY):
@@ -251,11 +249,11 @@ class LogScript:
         self._check_opened(disk, log)
 
     def _check_again(self, disk: MemoryDisk) -> None:
-        """A disk after a second power cut, while the first was being recovered from."""
+        """Check the log after a second power cut during recovery."""
         self._check_opened(disk, open_log(disk))
 
     def _holds(self, check: Callable[[Truth], None]) -> None:
-        """Checks what is true, or else what is about to be."""
+        """Require `check` to pass on the state before or after the operation in progress."""
         try:
             check(self._truth)
         except AssertionError:
@@ -268,11 +266,11 @@ class LogScript:
         self._holds(lambda truth: truth.check(log, found))
         assert log.synced_lsn == log.end_lsn
         if self._dice.randrange(_LIVES_ON) == 0:
-            # Whatever the survivor says is durable survives the next power cut.
+            # Records synced after recovery must survive the next power cut.
             found += log.append([Draft(1, 0, [b"more"], offsets=1, epoch=self._appended)])
             log.sync()
             disk.crash()
-            assert list(open_log(disk).scan()) == found, "I1: lost what the successor synced"
+            assert list(open_log(disk).scan()) == found, "I1: lost records synced after recovery"
 
     def _verify(self, disk: MemoryDisk) -> None:
         if any(path.endswith((".log", ".idx", ".start", ".reset")) for path in disk.files()):
@@ -280,7 +278,10 @@ class LogScript:
             assert report.ok, str(report)
 
     def _check_flipped(self, disk: MemoryDisk, path: str, at: int) -> None:
-        """The right bytes, or an error; what goes without one is what nothing testified for (I14)."""
+        """I14: a bit flip gives correct data or an error, or drops only records not proven durable.
+
+        A record is proven durable by a later record's synced LSN.
+        """
         with suppress(LogCorrupt, CorruptRecord):
             log = open_log(disk)
             found = list(log.scan())
@@ -295,12 +296,12 @@ class LogScript:
     ) -> None:
         truth.check_bytes(log, found)
         proven = self._proven(truth, log, *damaged)
-        assert log.end_lsn >= proven, f"I14: cut at {log.end_lsn}, proven up to {proven}"
+        assert log.end_lsn >= proven, f"I14: truncated at {log.end_lsn}, but durable up to {proven}"
         lost = truth.synced_lsn - log.end_lsn
-        assert lost <= 0 or log.recovery.torn_bytes, "I14: lost without a word"
+        assert lost <= 0 or log.recovery.torn_bytes, "I14: synced data was lost silently"
 
     def _proven(self, truth: Truth, log: Log, path: str, at: int) -> int:
-        """How far the log was durable according to all that is not damaged."""
+        """Return the highest synced LSN stored in an intact record."""
         base = log.segments()[-1].start.lsn
         damaged_lsn = base + at - 64 if path.endswith(".log") else -1
         return max(

@@ -1,4 +1,4 @@
-"""What a partition must know after these records: dicts and sets, as plainly as can be."""
+"""A simple reference model of a partition's state, built from its log records."""
 
 from __future__ import annotations
 
@@ -17,14 +17,13 @@ _NEVER_MS: Final = 2**61
 
 @dataclass(slots=True)
 class ModelGroup:
-    """A group's progress: which positions it has settled, and which it will try again."""
+    """A group's settled positions and scheduled retries."""
 
     start: int
     settled: set[int] = field(default_factory=set)
     retries: dict[int, tuple[int, int]] = field(default_factory=dict)
 
     def copy(self) -> ModelGroup:
-        """Another one, equal."""
         return ModelGroup(self.start, set(self.settled), dict(self.retries))
 
     @property
@@ -36,7 +35,7 @@ class ModelGroup:
         return low
 
     def compare(self, group: GroupState, end: int) -> None:
-        """The cursor and the retries of a partition say the same (I7)."""
+        """Assert that the real group's cursor and retries match the model (I7)."""
         cursor = group.cursor
         assert cursor.low == self.low, f"I7: the cursor is at {cursor.low}, not at {self.low}"
         for position in range(self.low, end):
@@ -48,12 +47,12 @@ class ModelGroup:
 
 @dataclass(slots=True)
 class Model:
-    """All of a partition."""
+    """The expected events, timers and groups of a partition."""
 
     window_ms: int
-    """How long an id is remembered, at least."""
+    """The minimum time for which an id is deduplicated."""
     ids: list[bytes] = field(default_factory=list)
-    """By offset."""
+    """Message ids, indexed by offset."""
     published_ms: list[int] = field(default_factory=list)
     newest: dict[bytes, int] = field(default_factory=dict)
     """The last offset of each id."""
@@ -63,7 +62,6 @@ class Model:
     groups: dict[str, ModelGroup] = field(default_factory=dict)
 
     def copy(self) -> Model:
-        """Another one, equal."""
         return Model(
             self.window_ms,
             list(self.ids),
@@ -76,12 +74,12 @@ class Model:
         )
 
     def apply(self, record: Record) -> None:
-        """The next record; it must make sense after those before it (I3, I5, I6)."""
+        """Apply a record and assert that it is consistent with earlier ones (I3, I5, I6)."""
         match record.kind:
             case Kind.PUBLISH:
                 self._publish(record)
             case Kind.FIRE:
-                assert record.position == len(self.fired), "I6: positions are not dense"
+                assert record.position == len(self.fired), "I6: positions are not consecutive"
                 self._fire(record)
             case Kind.CANCEL:
                 offsets = records.read_cancel(record).tolist()
@@ -93,12 +91,12 @@ class Model:
                 due = records.read_due(record)
                 self.pending.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
             case _:
-                # What is carried or restated before the oldest segments go is known here already.
+                # Records that retention rewrites add nothing new to the model.
                 self._apply_to_group(record)
 
     def _publish(self, record: Record) -> None:
         batch = records.read_batch(record)
-        assert record.offset == len(self.ids), "I6: offsets are not dense"
+        assert record.offset == len(self.ids), "I6: offsets are not consecutive"
         for message_id, due_ms in zip(batch.ids(), batch.due, strict=True):
             assert not self._is_known(message_id, record.ts_ms), "I5: an id is stored twice"
             offset = len(self.ids)
@@ -108,7 +106,7 @@ class Model:
             self.published_ms.append(record.ts_ms)
 
     def _is_known(self, message_id: bytes, now_ms: int) -> bool:
-        """Whether another publish of this id must be a duplicate."""
+        """Return whether publishing this id again must be reported as a duplicate."""
         offset = self.newest.get(message_id)
         if offset is None:
             return False
@@ -117,7 +115,7 @@ class Model:
     def _fire(self, record: Record) -> None:
         due = records.read_due(record)
         for offset, due_ms in zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True):
-            assert self.pending.pop(offset) == due_ms, "I13: fired at another time than it was due"
+            assert self.pending.pop(offset) == due_ms, "I13: fired with the wrong due time"
             assert due_ms <= record.ts_ms, "I3: fired early"
             self.fired.append(offset)
 
@@ -144,7 +142,7 @@ class Model:
                         group.retries[row.position] = (row.attempt, row.due_ms)
 
     def compare(self, state: PartitionState, now_ms: int) -> None:
-        """The views of a partition say the same at this time (I5, I7, I13)."""
+        """Assert that the partition's views match the model at `now_ms` (I5, I7, I13)."""
         rows = [
             (offset, due_ms)
             for due in timers_between(state.timers, 0, _NEVER_MS)
@@ -152,7 +150,7 @@ class Model:
         ]
         assert len(rows) == len(dict(rows)), "I13: an event is pending twice"
         assert dict(rows) == self.pending, f"I13: pending {dict(rows)}, not {self.pending}"
-        assert state.groups.keys() == self.groups.keys(), "other groups than in the log"
+        assert state.groups.keys() == self.groups.keys(), "the groups differ from those in the log"
         for name, group in state.groups.items():
             self.groups[name].compare(group, len(self.fired))
         ids = list(self.newest)

@@ -1,8 +1,7 @@
-"""A partition that lives a random life; after every crash state its views must be what its log says.
+"""Run random operations on a partition, and compare its views with its log after each crash.
 
-The real committer writes and checkpoints, under virtual time. Truth is what it has committed: each of
-those records, and each answer that it gave, must be there after any power cut, whichever of the
-view store's last states came through with it.
+The real committer writes and checkpoints in virtual time. Every committed record and acknowledged
+publish must survive any power cut, whichever recent state of the view store survives with it.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ COMMIT: Final = CommitOptions(
     queue_bytes=1 << 20,
     dedup_window_ms=1000,
 )
-#: Everything may go that is older than the dedup window and that nobody needs.
+#: Deletes every unneeded segment that is older than the dedup window.
 RETENTION: Final = RetentionLimits(nbytes=1)
 LIVES: Final = 4
 STEPS: Final = 14
@@ -66,28 +65,28 @@ GROUPS: Final = ("a", "b")
 
 @dataclass(slots=True)
 class Truth:
-    """What was committed, and what callers were told."""
+    """The committed records and the responses that callers received."""
 
     committed: list[Record] = field(default_factory=list)
-    """Every record, also those that were deleted since."""
+    """Every committed record, including those since deleted."""
     model: Model = field(default_factory=lambda: Model(COMMIT.dedup_window_ms))
-    """What they amount to."""
+    """The state after applying the committed records."""
     sent: dict[bytes, bytes] = field(default_factory=dict)
     """Every id that was ever published, and its payload."""
     stored: dict[int, bytes] = field(default_factory=dict)
-    """Offsets that were answered to publishes, and of which id."""
+    """The message id at each acknowledged offset."""
 
     def commit(self, records: Iterable[Record]) -> None:
-        """Take in what comes next in the log."""
+        """Add newly committed records to the model."""
         for record in records:
             self.committed.append(record)
             self.model.apply(record)
 
     def extended_by(self, log: Log) -> Model:
-        """The model of a log that was found: all that was committed is in it, and little else (I1, I2)."""
+        """Return the model of a recovered log, asserting no lost or phantom records (I1, I2)."""
         found = list(log.scan())
         stored = [record for record in self.committed if record.lsn >= log.start_lsn]
-        assert found[: len(stored)] == stored, "I1: a committed record is lost, or another"
+        assert found[: len(stored)] == stored, "I1: a committed record is lost or changed"
         model = self.model.copy()
         for record in found[len(stored) :]:
             self._check_sent(record)
@@ -97,7 +96,7 @@ class Truth:
         return model
 
     def _check_sent(self, record: Record) -> None:
-        """A record that was written, and perhaps not synced, is what somebody asked for."""
+        """Assert that an uncommitted record contains only events that were published."""
         if record.kind == Kind.PUBLISH:
             batch = read_batch(record)
             for i, message_id in enumerate(batch.ids()):
@@ -106,13 +105,13 @@ class Truth:
 
 @final
 class PartitionScript:
-    """A few lives of one partition: the same for the same seed."""
+    """A random partition workload with several restarts, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.tally = Tally()
         self._seed = seed
         self._rng = Random(f"{seed} partition")
-        #: Not that of the life: how states are checked must not change what happens.
+        #: A separate generator, so that checking states does not affect the workload.
         self._dice = Random(f"{seed} checks")
         self._disk = MemoryDisk()
         self._views = RememberingViews()
@@ -122,7 +121,7 @@ class PartitionScript:
         self._retention = self._rng.choice((RETENTION, RetentionLimits()))
 
     def run(self) -> Tally:
-        """Live, and check every state on the way."""
+        """Run the workload and check every crash state."""
         schedule_by(self._seed)
         trio.run(self._live, clock=MockClock(autojump_threshold=0))
         return self.tally
@@ -187,10 +186,10 @@ class PartitionScript:
         known = self._truth.committed
         self._truth.commit(log.scan(known[-1].next_lsn if known else 0))
 
-    # What happens in a life.
+    # Workload actions.
 
     def publish(self, partition: Partition) -> None:
-        """New events, due at any time, and now and then one that is known."""
+        """Publish events with varied due times and occasional duplicates."""
         rng, truth = self._rng, self._truth
         rows: list[Row] = []
         for _ in range(rng.choice((1, 1, 2, 6))):
@@ -211,25 +210,25 @@ class PartitionScript:
         partition.publish(EventBatch(encode_batch(rows)), stored)
 
     def cancel(self, partition: Partition) -> None:
-        """An event, which may have fired."""
+        """Cancel a random event, which may already have fired."""
         if self._truth.sent:
             message_id = self._rng.choice(list(self._truth.sent))
             partition.change(message_id, None, lambda _: None)
 
     def move(self, partition: Partition) -> None:
-        """An event is due at another time, or too late for that."""
+        """Reschedule a random event, which may already have fired."""
         if self._truth.sent:
             message_id = self._rng.choice(list(self._truth.sent))
             due_ms = self._clock.now_ms() + self._rng.randrange(5000)
             partition.change(message_id, due_ms, lambda _: None)
 
     def create_group(self, partition: Partition) -> None:
-        """Begins at the first event or at the next."""
+        """Create a group at the earliest or latest position."""
         start = self._rng.choice(("earliest", "latest"))
         partition.create_group(self._rng.choice(GROUPS), start, lambda _: None)
 
     def reset_group(self, partition: Partition) -> None:
-        """A group begins again, or ends."""
+        """Reset or delete a group."""
         name = self._rng.choice(GROUPS)
         if self._rng.random() < 0.5:
             partition.end_group(name, lambda _: None)
@@ -237,7 +236,7 @@ class PartitionScript:
             partition.reset_group(name, self._position(partition), lambda _: None)
 
     def settle(self, partition: Partition) -> None:
-        """Some of what has fired."""
+        """Ack a random range of fired events in each group."""
         for name, group in partition.state.groups.items():
             start = group.cursor.low if self._rng.random() < 0.7 else self._position(partition)
             stop = min(start + self._rng.randint(1, 9), partition.committer.end_position)
@@ -247,7 +246,7 @@ class PartitionScript:
                 partition.committer.submit(proposal)
 
     def retry(self, partition: Partition) -> None:
-        """A delivery failed."""
+        """Schedule a retry of a random position in each group."""
         for name, group in partition.state.groups.items():
             position = self._position(partition)
             if position >= group.cursor.low and position < partition.committer.end_position:
@@ -257,10 +256,10 @@ class PartitionScript:
     def _position(self, partition: Partition) -> int:
         return self._rng.randint(partition.state.first_position, partition.committer.end_position)
 
-    # What is checked.
+    # Checks.
 
     def _check(self, disk: MemoryDisk) -> None:
-        """A disk after a power cut, with a view store that lost some of its last changes, or all."""
+        """Check recovery after a power cut in which the view store lost recent or all changes."""
         age = self._dice.choice((0, 0, 0, 1, 2, 5, None))
         history = self._views.history
         rows = {} if age is None else history[max(0, len(history) - 1 - age)]

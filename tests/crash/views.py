@@ -1,4 +1,4 @@
-"""A view store that remembers what it held after each change: a power cut may take it back to any."""
+"""A view store that keeps a snapshot after each change, to simulate lost writes."""
 
 from __future__ import annotations
 
@@ -10,19 +10,18 @@ from chronosdb.wal import KeyValue, MemoryKV
 
 @final
 class RememberingViews:
-    """The views of one machine, over all its lives."""
+    """A view store whose snapshots persist across simulated restarts."""
 
     def __init__(self) -> None:
         self._store = MemoryKV()
-        #: What it held, oldest first. Never empty.
+        #: The snapshots, oldest first. Never empty.
         self.history: list[dict[bytes, bytes]] = [{}]
 
     def open(self) -> KeyValue:
-        """The store, for a node."""
         return _Remembered(self._store, self._remember)
 
     def revert(self, age: int) -> None:
-        """Goes back by so many changes, as after a power cut."""
+        """Undo the last `age` changes, as a power cut might."""
         del self.history[max(1, len(self.history) - age) :]
         self._store = store_of(self.history[-1])
 
@@ -31,7 +30,6 @@ class RememberingViews:
 
 
 def store_of(rows: dict[bytes, bytes]) -> MemoryKV:
-    """A store that holds these rows."""
     store = MemoryKV()
     store.write(rows.items())
     return store
@@ -39,7 +37,7 @@ def store_of(rows: dict[bytes, bytes]) -> MemoryKV:
 
 @final
 class _Remembered:
-    """A part of the store; every change of it is noted."""
+    """A store wrapper that takes a snapshot after every change."""
 
     def __init__(self, part: KeyValue, remember: Callable[[], None]) -> None:
         self._part = part

@@ -1,4 +1,4 @@
-"""Looking at a disk whenever it has changed: every state that a power cut might leave is checked."""
+"""Check the possible crash states of a disk after each change to it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final, final
 from chronosdb.testing.memory_disk import MemoryDisk
 from tests.crash.images import flipped, states
 
-#: Calls after which another state may be left than before; opening a file only if it makes it.
+#: Calls that change the possible crash states. File creation is detected separately.
 _CHANGES: Final = frozenset(
     {
         *("mkdir", "rename", "unlink", "rmdir", "fsync_dir"),
@@ -20,36 +20,36 @@ _CHANGES: Final = frozenset(
     }
 )
 
-#: Raises if what is on the disk is not what may be there.
+#: Raises if the disk's contents violate a guarantee.
 Check = Callable[[MemoryDisk], None]
-#: The same for a disk of which one byte of a file is wrong.
+#: A check that also takes the path and offset of a corrupted byte.
 CheckFlipped = Callable[[MemoryDisk, str, int], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A state that was not recovered as promised."""
+    """A crash state whose recovery failed its check."""
 
     number: int
-    """Which of the states of its script, counted from 1."""
+    """The state's number within its script, counted from 1."""
     kind: str
     why: str
 
 
 @dataclass(slots=True)
 class Tally:
-    """What was looked at, and what was found."""
+    """The number of crash states checked, by kind, and the violations found."""
 
     kinds: Counter[str] = field(default_factory=Counter)
     violations: list[Violation] = field(default_factory=list)
 
     @property
     def states(self) -> int:
-        """How many states were checked."""
+        """The total number of states checked."""
         return self.kinds.total()
 
     def run(self, kind: str, check: Callable[[], None]) -> None:
-        """Count one state, and note what its check raises."""
+        """Run the check of one state, and record any exception as a violation."""
         self.kinds[kind] += 1
         try:
             check()
@@ -58,14 +58,14 @@ class Tally:
             self.violations.append(Violation(self.states, kind, why))
 
     def add(self, other: Tally) -> None:
-        """Take in what another script found."""
+        """Merge in the results of another script."""
         self.kinds += other.kinds
         self.violations += other.violations
 
 
 @final
 class Watch:
-    """Overhears a disk for as long as its block runs."""
+    """A context manager that checks a disk's crash states after every change."""
 
     def __init__(
         self, disk: MemoryDisk, rng: Random, tally: Tally, check: Check, flip: CheckFlipped | None

@@ -1,9 +1,9 @@
-"""Fuzz one target or all.
+"""Fuzz one target or all of them.
 
     python -m tests.fuzz --target all --minutes 1 -j 2
 
-Ends with 1 if there were findings; each is a file, with what it led to beside it, and becomes a part of
-the corpus once it is mended.
+The exit code is 1 if there are findings. Each failing input is saved with its traceback. Add it to
+the corpus once the bug is fixed.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ _LINE_EVERY_S = 60
     type=click.Choice(["all", *TARGETS]),
 )  # fmt: skip
 @click.option("--minutes", type=click.FloatRange(min=0.01), default=1.0, show_default=True,
-              help="Of CPU time, for each target.")  # fmt: skip
+              help="CPU minutes per target.")  # fmt: skip
 @click.option("-j", "--jobs", type=click.IntRange(1, 64), default=2, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--findings", type=click.Path(path_type=Path), default=Path("var/fuzz"),
-              show_default=True, help="Where findings are written.")  # fmt: skip
+              show_default=True, help="Directory for failing inputs.")  # fmt: skip
 @click.option("--renew", "renewing", is_flag=True,
-              help="Put the inputs that take every way found into the corpus.")  # fmt: skip
+              help="Replace the saved corpus with inputs that cover the paths found.")  # fmt: skip
 def main(
     names: Sequence[str], minutes: float, jobs: int, seed: int, findings: Path, *, renewing: bool
 ) -> None:
-    """Feed hostile bytes to everything that reads what others wrote."""
+    """Feed malformed input to every parser and decoder."""
     chosen = list(TARGETS) if "all" in names else list(names)
     console = Console(stderr=True)
     with progress(console, len(chosen), minutes * 60) as note:
@@ -58,7 +58,7 @@ def main(
 
 @contextmanager
 def progress(console: Console, targets: int, seconds: float) -> Iterator[Callable[[Report], None]]:
-    """A bar for each target on a terminal, a line a minute and at the end elsewhere."""
+    """Show a progress bar per target on a terminal, or else one line per minute."""
     if not console.is_terminal:
         yield _liner(console)
         return
@@ -95,14 +95,14 @@ def _liner(console: Console) -> Callable[[Report], None]:
 
 def _state(report: Report) -> str:
     return (
-        f"{report.executions:,} runs, corpus {report.given} → {report.kept}, {report.ways:,} ways,"
-        f" {len(report.findings)} findings"
+        f"{report.executions:,} runs, corpus {report.given} → {report.kept}, {report.ways:,} "
+        f"paths, {len(report.findings)} findings"
     )
 
 
 def print_summary(reports: Sequence[Report], findings: Path) -> None:
-    """A table, and where the findings are."""
-    table = Table("target", "seconds", "runs", "runs/s", "corpus", "kept", "ways", "findings")
+    """Print each target's statistics and the location of each finding."""
+    table = Table("target", "seconds", "runs", "runs/s", "corpus", "kept", "paths", "findings")
     for report in sorted(reports, key=lambda report: report.target):
         rate = report.executions / max(report.seconds, 0.001)
         table.add_row(

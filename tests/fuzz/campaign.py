@@ -1,4 +1,4 @@
-"""Each target in a process of its own, so that a crash or a hang in C is a finding too, and not the end."""
+"""Fuzz each target in its own process, so that a crash or hang in C code becomes a finding."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from tests.fuzz.corpus import load
 from tests.fuzz.engine import INPUT_FACTOR, Finding, Fuzzer, smallest
 from tests.fuzz.targets import TARGETS
 
-#: A worker says how it gets on so often; one that is silent for so long is stuck in C.
+#: The interval between worker reports, and the timeout after which a worker counts as hung.
 _REPORT_S: Final = 1.0
 _SILENCE_S: Final = 120.0
-#: Address space of a worker: a bomb ends in MemoryError, not with the machine.
+#: A worker's address space limit, so that a huge allocation raises MemoryError.
 _MEMORY_BYTES: Final = 4 << 30
 _SPAWN: Final = get_context("spawn")
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A finding, as text."""
+    """A finding in a form that can be sent between processes."""
 
     kind: str
     data: bytes
@@ -39,7 +39,7 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """How one target gets on. `corpus` is set in the last one: as few inputs as take every way."""
+    """A target's progress. Only the final report has `corpus`, the minimized set of inputs."""
 
     target: str
     seconds: float = 0.0
@@ -56,7 +56,7 @@ class _Worker:
     target: str
     process: SpawnProcess
     pipe: Connection
-    #: Holds the input being tried: its length in 8 bytes, then its bytes.
+    #: A file with the current input, prefixed by its 8-byte length.
     trying: Path
     heard_s: float = field(default_factory=time.monotonic)
     last: Report = Report("")
@@ -65,7 +65,10 @@ class _Worker:
 def fuzz(
     names: Sequence[str], seconds: float, seed: int, jobs: int, note: Callable[[Report], None]
 ) -> list[Report]:
-    """Fuzzes each target for `seconds` of CPU time, `jobs` of them at a time; calls `note` as they get on."""
+    """Fuzz each target for `seconds` of CPU time, `jobs` at once, reporting progress to `note`.
+
+    Return the final reports.
+    """
     waiting, running, done = list(names), dict[Connection, _Worker](), list[Report]()
     with tempfile.TemporaryDirectory(prefix="chronos-fuzz-") as scratch:
         try:
@@ -93,7 +96,7 @@ def _start(name: str, seconds: float, seed: int, scratch: Path) -> _Worker:
 
 
 def _news(running: dict[Connection, _Worker]) -> Iterator[Report]:
-    """What workers say; of one that died or is stuck, what it was trying."""
+    """Yield worker reports. A dead or hung worker's current input becomes a finding."""
     ready = wait(list(running), timeout=_REPORT_S)
     for pipe, worker in list(running.items()):
         if pipe in ready:
@@ -105,7 +108,7 @@ def _news(running: dict[Connection, _Worker]) -> Iterator[Report]:
                 worker.last = _obituary(worker, f"the process ended with {worker.process.exitcode}")
         elif time.monotonic() - worker.heard_s > _SILENCE_S:
             worker.process.kill()
-            worker.last = _obituary(worker, f"silent for {_SILENCE_S:g} s")
+            worker.last = _obituary(worker, f"no report for {_SILENCE_S:g} s")
         else:
             continue
         if worker.last.corpus is not None:
@@ -131,7 +134,7 @@ def _obituary(worker: _Worker, why: str) -> Report:
 
 
 def _work(name: str, seconds: float, seed: int, pipe: Connection, trying: Path) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends us
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent kills its workers.
     resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES, _MEMORY_BYTES))
     target = TARGETS[name]
     kept = load(name)
@@ -148,8 +151,8 @@ def _work(name: str, seconds: float, seed: int, pipe: Connection, trying: Path) 
 
 
 def _loop(fuzzer: Fuzzer, seconds: float, now: mmap.mmap) -> Iterator[float]:
-    """Fuzzes for so much CPU time; yields what is used up when it is time for a report."""
-    # Not wall time: on a busy machine a campaign takes longer, and is not a smaller one.
+    """Fuzz for `seconds` of CPU time, yielding the time used whenever a report is due."""
+    # Measure CPU time, so that a busy machine does the same amount of fuzzing.
     began = reported = time.process_time()
     while (at := time.process_time()) - began < seconds:
         data = fuzzer.next_input()

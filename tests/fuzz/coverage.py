@@ -1,4 +1,4 @@
-"""Which way a run took through our own code: pairs of lines that ran one behind the other."""
+"""Measure coverage as arcs: pairs of consecutively executed lines."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, Final
 
-#: Room for the line numbers of one file.
+#: An upper bound on the line numbers in a file.
 _LINES: Final = 1 << 14
 
 
 class Arcs:
-    """Collects the arcs of whatever runs inside `with arcs:`.
+    """A context manager that collects the arcs executed in selected files.
 
-    By sys.settrace, which every Python has: about ten times slower than not looking, and only in the files
-    that are ours. What runs in C (msgspec, numpy) is not seen: targets return *features* for that.
+    It uses `sys.settrace`, which slows those files down about tenfold. C code (msgspec, numpy) is
+    invisible, so targets also return a *feature* that describes the outcome.
     """
 
     def __init__(self, is_ours: Callable[[str], bool]) -> None:
         self._is_ours = is_ours
         self.found: set[int] = set()
-        #: A number for each of our functions; None for the others.
+        #: An id for each traced function, and None for untraced ones.
         self._codes: dict[CodeType, int | None] = {}
         self._before = 0
 
@@ -48,5 +48,5 @@ class Arcs:
 
 
 def in_product(path: str) -> bool:
-    """Whether a file is of what users run."""
+    """Return whether a path is ChronosDB source code."""
     return "/chronosdb/" in path and "site-packages" not in path

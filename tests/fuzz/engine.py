@@ -1,6 +1,6 @@
-"""The loop: change an input that took a new way, run it, keep it if it took another new way.
+"""The fuzzing loop: mutate a corpus input, run it, and keep it if it adds coverage.
 
-Deterministic by seed. What is watched: errors nobody documented, time, memory.
+The loop is deterministic for a seed. It detects undocumented errors and excessive time or memory.
 """
 
 from __future__ import annotations
@@ -19,29 +19,29 @@ from tests.fuzz.coverage import Arcs, in_product
 from tests.fuzz.mutate import Mutator
 from tests.fuzz.target import Feature, Target
 
-#: Seconds of processor time, so that a busy machine is no finding.
+#: The limit per input, in CPU time so that a busy machine causes no findings.
 TIME_S: Final = 5.0
-#: Bytes that any run may take, whatever its input.
+#: The memory in bytes that any input may use.
 MEMORY_FLOOR: Final = 512 * 1024
-#: Looking at memory takes twice as long: one run in so many, and all that are kept.
+#: Measuring memory doubles the run time, so check every Nth input and each kept one.
 _MEMORY_EVERY: Final = 64
-#: Mending may make an input longer than the target's `largest`, by this factor at most.
+#: A repaired input may exceed the target's `largest` by this factor.
 INPUT_FACTOR: Final = 2
-#: Half of the time an input is changed that was found lately.
+#: Half of all mutations start from one of this many newest inputs.
 _LATELY: Final = 32
 
 
 class Hang(BaseException):
-    """A run took too long. No Exception, so that no target catches it."""
+    """An input took too long. This is a BaseException so that targets cannot catch it."""
 
 
 class Greedy(Exception):
-    """A run took more memory than its input explains."""
+    """An input used too much memory for its size."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """An input that broke what a target promises."""
+    """An input that made a target fail, and the error."""
 
     target: str
     data: bytes
@@ -49,7 +49,7 @@ class Finding:
 
     @property
     def kind(self) -> str:
-        """Findings of one kind are most likely one bug."""
+        """The exception type and location, which are used to group findings by bug."""
         frames = [(f.filename, f.lineno) for f in extract_tb(self.error.__traceback__)]
         ours = [frame for frame in frames if "/chronosdb/" in frame[0]] or frames[-1:]
         path, line = ours[-1]
@@ -57,7 +57,7 @@ class Finding:
 
 
 class Fuzzer:
-    """One campaign against one target."""
+    """A coverage-guided fuzzer for one target."""
 
     def __init__(
         self,
@@ -68,24 +68,24 @@ class Fuzzer:
     ) -> None:
         self.target = target
         self.executions = 0
-        #: Everything that took a way of its own, oldest first.
+        #: The inputs that added coverage, oldest first.
         self.corpus: list[bytes] = []
-        #: The first input of each kind.
+        #: The first finding of each kind.
         self.findings: dict[str, Finding] = {}
         self._ways: set[int | Feature] = set()
         self._arcs = Arcs(is_ours)
         self._random = Random(f"{target.name}/{seed}")
         self._mutator = Mutator(self._random, target.words, target.largest)
-        #: Tried first, as they are.
+        #: Seed and corpus inputs, which run first and unmodified.
         self._given = [*target.seeds(), *corpus]
 
     @property
     def ways(self) -> int:
-        """How many arcs and features were seen."""
+        """The number of distinct arcs and features seen."""
         return len(self._ways)
 
     def next_input(self) -> bytes:
-        """What to try now."""
+        """Return the next seed input, or else a mutation of a corpus input."""
         if self._given:
             return self._given.pop(0)
         data = self._mutator.mutated(self._picked(), self._random.choice(self.corpus or [b""]))
@@ -95,13 +95,13 @@ class Fuzzer:
         return repairs if len(repairs) <= INPUT_FACTOR * self.target.largest else data
 
     def try_input(self, data: bytes) -> bool:
-        """Runs it; True if it took a new way, and is kept."""
+        """Run an input. Keep it and return True if it added coverage."""
         self.executions += 1
         try:
             new = self._ways_of(data) - self._ways
             if new or self.executions % _MEMORY_EVERY == 0:
                 check_memory(self.target, data)
-        except (Hang, Exception) as error:  # noqa: BLE001 - whatever it is, it is what we look for
+        except (Hang, Exception) as error:  # noqa: BLE001 - any error is a finding
             finding = Finding(self.target.name, data, error)
             self.findings.setdefault(finding.kind, finding)
             return False
@@ -123,14 +123,14 @@ class Fuzzer:
 
 
 def replay(target: Target, data: bytes) -> None:
-    """One run under every watch but coverage; raises what a finding would be of."""
+    """Run one input with the time and memory limits, and raise any failure."""
     with time_limit():
         target.run(data)
     check_memory(target, data)
 
 
 def smallest(target: Target, corpus: Iterable[bytes]) -> list[bytes]:
-    """The inputs that together take every way of `corpus`, short ones first."""
+    """Return a subset of `corpus` with the same coverage, preferring short inputs."""
     judge, kept = Fuzzer(target, 0), []
     for data in sorted(corpus, key=len):
         new = judge._ways_of(data) - judge._ways
@@ -141,7 +141,7 @@ def smallest(target: Target, corpus: Iterable[bytes]) -> list[bytes]:
 
 
 def check_memory(target: Target, data: bytes) -> None:
-    """Raises Greedy if a run takes more than MEMORY_FLOOR and `memory_factor` bytes a byte."""
+    """Raise if an input uses more than MEMORY_FLOOR plus `memory_factor` times its size."""
     tracemalloc.start()
     try:
         target.run(data)
@@ -157,7 +157,7 @@ def check_memory(target: Target, data: bytes) -> None:
 
 @contextmanager
 def time_limit() -> Iterator[None]:
-    """Raises Hang inside when it takes more than TIME_S of processor time."""
+    """Raise Hang if the block uses more than TIME_S of CPU time."""
     before = signal.signal(signal.SIGPROF, _hang)
     signal.setitimer(signal.ITIMER_PROF, TIME_S)
     try:

@@ -1,4 +1,4 @@
-"""New inputs out of old ones: small changes to bytes, as a bad cable, a bad program or a bad person makes them."""
+"""Random byte-level mutations of fuzzing inputs."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ _EDGES: Final = (
     65_536,
 )
 _HUGE: Final = (2**31 - 1, 2**31, 2**32 - 1, 2**62, 2**63 - 1, 2**63, 2**64 - 1)
-#: How often a piece is repeated: nesting bombs need depth.
+#: Repeat counts for a slice. The large ones produce deeply nested values.
 _TIMES: Final = (2, 3, 8, 64, 512)
 
 
 class Mutator:
-    """Makes inputs of at most `largest` bytes; `words` are what this format is made of."""
+    """A generator of mutations up to `largest` bytes. `words` are tokens of the format."""
 
     def __init__(self, random: Random, words: Sequence[bytes], largest: int) -> None:
         self._random = random
@@ -52,7 +52,7 @@ class Mutator:
         )
 
     def mutated(self, data: bytes, other: bytes) -> bytes:
-        """`data` changed in one to eight ways, now and then crossed with `other`."""
+        """Apply one to eight mutations to `data`, sometimes splicing it with `other` first."""
         random = self._random
         changed = bytearray(self._crossed(data, other) if random.random() < 0.1 else data)
         for _ in range(1 << random.randrange(4)):

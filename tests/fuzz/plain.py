@@ -1,4 +1,4 @@
-"""Plain data (what msgpack can carry) with one value somewhere inside changed."""
+"""Structure-aware mutation: change one value inside msgpack data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _VALUES: Final[tuple[Any, ...]] = (
 
 
 def changed(plain: Any, random: Random, otherwise: bytes) -> bytes:
-    """The bytes of `plain` with a change; `otherwise` if msgpack cannot carry it."""
+    """Return `plain` packed with one change, or `otherwise` if the result cannot be packed."""
     try:
         packed: bytes = msgpack.packb(_changed(plain, random, 0))
     except (ValueError, TypeError, OverflowError):

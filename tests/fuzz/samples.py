@@ -1,4 +1,4 @@
-"""One good message of every kind, and a batch: where fuzzing begins."""
+"""Fuzzing seeds: a valid batch and a valid message of every kind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is fuzzed: one way in for bytes that others chose, and what may come of them."""
+"""The definition of a fuzz target."""
 
 from __future__ import annotations
 
@@ -7,40 +7,40 @@ from dataclasses import dataclass
 from random import Random
 from typing import TypeAlias
 
-#: What a run came to, beside the lines it took: which message, which complaint.
+#: An outcome that counts as coverage, such as the type of a decoded message or error.
 Feature: TypeAlias = Hashable
 
 
 def as_it_is(data: bytes, random: Random) -> bytes:
-    """No mending."""
+    """Return the input unchanged."""
     del random
     return data
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One way in.
+    """An entry point that reads untrusted bytes.
 
-    `run` does everything that may be done with `data`, and returns a feature. Errors that are
-    documented it catches; whatever else it raises, a failed assert of its own included, is a finding.
+    `run` processes an input, catches the documented errors and returns a feature. Any exception
+    that escapes, including a failed assertion, is a finding.
     """
 
     name: str
     run: Callable[[bytes], Feature]
-    #: Good inputs, small, made anew each time.
+    #: Builds small valid inputs.
     seeds: Callable[[], Iterable[bytes]]
-    #: Makes lengths and checksums right again, so that a change is seen by what lies behind them.
+    #: Fixes lengths and checksums, so that a mutation gets past validation.
     mend: Callable[[bytes, Random], bytes] = as_it_is
-    #: Pieces that the format is made of.
+    #: Tokens of the format, for the mutator to insert.
     words: tuple[bytes, ...] = ()
-    #: Bytes; the longest input that is tried.
+    #: The maximum input size in bytes.
     largest: int = 4096
-    #: Bytes of memory that a run may take at its peak, for each byte of input.
+    #: The peak memory allowed per byte of input.
     memory_factor: int = 64
 
 
 def complaint(error: Exception) -> Feature:
-    """A feature: the kind of error and its words, without the numbers and quotations in it."""
+    """Return an error's type and message as a feature, without numbers or quoted text."""
     words = str(error).translate(_DIGITS).split('"')[0].split("'")[0]
     return type(error).__name__, words[:60]
 

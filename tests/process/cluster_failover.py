@@ -1,10 +1,10 @@
-"""The leader of a partition is killed -9, again and again: how long until a publish to it is acked.
+"""Measure failover time by repeatedly killing a partition's leader with kill -9.
 
     python -m tests.process.cluster_failover --kills 50
 
-One event after the other goes to the partition, each with a quorum of three acks. The outage is from
-the kill to the answer of the first publish that was begun after it. What was acked must be there at
-the end, once and in order; half of the time the node that dies leads the metadata as well.
+Events are published one at a time to three replicas with quorum acks. An outage lasts from the kill
+until a publish that began after it is acknowledged. All acknowledged events must be stored once and
+in order at the end. The killed node is often also the Raft leader.
 """
 
 from __future__ import annotations
@@ -30,31 +30,31 @@ from tests.process.harness import now_ms
 
 TOPIC: Final = "orders"
 OPTIONS: Final = ("--http", "off", "--log-level", "info")
-#: What a failover may take at most, nearly always (design §9).
+#: The target for the 99th percentile of failover time.
 P99_S: Final = 3.0
 _REQUEST_S: Final = 20.0
-#: Between two kills: the node that died is in sync again.
+#: The range of pauses between kills, in which the restarted node catches up.
 _CALM_S: Final = (1.0, 3.0)
 _LEADERLESS_PAUSE_S: Final = 0.1
-#: Outages that are shown in parts.
+#: The number of slowest outages to break down by phase.
 _SLOWEST: Final = 3
 
 
 @dataclass(slots=True)
 class Failover:
-    """One run."""
+    """A failover measurement and its results."""
 
     cluster: Cluster
     chance: Random
     outages_s: list[float] = field(default_factory=list)
-    #: What each of them consisted of.
+    #: The breakdown of each outage.
     phases: list[Phases] = field(default_factory=list)
     acked: list[PublishResult] = field(default_factory=list)
     _begun_s: float = 0.0
     _answered: trio.Event = field(default_factory=trio.Event)
 
     async def run(self, kills: Iterable[int]) -> None:
-        """Kill a leader for each; raises AssertionError if anything acked is missing."""
+        """Kill the leader once per item, then assert that no acknowledged event is lost."""
         async with self.cluster.running(), trio.open_nursery() as nursery:
             async with connect(self.cluster.servers, timeout=_REQUEST_S) as db:
                 await db.create_topic(TOPIC, 1, replication=3, acks="quorum")
@@ -100,15 +100,15 @@ class Failover:
 
     async def _check(self) -> None:
         offsets = [result.offset for result in self.acked]
-        assert offsets == sorted(set(offsets)), "acked offsets are not in order, each once"
+        assert offsets == sorted(set(offsets)), "acked offsets are repeated or out of order"
         async with connect(self.cluster.servers, timeout=60) as db:
             stored = {event.message_id: event.offset async for event in db.pending(TOPIC)}
         lost = [one for one in self.acked if stored.get(one.message_id) != one.offset]
-        assert not lost, f"acked and not there: {lost[:5]}"
+        assert not lost, f"acked events were lost: {lost[:5]}"
 
 
 def failover(directory: Path, kills: int, seed: int, *, show: bool = False) -> Failover:
-    """One run in `directory`."""
+    """Run the failover measurement with its data in `directory`."""
     run = Failover(Cluster(directory / "nodes", OPTIONS), Random(seed))
     trio.run(run.run, track(range(kills), "kills") if show else range(kills))
     return run
@@ -118,20 +118,20 @@ def failover(directory: Path, kills: int, seed: int, *, show: bool = False) -> F
 @click.option("--kills", type=click.IntRange(min=1), default=50, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 def main(kills: int, seed: int) -> None:
-    """Kill the leader again and again; exit with 1 if the p99 of the outages is over the goal."""
+    """Kill the leader repeatedly. Exit with 1 if the p99 outage exceeds the target."""
     with tempfile.TemporaryDirectory(prefix="chronos-failover-") as directory:
         run = failover(Path(directory), kills, seed, show=True)
     outages_s = sorted(run.outages_s)
     p99_s = outages_s[min(len(outages_s) - 1, int(0.99 * len(outages_s)))]
     click.echo(
-        f"{kills} leaders killed -9, {len(run.acked):,} events acked and there;"
+        f"{kills} leaders killed -9, {len(run.acked):,} events acked and stored;"
         f" from a kill to the next acked publish: median {statistics.median(outages_s):.2f} s,"
         f" p99 {p99_s:.2f} s, at most {outages_s[-1]:.2f} s"
     )
-    click.echo(f"median of each part: {middle(run.phases)}")
+    click.echo(f"median of each phase: {middle(run.phases)}")
     pairs = sorted(zip(run.outages_s, run.phases, strict=True), key=lambda pair: -pair[0])
     for outage_s, phases in pairs[:_SLOWEST]:
-        click.echo(f"of the slowest, {outage_s:.2f} s: {phases}")
+        click.echo(f"slow outage of {outage_s:.2f} s: {phases}")
     sys.exit(p99_s > P99_S)
 
 

@@ -1,4 +1,4 @@
-"""What is done to the nodes of a cluster under load, one strike after the other, and how long it hurts."""
+"""Inject faults into a real cluster under load, and measure the resulting outages."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from tests.process.mixed_faults import HEALED_MS, folder_bytes, resident_bytes
 from tests.process.mixed_world import PARTITIONS, TOPIC, World
 from tests.proof.recorded import Recorded
 
-#: From one strike to the next.
+#: The interval between faults.
 EVERY_S: Final = 20.0
 PAUSE_S: Final = 5.0
-#: How long a node stays dead, or cut off.
+#: The range of time that a node stays dead or partitioned.
 _AWAY_S: Final = (1.0, 9.0)
-#: Between two beats of the pulse while somebody waits for one, and while nobody does: each costs the
-#: nodes as much as a batch of thousands.
+#: The probe interval while an outage is being measured, and otherwise. A probe costs the nodes as
+#: much as a batch of thousands of events.
 _BEAT_S: Final = 0.1
 _REST_S: Final = 1.0
-#: Longer than any outage that is allowed: a beat must not give up before.
+#: Must exceed the longest allowed outage.
 _BEAT_TIMEOUT_S: Final = 30.0
-#: After that the load goes on; the checker will say what was promised.
+#: Stop waiting for recovery after this long, and leave it to the checker to report.
 _OUTAGE_S_MAX: Final = 60.0
-#: One for each partition.
+#: One key per partition.
 _KEYS: Final = tuple(key_of(partition, PARTITIONS) for partition in range(PARTITIONS))
 
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """How long nothing could be published, from a strike on."""
+    """The time for which publishing was unavailable after a fault."""
 
     fault: str
     seconds: float
@@ -45,17 +45,17 @@ class Outage:
 
 @dataclass(slots=True)
 class Pulse:
-    """Publishes an event to every partition again and again: how long the cluster was away."""
+    """An availability probe that repeatedly publishes an event to every partition."""
 
     world: World
-    #: Of each beat that was acked: when it began, and how long it took, in seconds of trio's clock.
+    #: The start time and duration of each successful probe, in seconds of trio's clock.
     beats: list[tuple[float, float]] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
     _acked: trio.Event = field(default_factory=trio.Event)
     _wanted: Signal = field(default_factory=Signal)
 
     async def run(self) -> None:
-        """Until the load is over."""
+        """Send probes until the load ends."""
         serial = 0
         async with self.world.client("pulse", _BEAT_TIMEOUT_S) as db:
             while not self.world.finishing.is_set():
@@ -81,12 +81,12 @@ class Pulse:
         self._acked = trio.Event()
 
     async def measure(self, fault: str, since_s: float) -> None:
-        """Keep how long it takes until a beat that began after a moment is acked."""
+        """Record the outage from `since_s` until a later probe succeeds."""
         await self.beaten(since_s)
         self.outages.append(Outage(fault, trio.current_time() - since_s))
 
     async def beaten(self, since_s: float) -> None:
-        """Wait until a beat that began after a moment is acked, but not for ever."""
+        """Wait, with a timeout, until a probe that began after `since_s` succeeds."""
         with trio.move_on_after(_OUTAGE_S_MAX):
             while not self.beats or self.beats[-1][0] < since_s:
                 self._wanted.set()
@@ -94,12 +94,12 @@ class Pulse:
 
 
 class Nemesis:
-    """Strikes a cluster again and again, and heals it each time."""
+    """A fault injector that lets the cluster recover after each fault."""
 
     def __init__(
         self, world: World, cluster: Cluster, pulse: Pulse, healed_ms: int = HEALED_MS
     ) -> None:
-        """A publish must succeed within `healed_ms` after each strike."""
+        """Require a publish to succeed within `healed_ms` after each fault."""
         self._world = world
         self._cluster = cluster
         self._pulse = pulse
@@ -117,7 +117,7 @@ class Nemesis:
         }
 
     async def run(self, strikes: int, every_s: float, replacements: int) -> None:
-        """So many strikes; among them, spread evenly, as many nodes are wiped and replaced."""
+        """Inject `strikes` faults, including `replacements` evenly spaced node replacements."""
         replaced = {strikes * (n + 1) // (replacements + 1) for n in range(replacements)}
         for number in range(strikes):
             began_s = trio.current_time()
@@ -130,7 +130,7 @@ class Nemesis:
             await trio.sleep_until(began_s + every_s)
 
     async def strike(self, kind: str) -> None:
-        """One fault from beginning to end; then a publish must soon succeed."""
+        """Inject one fault, end it, and wait for a publish to succeed."""
         world, began_s = self._world, trio.current_time()
         world.recorder.saw("fault", {"what": kind, "on": True})
         async with trio.open_nursery() as nursery:
@@ -138,7 +138,7 @@ class Nemesis:
             await (self._replace if kind == "replace" else self._kinds[kind][1])()
             world.recorder.saw("fault", {"what": kind, "on": False})
             world.recorder.saw("healed", {"bound_ms": self._healed_ms})
-            # The next one waits: a promise about a cluster that is well is none about one that is not.
+            # Delay the next fault, because the recovery bound applies only to a healthy cluster.
             await self._pulse.beaten(trio.current_time())
         world.counts[kind] += 1
 
@@ -152,7 +152,7 @@ class Nemesis:
         await self._fell(self._victim())
 
     async def _stop(self) -> None:
-        """An orderly stop: it hands over what it leads, and ends well."""
+        """Stop a node with SIGTERM, require exit code 0, and restart it later."""
         name = self._victim()
         self._cluster[name].process.send(signal.SIGTERM)
         code = await self._cluster[name].process.ended(30)
@@ -188,11 +188,11 @@ class Nemesis:
         await self._cut(into=True, out=True)
 
     async def _cut_out(self) -> None:
-        """It hears the others, and they do not hear it."""
+        """Block a node's outgoing peer traffic."""
         await self._cut(out=True)
 
     async def _cut_in(self) -> None:
-        """They hear it, and it does not hear them."""
+        """Block a node's incoming peer traffic."""
         await self._cut(into=True)
 
     async def _cut(self, *, into: bool = False, out: bool = False) -> None:
@@ -207,7 +207,7 @@ class Nemesis:
         cables.mend()
 
     async def _replace(self) -> None:
-        """A node and its disk are lost; a new one takes its place."""
+        """Destroy a node and its data, and add a new node in its place."""
         gone, new = self._victim(), next(self._names)
         await self._cluster.kill(gone)
         self._world.recorder.saw("crash", {"how": "lost with its disk"}, gone)
@@ -218,12 +218,12 @@ class Nemesis:
 
 @dataclass(slots=True)
 class NodeGauges:
-    """The most memory that each node had, sampled, and its disk at the end."""
+    """The peak memory of each node, and the cluster's disk usage."""
 
     memory: dict[str, int] = field(default_factory=dict)
 
     async def run(self, cluster: Cluster) -> None:
-        """Sample until cancelled."""
+        """Sample memory usage until cancelled."""
         while True:
             await trio.sleep(1)
             for name, node in cluster.nodes.items():
@@ -231,5 +231,5 @@ class NodeGauges:
                 self.memory[name] = max(resident or 0, self.memory.get(name, 0))
 
     def disk_bytes(self, cluster: Cluster) -> int:
-        """Of all nodes."""
+        """Return the total size of all data directories."""
         return sum(folder_bytes(node.process.data_dir) for node in cluster.nodes.values())

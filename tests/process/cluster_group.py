@@ -1,10 +1,10 @@
-"""A group of a hundred members over 64 partitions on three nodes: how soon each change of it is settled.
+"""Measure how fast a group of 100 members and 64 partitions rebalances on three nodes.
 
     python -m tests.process.cluster_group
 
-Ten clients with ten members each come, two of the clients go and come again, a node is killed -9 and started
-again. Settled is the group when every partition has one member, every member is
-alive, no one has two partitions more than another, and an event published to each partition then has arrived.
+Ten clients join with ten members each. Two clients then leave and rejoin, and a node is killed and
+restarted. The group has settled when every partition has one live member, assignments differ in
+size by at most one, and a new event has been delivered from each partition.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.process.keys import key_of
 TOPIC: Final = "orders"
 GROUP: Final = "workers"
 OPTIONS: Final = ("--http", "off", "--log-level", "warning")
-#: The goal (issue of the cluster).
+#: The target rebalance time.
 SETTLED_S: Final = 5.0
 _PATIENCE_S: Final = 60.0
 _LOOK_S: Final = 0.05
@@ -38,7 +38,7 @@ _LOOK_S: Final = 0.05
 
 @dataclass(slots=True)
 class Load:
-    """The clients, and what has arrived at their members."""
+    """The consuming clients and the ids of the events that they received."""
 
     cluster: Cluster
     partitions: int
@@ -47,7 +47,7 @@ class Load:
     _rounds: count[int] = field(default_factory=count)
 
     async def client(self, number: int, members: int) -> None:
-        """A client with so many members, until it is told to go."""
+        """Run a client with `members` consumers until it is cancelled."""
         with trio.CancelScope() as self.living[number]:
             async with (
                 connect(self.cluster.servers, timeout=_PATIENCE_S) as db,
@@ -57,7 +57,7 @@ class Load:
                     nursery.start_soon(self._member, db)
 
     def go(self, *numbers: int) -> None:
-        """Clients end, in the middle of whatever they do."""
+        """Cancel the given clients abruptly."""
         for number in numbers:
             self.living.pop(number).cancel()
 
@@ -69,9 +69,9 @@ class Load:
                     await delivery.ack()
 
     async def settled(self, db: Client, members: int) -> None:
-        """Wait until it is, with so many members."""
+        """Wait until the group is balanced over `members` and every partition delivers."""
         with trio.fail_after(_PATIENCE_S):
-            while not self._is_fair(await self._group(db), members):  # noqa: ASYNC110 - nobody tells
+            while not self._is_fair(await self._group(db), members):  # noqa: ASYNC110 - polling
                 await trio.sleep(_LOOK_S)
             await self._all_arrive(db)
 
@@ -102,13 +102,13 @@ class Load:
         ]
         await db.publish_many(TOPIC, events)
         awaited = {event.message_id for event in events}
-        while not awaited <= self.arrived:  # noqa: ASYNC110 - as above
+        while not awaited <= self.arrived:  # noqa: ASYNC110 - polling
             await trio.sleep(_LOOK_S)
 
 
 @dataclass(slots=True)
 class Run:
-    """One run: seconds from each change until the group was settled."""
+    """A measurement of the time that a group takes to settle after each change."""
 
     clients: int
     members: int
@@ -116,7 +116,7 @@ class Run:
     took_s: dict[str, list[float]] = field(default_factory=dict)
 
     async def run(self, directory: Path, partitions: int) -> None:
-        """Every change, so many rounds of those that can be repeated."""
+        """Start the members, then time each round of leave, join, kill and restart."""
         cluster = Cluster(directory / "nodes", OPTIONS)
         load = Load(cluster, partitions)
         everybody = self.clients * self.members
@@ -138,14 +138,14 @@ class Run:
                     await load.settled(db, members)
                     self.took_s.setdefault(what, []).append(trio.current_time() - began_s)
 
-                await changes(f"{everybody} come", come(*range(self.clients)), everybody)
+                await changes(f"{everybody} join", come(*range(self.clients)), everybody)
                 for number in range(self.rounds):
                     pair = number % self.clients, (number + 1) % self.clients
-                    await changes(f"{two} go", go(*pair), everybody - two)
-                    await changes(f"{two} come", come(*pair), everybody)
+                    await changes(f"{two} leave", go(*pair), everybody - two)
+                    await changes(f"{two} join", come(*pair), everybody)
                     node = list(cluster.nodes)[number % len(cluster.nodes)]
                     await changes("a node is killed", cluster.kill(node), everybody)
-                    await changes("a node comes back", cluster.start(node), everybody)
+                    await changes("a node restarts", cluster.start(node), everybody)
             nursery.cancel_scope.cancel()
 
 
@@ -153,10 +153,10 @@ class Run:
 @click.option("--partitions", type=click.IntRange(1, 1000), default=64, show_default=True)
 @click.option("--clients", type=click.IntRange(3, 100), default=10, show_default=True)
 @click.option("--members", type=click.IntRange(1, 100), default=10, show_default=True,
-              help="Of each client.")  # fmt: skip
+              help="Members per client.")  # fmt: skip
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True)
 def main(partitions: int, clients: int, members: int, rounds: int) -> None:
-    """Change a large group again and again; exit with 1 if it took longer than the goal to settle."""
+    """Time the rebalances of a large group. Exit with 1 if any exceeds the target."""
     run = Run(clients, members, rounds)
     with tempfile.TemporaryDirectory(prefix="chronos-group-") as directory:
         trio.run(run.run, Path(directory), partitions)

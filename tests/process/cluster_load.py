@@ -1,11 +1,10 @@
-"""Load on three real nodes while one after the other is killed, paused, cut off or replaced.
+"""Load a real three-node cluster while nodes are killed, paused, partitioned or replaced.
 
     python -m tests.process.cluster_load --minutes 30 --rate 5000 --seed 1
 
-Everything is published to a topic of three copies, and acked by a quorum of them; an ordered and a shared group
-consume it, with members of every kind. At the end, when all copies are level, the nodes are killed,
-and one history of all of it, with what logs and copies hold, is held against the promises. The seed
-fixes what every task and the nemesis do; the machine's timing is what is being tested.
+The topic has three replicas and quorum acks, and is consumed by an ordered and a shared group. Once
+all replicas have caught up, the nodes are killed and the history and logs are checked. The seed
+fixes the workload and the faults, but not the timing.
 """
 
 from __future__ import annotations
@@ -45,14 +44,14 @@ from tests.proof.recorded import Recorded
 from tests.proof.screen import print_verdict
 
 GROUPS: Final = (ORDERED, SHARED)
-#: Of the ordered group.
+#: The size of the ordered group.
 MEMBERS: Final = 2
-#: A member of the shared group, some of which dawdle, settles this many events in a second, at the least.
+#: The minimum throughput of a shared group member, allowing for its deliberate delays.
 _SHARED_EVENTS_PER_S: Final = 3000
-#: What a member takes in hand, in seconds of the load; at least as much as that of `mixed_load`.
+#: A member's batch size in seconds of load, and its minimum in events.
 _HAND_S: Final = 0.2
 _HAND_MIN: Final = 300
-#: Of the events that come in ones and twos there are no more at any rate: each costs as much as a batch.
+#: A cap on the rate of tiny publishes, each of which costs as much as a batch.
 _SINGLES_PER_S: Final = 50.0
 NODE_OPTIONS: Final = (*OPTIONS, "--segment-bytes", "32MB")
 _HORIZON_S_MIN: Final = 4.0
@@ -63,38 +62,38 @@ _LOOK_EVERY_S: Final = 0.3
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a run is to be."""
+    """The parameters of a cluster load run."""
 
     seconds: float
     seed: int
-    #: Events published in a second, about; less on a machine that has other things to do.
+    #: The target number of events published per second.
     rate: float
-    #: From one fault to the next.
+    #: The interval between faults.
     every_s: float = EVERY_S
-    #: How often a node is wiped and replaced by another.
+    #: The number of nodes to wipe and replace.
     replacements: int = 2
-    #: A publish succeeds this soon after a fault is over.
+    #: A publish must succeed within this time after a fault ends.
     healed_ms: int = HEALED_MS
 
     @property
     def horizon_ms(self) -> int:
-        """The farthest ordinary due time."""
+        """The maximum delay until an ordinary event is due."""
         return round(1000 * max(_HORIZON_S_MIN, min(_HORIZON_S_MAX, self.seconds / 2)))
 
     @property
     def sharers(self) -> int:
-        """Members of the shared group: as many as keep up."""
+        """The number of shared group members needed to keep up with the load."""
         return max(2, math.ceil(self.rate / _SHARED_EVENTS_PER_S))
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One run, to be quoted."""
+    """The statistics and checker results of a cluster load run."""
 
     plan: Plan
     seconds: float
     counts: dict[str, int]
-    #: By fault: seconds until the next acked publish to all partitions; median, most, how many.
+    #: The median seconds, maximum seconds and count of outages, by fault kind.
     outages: dict[str, tuple[float, float, int]]
     memory_mib: dict[str, int]
     disk_mib: int
@@ -105,12 +104,12 @@ class Result:
 
     @property
     def kept(self) -> bool:
-        """Whether all is as promised."""
+        """Whether there were no violations."""
         return not self.broken
 
 
 class ClusterLoad:
-    """One run."""
+    """A cluster with its workload and fault injection."""
 
     def __init__(self, directory: Path, plan: Plan, recorder: Recorder) -> None:
         self.cluster = Cluster(directory / "nodes", NODE_OPTIONS, cables=CableProcess())
@@ -127,7 +126,7 @@ class ClusterLoad:
         self._plan = plan
 
     async def run(self, tell: Callable[[World, float], None]) -> None:
-        """The load, the drain, and the end of all nodes once their copies are level."""
+        """Run the load, drain the groups, and kill the nodes once all replicas catch up."""
         world, recorder = self.world, self.world.recorder
         recorder.saw("settings", SETTINGS)
         async with self.cluster.running():
@@ -148,7 +147,7 @@ class ClusterLoad:
             recorder.saw("crash", {"how": "kill -9"})
 
     def directories(self) -> dict[str, Holder]:
-        """Of the nodes that were members at the end."""
+        """Return the data directories of the current cluster members."""
         nodes = self.cluster.nodes.values()
         return {node.name: Holder(OsDisk(), str(node.process.data_dir)) for node in nodes}
 
@@ -177,12 +176,12 @@ class ClusterLoad:
             world.finishing.set()
 
     async def _drain(self) -> None:
-        """Until both groups have everything that is due, and all copies are level."""
+        """Wait until both groups have settled all due events and all replicas have caught up."""
         recorder = self.world.recorder
         async with self.world.client("drain") as db:
             horizon_ms = now_ms() + self._plan.horizon_ms + 1000
             for done in (partial(self._settled, db, horizon_ms), self._level):
-                while not await done():  # noqa: ASYNC110 - nobody tells
+                while not await done():  # noqa: ASYNC110 - polling
                     await trio.sleep(_LOOK_EVERY_S)
         recorder.saw("drained", {"topic": TOPIC, "groups": list(GROUPS)})
         recorder.saw("level", {"topic": TOPIC})
@@ -208,7 +207,7 @@ def cluster_load(
     tell: Callable[[World, float], None],
     make_load: Callable[[Path, Plan, Recorder], ClusterLoad] = ClusterLoad,
 ) -> tuple[Result, Verdict]:
-    """One run in `directory`."""
+    """Run the load with its data in `directory`, and check the history."""
     collect_rarely()
     began_s = time.monotonic()
     history = directory / "history.jsonl"
@@ -258,7 +257,7 @@ def _how(world: World) -> str:
 @click.option("--every", type=click.FloatRange(min=1), default=EVERY_S, show_default=True,
               help="Seconds from one fault to the next.")  # fmt: skip
 @click.option("--replacements", type=click.IntRange(min=0), default=2, show_default=True)
-@click.option("--keep", is_flag=True, help="Leave history and data, also when nothing is broken.")
+@click.option("--keep", is_flag=True, help="Keep the history and data even if the run passes.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
 def main(
     minutes: float,
@@ -270,7 +269,7 @@ def main(
     keep: bool,
     out: Path | None,
 ) -> None:
-    """Harm three nodes one after the other while they work; judge the history of it all."""
+    """Inject faults into a three-node cluster under load, and check the history."""
     with workplace("chronos-cluster-") as place:
         plan = Plan(minutes * 60, seed, rate, every, replacements)
         with progress("cluster", plan.seconds, _how) as tell:
@@ -284,7 +283,7 @@ def main(
 
 
 def summary(result: Result) -> str:
-    """The run in a few lines."""
+    """Format a result as a few lines of text."""
     done = ", ".join(f"{count:,} {name}" for name, count in result.counts.items())
     outages = "; ".join(
         f"{fault} {median} s, at most {most} s ({times})"
@@ -292,11 +291,11 @@ def summary(result: Result) -> str:
     )
     memory = ", ".join(f"{name} {size} MiB" for name, size in result.memory_mib.items())
     return (
-        f"{'every promise kept' if result.kept else 'NOT AS PROMISED'}: seed {result.plan.seed},"
+        f"{'no violations' if result.kept else 'FAILED'}: seed {result.plan.seed},"
         f" {result.seconds:.0f} s; {done}\n"
         f"from a fault to the next acked publish to all partitions: {outages}\n"
-        f"most memory: {memory}; disk of all {result.disk_mib} MiB\n"
-        f"{result.history_lines:,} lines of history, judged in {result.checker_seconds} s"
+        f"peak memory: {memory}; total disk {result.disk_mib} MiB\n"
+        f"{result.history_lines:,} lines of history, checked in {result.checker_seconds} s"
     )
 
 

@@ -1,8 +1,7 @@
-"""The cables between the nodes of a local cluster: each can be cut, in one direction or both.
+"""Proxies between the nodes of a local cluster that can block traffic in either direction.
 
-Every node tells its peers the address of a forwarder of ours. The first frame of a connection says,
-in the clear, which node dials; so each forwarder knows both ends of whatever it carries. What is cut
-is neither lost nor delivered: it waits, as in TCP, and nobody is told.
+Each node advertises its proxy's address. The first frame of a connection names the sender in plain
+text, so the proxy knows both ends. Blocked data is held silently rather than dropped, as with TCP.
 """
 
 from __future__ import annotations
@@ -23,24 +22,24 @@ _HELLO = msgspec.msgpack.Decoder(Hello)
 
 
 class Cables:
-    """Which node hears which."""
+    """The peer proxies and the set of blocked links."""
 
     def __init__(self) -> None:
         self._cut: set[tuple[str, str]] = set()
         self._changed = trio.Event()
 
     def cut(self, sender: str, receiver: str) -> None:
-        """From now on nothing gets from one to the other."""
+        """Block traffic from `sender` to `receiver`."""
         self._cut.add((sender, receiver))
 
     def mend(self) -> None:
-        """Everything gets through again, what waited first."""
+        """Unblock all links and release the held data."""
         self._cut.clear()
         self._changed.set()
         self._changed = trio.Event()
 
     async def passage(self, sender: str, receiver: str) -> None:
-        """Return when something can get from one to the other."""
+        """Wait until the link from `sender` to `receiver` is open."""
         while (sender, receiver) in self._cut:
             await self._changed.wait()
 
@@ -51,7 +50,7 @@ class Cables:
         port: int,
         task_status: trio.TaskStatus[list[trio.SocketListener]],
     ) -> None:
-        """Carry what is said to `node`: from our port `listen` to its `port`, until cancelled."""
+        """Proxy connections from port `listen` to the node's `port`, until cancelled."""
         carry = partial(self._carry, node, port)
         await trio.serve_tcp(carry, listen, host="127.0.0.1", task_status=task_status)
 
@@ -74,7 +73,7 @@ class Cables:
         target: tuple[str, trio.SocketStream],
         scope: trio.CancelScope,
     ) -> None:
-        """One direction of a connection; its end, when it gets through, is the end of both."""
+        """Copy one direction of a connection, and close both once its EOF can be delivered."""
         (sender, from_stream), (receiver, to_stream) = source, target
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while data := await from_stream.receive_some(_READ_BYTES):

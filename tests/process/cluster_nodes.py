@@ -1,4 +1,4 @@
-"""Real `chronos-node` processes that are one cluster, on this machine."""
+"""A local cluster of real `chronos-node` processes."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tests.process.harness import NodeProcess, chronos, free_port
 from tests.process.proxy_process import CableProcess
 
 FOUNDERS: Final = ("n1", "n2", "n3")
-#: One name for all, because each node is told other addresses of its peers than the others are.
+#: An explicit cluster name, because nodes may be given different peer addresses.
 CLUSTER: Final = "local"
 _SECRET: Final = b"known to all nodes of the tests\n"
 _START_S: Final = 120.0
 
 
 class ClusterNode:
-    """One node, and the ports that it keeps over its lives."""
+    """A node process whose ports stay the same across restarts."""
 
     def __init__(self, directory: Path, name: str, *, forwarded: bool) -> None:
         self.name = name
         self.peer_port = free_port()
-        #: Where its peers dial: the port of a forwarder, or its own.
+        #: The port that peers connect to: the proxy's, if there is one.
         self.advertised_port = free_port() if forwarded else self.peer_port
         self.process = NodeProcess(directory / name, directory / f"{name}.log")
         self.process.address = f"127.0.0.1:{free_port()}"
@@ -40,27 +40,25 @@ class ClusterNode:
 
     @property
     def peer_address(self) -> str:
-        """Where its peers dial."""
+        """The address that peers connect to."""
         return f"127.0.0.1:{self.advertised_port}"
 
     def pause(self) -> None:
-        """SIGSTOP."""
         self.process.send(signal.SIGSTOP)
         self.paused = True
 
     def resume(self) -> None:
-        """SIGCONT."""
         self.process.send(signal.SIGCONT)
         self.paused = False
 
 
 class Cluster:
-    """Nodes by name. Use `running`: no process outlives the block."""
+    """The node processes of a cluster, by name. Start and stop them with `running`."""
 
     def __init__(
         self, directory: Path, options: Sequence[str] = (), *, cables: CableProcess | None = None
     ) -> None:
-        """With `cables`, what nodes say to each other can be cut."""
+        """Route peer traffic through `cables`, if given, so that it can be blocked."""
         self.cables = cables
         #: The command prefix of new nodes; see `NodeProcess`.
         self.wrapper: tuple[str, ...] = ()
@@ -74,12 +72,12 @@ class Cluster:
 
     @property
     def servers(self) -> str:
-        """Where clients begin: all nodes, whether they serve or not."""
+        """The comma-separated client addresses of all nodes, including stopped ones."""
         return ",".join(node.process.address for node in self.nodes.values())
 
     @asynccontextmanager
     async def running(self, founders: Iterable[str] = FOUNDERS) -> AsyncIterator[None]:
-        """A new cluster of these nodes, which serves; none of them is there afterwards."""
+        """Start a new cluster, wait until it is ready, and kill all nodes on exit."""
         self._directory.mkdir(parents=True, exist_ok=True)
         self._secret.write_bytes(_SECRET)
         async with trio.open_nursery() as nursery:
@@ -99,7 +97,7 @@ class Cluster:
                 nursery.cancel_scope.cancel()
 
     async def start(self, *names: str) -> None:
-        """Start nodes that do not run, all at once; returns when they serve."""
+        """Start the given nodes concurrently and wait until they are ready."""
         with trio.fail_after(_START_S):
             for name in names:
                 await self[name].process.launch()
@@ -108,7 +106,7 @@ class Cluster:
                     nursery.start_soon(self[name].process.serving)
 
     async def kill(self, *names: str) -> None:
-        """Kill -9, all before any of them is waited for."""
+        """Send SIGKILL to all given nodes, then wait for them to exit."""
         there = [self[name] for name in names if self[name].process.running]
         for node in there:
             node.process.send(signal.SIGKILL)
@@ -117,7 +115,7 @@ class Cluster:
             await node.process.kill()
 
     async def replace(self, gone: str, new: str) -> None:
-        """Take a node that will not come back out of the cluster, and have a new one join."""
+        """Force the removal of node `gone` and add node `new`."""
         await self.kill(gone)
         del self.nodes[gone]
         await self.command("remove", gone, "--force", "--yes")
@@ -129,18 +127,18 @@ class Cluster:
         await self.start(new)
 
     async def command(self, *words: str) -> str:
-        """`chronos cluster …`, asked of all nodes; what it printed. Fails when it does."""
+        """Run a `chronos cluster` subcommand, assert that it succeeds, and return its output."""
         done = await chronos("--server", self.servers, "cluster", *words)
         assert done.code == 0, f"chronos cluster {' '.join(words)}: {done.err or done.out}"
         return done.out
 
     async def leaders(self, topic: str) -> list[str]:
-        """The name of the node that leads each partition; "" where nobody does."""
+        """Return each partition's leader, or "" where there is none."""
         async with connect(self.servers, timeout=5) as db:
             return [one.leader for one in await db.cluster.topic(topic)]
 
     async def level(self, topic: str) -> bool:
-        """Whether every partition is led, and all copies on all nodes have all of its log."""
+        """Return whether every partition has a leader and a caught-up replica on every node."""
         async with connect(self.servers, timeout=5) as db:
             return all(
                 one.leader

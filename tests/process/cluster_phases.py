@@ -1,4 +1,4 @@
-"""What a failover consists of, by what the nodes wrote to their logs while it went on."""
+"""Split a failover into phases, using the timestamps in the nodes' logs."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ _LINE: Final = re.compile(r"([0-9-]+ [0-9:]+),([0-9]{3}) [A-Z]+ +[a-z_.]+: (.*)"
 
 @dataclass(frozen=True, slots=True)
 class Phases:
-    """One outage, in seconds, one after the other. What is not in the logs is part of what comes next."""
+    """The consecutive phases of an outage. A phase missing from the logs counts in the next."""
 
-    #: Until the controller, be it a new one, knew that the leader is dead.
+    #: Until the controller, possibly a new one, detected the leader's failure.
     noticed_s: float
-    #: Until another one was elected, and had heard of it.
+    #: Until the new leader learned of its election.
     elected_s: float
-    #: Until it served.
+    #: Until the new leader accepted requests.
     opened_s: float
-    #: Until the client had found it, and had an answer.
+    #: Until the client found the new leader and got a response.
     answered_s: float
 
     @classmethod
     def of(
         cls, logs: Iterable[Path], victim: str, name: str, killed_s: float, acked_s: float
     ) -> Self:
-        """Of the partition `name`, whose leader `victim` was killed; times since the Unix epoch."""
+        """Measure partition `name`'s failover from `victim`. Times are Unix seconds."""
         marks = (f"node {victim} is fenced", f"{name}: leading epoch ", f"{name}: serving from")
         said = [
             (at_s, text)
@@ -60,7 +60,7 @@ class Phases:
 
 
 def middle(phases: Sequence[Phases]) -> Phases:
-    """The median of each phase."""
+    """Return the median of each phase."""
     return Phases(
         statistics.median(one.noticed_s for one in phases),
         statistics.median(one.elected_s for one in phases),

@@ -1,4 +1,4 @@
-"""A thousand partitions, three copies of each, on three local nodes: cold start, idling, a leader's move.
+"""Measure cold start, idle CPU and leadership transfer with 1,000 replicated partitions.
 
 python -m tests.process.cluster_scale
 """
@@ -23,7 +23,7 @@ from tests.process.mixed_faults import resident_bytes
 
 TOPIC: Final = "wide"
 OPTIONS: Final = ("--http", "off", "--log-level", "warning", "--segment-bytes", "1MB")
-#: The goals.
+#: The performance targets.
 START_S: Final = 60.0
 IDLE_PERCENT: Final = 15.0
 MOVE_S: Final = 1.0
@@ -34,33 +34,33 @@ _LOOK_S: Final = 0.25
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A part of the cold start."""
+    """The duration of one phase of a cold start."""
 
     name: str
     wall_s: float
-    #: Of all nodes together: what is left of it on a machine that is busy with other things.
+    #: The total CPU time of all nodes, which stays meaningful on a busy machine.
     cpu_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """One run."""
+    """The results of a scale measurement."""
 
     partitions: int
-    #: From the command to a topic whose partitions all take events.
+    #: From topic creation until all partitions accept events.
     created_s: float
-    #: From the start of three processes to a publish to every partition that is acked.
+    #: From process start until every partition has acknowledged a publish.
     cold_start_s: float
     phases: list[Phase]
-    #: Of a core, by node.
+    #: Idle CPU usage by node, in percent of one core.
     idle_percent: dict[str, float]
     memory_mib: dict[str, int]
-    #: From the command to the next acked publish at the new leader.
+    #: From each transfer request until the new leader acknowledges a publish.
     moves_s: list[float]
 
     @property
     def reached(self) -> bool:
-        """Whether all goals are."""
+        """Whether all performance targets were met."""
         return (
             self.cold_start_s <= START_S
             and max(self.idle_percent.values()) <= IDLE_PERCENT
@@ -71,7 +71,7 @@ class Figures:
 async def scale(
     directory: Path, partitions: int, idle_s: float, moves: int, per_topic: int = 1000
 ) -> Figures:
-    """One run in `directory`."""
+    """Run the scale measurement with its data in `directory`."""
     cluster = Cluster(directory / "nodes", OPTIONS)
     async with cluster.running():
         began_s = trio.current_time()
@@ -91,7 +91,7 @@ async def scale(
 
 
 async def _start(cluster: Cluster, topics: dict[str, int]) -> list[Phase]:
-    """Start all nodes at once; what took how long until a publish to every partition was acked."""
+    """Start all nodes and time each phase until every partition acknowledges a publish."""
 
     async def nodes_start() -> None:
         await cluster.start(*cluster.nodes)
@@ -105,9 +105,9 @@ async def _start(cluster: Cluster, topics: dict[str, int]) -> list[Phase]:
         await _all_take_events(cluster, topics, "started")
 
     steps = {
-        "nodes serve": nodes_start,
-        "all partitions led": all_led,
-        "events taken by all": all_take_events,
+        "nodes ready": nodes_start,
+        "leaders elected": all_led,
+        "publishes acknowledged": all_take_events,
     }
     phases: list[Phase] = []
     cpu_s = 0.0
@@ -130,7 +130,7 @@ async def _create(cluster: Cluster, partitions: int, per_topic: int) -> dict[str
 
 
 async def _all_take_events(cluster: Cluster, topics: dict[str, int], prefix: str) -> None:
-    """Publish to every partition; return when all of it is acked."""
+    """Publish to every partition and wait for the acknowledgements."""
     with trio.fail_after(_SERVES_S_MAX):
         async with connect(cluster.servers, timeout=_SERVES_S_MAX) as db:
             for name, count in topics.items():
@@ -139,11 +139,11 @@ async def _all_take_events(cluster: Cluster, topics: dict[str, int], prefix: str
                     for n in range(20 * count)
                 ]
                 reached = {result.partition for result in await db.publish_many(name, events)}
-                assert len(reached) > 0.95 * count, "the ids reach nearly all partitions"
+                assert len(reached) > 0.95 * count, "the events reached too few partitions"
 
 
 async def _idle(cluster: Cluster, seconds: float) -> dict[str, float]:
-    """Percent of a core that each node takes when nobody asks for anything."""
+    """Return each idle node's CPU usage, in percent of one core."""
     await trio.sleep(min(seconds, 5))
     before = {name: _cpu_s(node.process.pid) for name, node in cluster.nodes.items()}
     await trio.sleep(seconds)
@@ -154,14 +154,14 @@ async def _idle(cluster: Cluster, seconds: float) -> dict[str, float]:
 
 
 def _cpu_s(pid: int) -> float:
-    """Processor time a process has used so far, all threads."""
+    """Return the CPU time used by all threads of a process."""
     stat = Path(f"/proc/{pid}/stat").read_text()
     user, system = stat.rpartition(")")[2].split()[11:13]
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 async def _move(cluster: Cluster, partition: int) -> float:
-    """Have another node lead a partition; seconds until it has acked a publish."""
+    """Transfer a partition's leadership and return the seconds until a publish succeeds."""
     topic = f"{TOPIC}-0"
     async with connect(cluster.servers, timeout=20) as db:
         key = key_of(partition, len(await db.cluster.topic(topic)))
@@ -169,7 +169,7 @@ async def _move(cluster: Cluster, partition: int) -> float:
         to = next(name for name in cluster.nodes if name != leader)
         began_s = trio.current_time()
         await db.cluster.transfer(to, topic=topic, partition=partition)
-        while await _leader(db, topic, partition) != to:  # noqa: ASYNC110 - nobody tells
+        while await _leader(db, topic, partition) != to:  # noqa: ASYNC110 - polling
             await trio.sleep(_PAUSE_S)
         await db.publish(topic, b"moved", key=key)
         return trio.current_time() - began_s
@@ -182,10 +182,10 @@ async def _leader(db: Client, topic: str, partition: int) -> str:
 @click.command()
 @click.option("--partitions", type=click.IntRange(1, 10_000), default=1000, show_default=True)
 @click.option("--idle", type=click.FloatRange(min=1), default=30.0, show_default=True,
-              help="Seconds over which idling is measured.")  # fmt: skip
+              help="Seconds over which to measure idle CPU usage.")  # fmt: skip
 @click.option("--moves", type=click.IntRange(min=0), default=10, show_default=True)
 def main(partitions: int, idle: float, moves: int) -> None:
-    """Measure a wide cluster; exit with 1 if a goal was missed."""
+    """Measure a cluster with many partitions. Exit with 1 if a target is missed."""
     with tempfile.TemporaryDirectory(prefix="chronos-scale-") as directory:
         figures = trio.run(scale, Path(directory), partitions, idle, moves)
     idling = ", ".join(f"{name} {percent} %" for name, percent in figures.idle_percent.items())
@@ -201,7 +201,7 @@ def main(partitions: int, idle: float, moves: int) -> None:
             f"cold start, {phase.name}: {phase.wall_s:.1f} s, {phase.cpu_s:.1f} s of CPU in all nodes"
         )
     click.echo(
-        f"{figures.partitions} partitions of 3 copies: created in {figures.created_s:.1f} s,"
+        f"{figures.partitions} partitions with 3 replicas: created in {figures.created_s:.1f} s,"
         f" cold start to an ack of each {figures.cold_start_s:.1f} s,"
         f" idle: {idling} of a core; {memory}{moved}"
     )

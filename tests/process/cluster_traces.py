@@ -1,7 +1,7 @@
-"""What nodes said in their logs about leading partitions, as traces for the checker (I9 to I11).
+"""Turn leadership messages in the nodes' logs into traces for the checker (I9 to I11).
 
-A reign begins with an epoch, and is served once everything up to an lsn is committed: that lsn is a
-high watermark which no later leader may fall behind.
+A new leader starts serving once its log is committed up to some LSN. That LSN is a high watermark
+that no later leader may fall below.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _LINE: Final = re.compile(
 
 
 def file_traces(recorder: Recorder, logs: Mapping[str, Path]) -> None:
-    """File who served each partition, in which epoch and from which lsn on, in the order of time."""
+    """Record each leader's epoch and starting LSN, in time order."""
     found = sorted(one for node, path in logs.items() for one in _epoch_starts(node, path))
     for _, node, _, seen in found:
         recorder.saw("trace", seen, node)
@@ -41,7 +41,7 @@ def _epoch_starts(node: str, path: Path) -> Iterator[tuple[datetime, str, int, d
             seen = {
                 "topic": place[0],
                 "partition": place[1],
-                # Of all its lives together: what was committed stays so.
+                # Treat all incarnations as one, because commits survive restarts.
                 "life": 0,
                 "epoch": epochs[place],
                 "leads": 1,

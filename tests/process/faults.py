@@ -1,9 +1,9 @@
-"""A real node under load, one fault after the other, and the common checker at the end.
+"""Inject operating system faults into a real node under load, and check the history.
 
     python -m tests.process.faults --minutes 5 --seed 1 --faults pause,power
 
-The seed fixes the work, the faults and their order, not the machine's timing. A fault that this machine does
-not allow is named as skipped; asked for by name, it is an error.
+The seed fixes the workload and the faults, but not the timing. A fault that the host does not
+support is reported as skipped, or is an error if it was requested by name.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from tests.proof.dump import dump
 from tests.proof.history import read_history, recording
 
 MAX_ATTEMPTS = 1000
-#: Small, so that segments roll, checkpoints run, and leases expire in the time there is.
+#: Small limits, so that segments roll, checkpoints run and leases expire during a short run.
 OPTIONS = (
     *("--http", "off", "--segment-bytes", "1MB", "--checkpoint-interval", "200ms"),
     *("--ack-timeout", f"{ACK_TIMEOUT_S:g}s", "--max-attempts", str(MAX_ATTEMPTS)),
     *("--backoff", "100ms", "--backoff-max", "500ms"),
 )
 _DEDUP_WINDOW_MS = 7 * 86_400_000
-#: A publish succeeds so soon after the last fault (I16).
+#: A publish must succeed within this time after the last fault (I16).
 HEAL_MS = 10_000
 _DRAIN_S = 90.0
 _QUIET_S_MAX = 1.0
@@ -52,13 +52,13 @@ _QUIET_S_MAX = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One run, to be quoted."""
+    """The statistics and checker results of a fault injection run."""
 
     seed: int
     seconds: float
-    #: How often each was struck.
+    #: The number of faults injected, by kind.
     faults: dict[str, int]
-    #: Why those that are missing are.
+    #: The reason that each unavailable fault was skipped.
     skipped: dict[str, str]
     published: int
     lines: int
@@ -69,12 +69,12 @@ class Result:
 
     @property
     def kept(self) -> bool:
-        """Whether every promise was."""
+        """Whether the groups drained and there were no violations."""
         return self.drained and not self.problems and not self.violations
 
 
 def available(names: Sequence[str]) -> tuple[list[Fault], dict[str, str]]:
-    """The faults of these names that this machine allows, and why the others are missing."""
+    """Return the named faults that this host supports, and a reason for each of the rest."""
     reasons = {name: FAULTS[name].missing() for name in names}
     there = [FAULTS[name] for name, reason in reasons.items() if reason is None]
     return there, {name: reason for name, reason in reasons.items() if reason is not None}
@@ -82,7 +82,7 @@ def available(names: Sequence[str]) -> tuple[list[Fault], dict[str, str]]:
 
 @contextmanager
 def world_for(directory: Path, faults: Sequence[Fault]) -> Iterator[World]:
-    """A node, not started yet, that lives where all of `faults` can strike it."""
+    """Set up an unstarted node with the file system, network and clock that `faults` need."""
     names = {fault.name for fault in faults}
     node = NodeProcess(directory / "disk" / "data", directory / "node.log", OPTIONS)
     clock = FakeClock(directory / "clock") if "clock" in names else None
@@ -108,7 +108,7 @@ def world_for(directory: Path, faults: Sequence[Fault]) -> Iterator[World]:
 
 
 class Run:
-    """One run."""
+    """A workload and a sequence of faults against one node."""
 
     def __init__(
         self, world: World, faults: Sequence[Fault], seed: int, note: Callable[[str], None]
@@ -118,12 +118,12 @@ class Run:
         self.load = Load(lambda: world.node.address, world.recorder, Random(f"{seed}/work"))
         self._world = world
         self._faults = faults
-        # Of its own, so that the faults do not depend on how much work was done.
+        # A separate generator, so that the faults do not depend on the workload's progress.
         self._chance = Random(f"{seed}/faults")
         self._note = note
 
     async def run(self, seconds: float, calm_s: float) -> None:
-        """Work and faults for `seconds`, then `calm_s` of work alone, then until all is settled."""
+        """Run the load for `seconds` with faults and `calm_s` without, then drain the groups."""
         world, load = self._world, self.load
         dedup = {"dedup_window_ms": _DEDUP_WINDOW_MS, "max_attempts": MAX_ATTEMPTS}
         world.recorder.saw("settings", dedup)
@@ -156,7 +156,7 @@ class Run:
 
     async def _strike_for(self, seconds: float) -> None:
         until_s = trio.current_time() + seconds
-        # Each once, in any order, and then by chance: a short run has all of them as well.
+        # Inject each kind once before choosing at random, so that short runs cover them all.
         coming = self._chance.sample(self._faults, len(self._faults))
         while trio.current_time() < until_s:
             await trio.sleep(self._chance.uniform(0.2, _QUIET_S_MAX))
@@ -183,7 +183,7 @@ def run_faults(
     node_options: Sequence[str] = (),
     note: Callable[[str], None] = lambda _: None,
 ) -> Result:
-    """One run in `directory`, which is left as it is at the end but for what was mounted."""
+    """Run the faults in `directory` and check the history. Only mounts are cleaned up."""
     faults, skipped = available(names)
     began_s = time.monotonic()
     with world_for(directory, faults) as world:
@@ -209,7 +209,7 @@ def run_faults(
 
 @contextmanager
 def progress(seconds: float) -> Iterator[Callable[[str], None]]:
-    """A bar on a terminal, a line for each fault elsewhere."""
+    """Show a progress bar on a terminal, or else one line per fault."""
     console, began_s = Console(stderr=True), time.monotonic()
     if not console.is_terminal:
         yield lambda name: console.print(
@@ -232,15 +232,18 @@ def progress(seconds: float) -> Iterator[Callable[[str], None]]:
 @click.option("--minutes", type=click.FloatRange(min=0.05), default=2.0, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--faults", "wanted", default="all", show_default=True,
-              help=f"Some of {','.join(FAULTS)}.")  # fmt: skip
+              help=f"Comma-separated subset of {','.join(FAULTS)}.")  # fmt: skip
 @click.option("--node-options", default="",
-              help='Options of the node, such as "--fsync periodic": a power cut must then be found out.')  # fmt: skip
-@click.option("--keep", is_flag=True, help="Leave the history and the node's log.")
+              help="Extra node options. With '--fsync periodic', power cuts should lose data.")  # fmt: skip
+@click.option("--keep", is_flag=True, help="Keep the history and the node's log.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
 def main(
     minutes: float, seed: int, wanted: str, node_options: str, *, keep: bool, out: Path | None
 ) -> None:
-    """Harm a working node; exit with 1 if any promise was broken, with 2 if a fault is missing here."""
+    """Inject faults into a loaded node.
+
+    Exit with 1 on a violation, or with 2 if a requested fault is unavailable.
+    """
     names = list(FAULTS) if wanted == "all" else wanted.split(",")
     if strangers := set(names) - set(FAULTS):
         raise click.UsageError(f"no such fault: {', '.join(sorted(strangers))}")
@@ -263,7 +266,7 @@ def main(
 
 
 def print_result(result: Result) -> None:
-    """What was judged, what was broken, what was left out."""
+    """Print the coverage, violations and skipped faults."""
     for invariant, counts in result.judged.items():
         click.echo(f"{invariant:4} {', '.join(f'{n:,} {what}' for what, n in counts.items())}")
     for text in (*result.problems, *result.violations):
@@ -273,7 +276,7 @@ def print_result(result: Result) -> None:
     for name, reason in result.skipped.items():
         click.echo(f"SKIPPED {name}: {reason}")
     faults = ", ".join(f"{times} {name}" for name, times in sorted(result.faults.items()))
-    verdict = "every promise kept" if result.kept else "PROMISES BROKEN"
+    verdict = "no violations" if result.kept else "FAILED"
     click.echo(
         f"{verdict}: seed {result.seed}, {result.seconds:.0f} s, {result.published:,} events published,"
         f" faults: {faults}"

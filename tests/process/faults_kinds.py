@@ -1,4 +1,4 @@
-"""The faults, one class each: begin, hold for a while, end. What one needs and does not find, it says."""
+"""The faults that can be injected into a real node, one class each."""
 
 from __future__ import annotations
 
@@ -16,50 +16,50 @@ from tests.process.faults_machine import Ext4, FakeClock, Namespace, missing_tra
 from tests.process.harness import NodeProcess
 from tests.proof.history import Recorder
 
-#: A node under load asks for an fsync within this time, however slow a tracer makes it.
+#: A loaded node must call fsync within this time, even under strace.
 _TRACED_S_MAX: Final = 30.0
-#: A thread that was told to stop finishes its call first.
+#: Time allowed for threads to finish their system calls after SIGSTOP.
 _STOPPED_S_MAX: Final = 30.0
 
 
 @dataclass(slots=True)
 class World:
-    """A node, where it lives, and what was seen of it."""
+    """A node with its history and its controllable file system, network and clock."""
 
     node: NodeProcess
     recorder: Recorder
     ext4: Ext4 | None = None
     namespace: Namespace | None = None
     clock: FakeClock | None = None
-    #: What no history shows: a node that ended otherwise than it should.
+    #: Failures that the checker cannot see, such as a wrong exit code.
     problems: list[str] = field(default_factory=list)
 
     async def start(self) -> None:
-        """On record."""
+        """Start the node and record it in the history."""
         self.recorder.saw("start")
         await self.node.start()
         self.recorder.saw("serving")
 
     async def crash(self, how: str) -> None:
-        """Kill -9, on record."""
+        """Kill the node and record it in the history."""
         await self.node.kill()
         self.recorder.saw("crash", {"how": how})
 
 
 class Fault(Protocol):
-    """One kind of fault."""
+    """The interface of an injectable fault."""
 
     name: str
 
     def missing(self) -> str | None:
-        """Why it cannot be had on this machine."""
+        """Return why this host cannot inject the fault, or None if it can."""
 
     async def strike(self, world: World, random: Random) -> None:
-        """Once, from beginning to end."""
+        """Inject the fault once, then end it."""
 
 
 class Kill:
-    """Kill -9, and a start some time later."""
+    """A kill -9 followed by a restart."""
 
     name = "kill"
 
@@ -73,7 +73,7 @@ class Kill:
 
 
 class Pause:
-    """The process stands still, and goes on as if nothing had been: leases have expired, timers are late."""
+    """A SIGSTOP and a later SIGCONT, which makes leases expire and timers late."""
 
     name = "pause"
 
@@ -89,7 +89,7 @@ class Pause:
 
 
 class Power:
-    """The file system loses its power: the node is gone, and so is what it had not synced."""
+    """A power cut that kills the node and discards its unsynced data."""
 
     name = "power"
 
@@ -98,15 +98,15 @@ class Power:
 
     async def strike(self, world: World, random: Random) -> None:
         assert world.ext4 is not None
-        # Linux may call an fdatasync done that the cut overtook, and its bytes are lost: none that is
-        # under way may be answered. Either the node says nothing more, or none is under way.
+        # Linux can report success for an fdatasync that the shutdown interrupted, although its data
+        # is lost. So resume the node only if no call was in progress.
         world.node.send(signal.SIGSTOP)
         if speaks_on := random.random() < 0.5:
             await _stopped(world.node.pid)
         world.ext4.cut_power()
         if speaks_on:
             world.node.send(signal.SIGCONT)
-            await trio.sleep(0.05)  # what it says now, it must not say
+            await trio.sleep(0.05)  # Give the node time to acknowledge writes wrongly.
         await world.crash("power cut")
         await trio.to_thread.run_sync(world.ext4.unmount)
         world.ext4.mount()
@@ -114,7 +114,7 @@ class Power:
 
 
 class SlowDisk:
-    """Every fdatasync takes a fraction of a second."""
+    """A delay of up to 400 ms on every fdatasync."""
 
     name = "slow"
 
@@ -129,7 +129,7 @@ class SlowDisk:
 
 
 class SyncError:
-    """One fdatasync fails: the node must end by itself with exit code 1, having told nobody a lie."""
+    """A failed fdatasync. The node must exit with 1 and not acknowledge the write."""
 
     name = "eio"
 
@@ -140,7 +140,7 @@ class SyncError:
         del random
         tracer = await _trace(world, "fdatasync:error=EIO:when=1", stderr=subprocess.PIPE)
         await _injected(tracer)
-        # Traced, the node is so much slower that it may take longer to end than it is given.
+        # Under strace the node may be too slow to exit within the timeout.
         await _detach(tracer)
         code = await world.node.ended()
         if code != 1:
@@ -150,7 +150,7 @@ class SyncError:
 
 
 class Clock:
-    """The node's wall clock steps, and after a while steps back."""
+    """A step of the node's wall clock that is later reversed."""
 
     name = "clock"
 
@@ -167,7 +167,7 @@ class Clock:
 
 
 class Cut:
-    """Packets are dropped without a word, in one direction or both: connections stall, or end half-open."""
+    """Silent packet loss in one or both directions, leaving connections stalled or half-open."""
 
     name = "cut"
 
@@ -184,7 +184,7 @@ class Cut:
 
 
 class Consumers:
-    """Struck all the time: a member that acks too late, gives back, or is gone (faults_load)."""
+    """A consumer that acks late, nacks or disappears throughout the run. See faults_load."""
 
     name = "consumers"
 
@@ -203,9 +203,9 @@ FAULTS: dict[str, Fault] = {fault.name: fault for fault in (kind() for kind in _
 
 
 async def _stopped(pid: int) -> None:
-    """Returns when every thread stands still, none of them within a call; raises trio.TooSlowError."""
+    """Wait until all threads of a process are stopped, or raise trio.TooSlowError."""
     with trio.fail_after(_STOPPED_S_MAX):
-        while not _stands_still(pid):  # noqa: ASYNC110 - the kernel tells nobody
+        while not _stands_still(pid):  # noqa: ASYNC110 - polls /proc
             await trio.sleep(0.001)
 
 
@@ -218,7 +218,7 @@ def _stands_still(pid: int) -> bool:
 
 
 async def _trace(world: World, inject: str, stderr: int = subprocess.DEVNULL) -> trio.Process:
-    """A tracer on the running node that tampers with what it asks of the kernel, and says so."""
+    """Attach strace to the node to inject system call delays or errors."""
     call = inject.partition(":")[0]
     return await trio.lowlevel.open_process(
         [
@@ -230,7 +230,7 @@ async def _trace(world: World, inject: str, stderr: int = subprocess.DEVNULL) ->
 
 
 async def _injected(tracer: trio.Process) -> None:
-    """Returns when a call has failed; raises trio.TooSlowError if none does."""
+    """Wait until strace reports an injected error, or raise trio.TooSlowError."""
     assert tracer.stderr is not None
     told = b""
     with trio.fail_after(_TRACED_S_MAX):

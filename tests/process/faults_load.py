@@ -1,7 +1,6 @@
-"""Work for a node while it is being harmed: publishers and members, all of it on record.
+"""The recorded publishers and consumers that run during fault injection.
 
-Everybody rides through: a publish without an answer is sent again under its id; a member whose connection ended
-joins again.
+Unacknowledged events are published again with the same ids, and disconnected consumers rejoin.
 """
 
 from __future__ import annotations
@@ -20,41 +19,41 @@ from tests.proof.recorded_subscription import RecordedBatch
 
 TOPIC = "faults"
 PARTITIONS = 2
-#: By mode, one group each.
+#: The mode of each group.
 GROUPS = {"workers": "shared", "steady": "ordered"}
 ACK_TIMEOUT_S = 2.0
 _REQUEST_TIMEOUT_S = 30.0
 _BATCH_MAX = 20
 _PAUSE_S_MAX = 0.05
-#: The past that events are due in, at most.
+#: How far in the past an event may be due.
 _PAST_MS = 100
 _RETRY_S = 0.1
 
 
 @dataclass(slots=True)
 class Load:
-    """Who works, for as long as they do."""
+    """The workload's tasks and their shared state."""
 
     address: Callable[[], str]
     recorder: Recorder
     random: Random
-    #: Events are due so far ahead, at most.
+    #: The maximum delay until an event is due.
     horizon_ms: int = 3000
-    #: Publishers go on while this is set.
+    #: Publishers run while this is true.
     publishing: bool = True
-    #: The unreliable member is reliable while this is set.
+    #: Unreliable members behave normally while this is true.
     calm: bool = False
-    #: Events that were answered.
+    #: The number of acknowledged events.
     published: int = 0
     _numbers: count[int] = field(default_factory=count)
 
     async def prepare(self) -> None:
-        """The topic is there."""
+        """Create the topic."""
         async with connect(self.address(), timeout=_REQUEST_TIMEOUT_S) as client:
             await Recorded(client, self.recorder, "admin").create_topic(TOPIC, PARTITIONS)
 
     async def publisher(self, name: str) -> None:
-        """Publishes until told to stop; now and then cancels, moves or looks."""
+        """Publish until stopped, with occasional cancels, reschedules and lookups."""
         waiting: list[Event] = []
         while self.publishing or waiting:
             try:
@@ -95,7 +94,7 @@ class Load:
         return self.recorder.wall_ms() + self.random.randint(-_PAST_MS, self.horizon_ms)
 
     async def member(self, name: str, group: str, *, reliable: bool = True) -> None:
-        """Takes part in a group for ever, under another name each time it joins."""
+        """Consume until cancelled, rejoining under a new name after each disconnect."""
         for life in count(1):
             try:
                 async with connect(self.address(), timeout=_REQUEST_TIMEOUT_S) as client:
@@ -113,7 +112,7 @@ class Load:
                     return
 
     async def _vanishes(self, batch: RecordedBatch) -> bool:
-        """Acks, acks too late, gives back, or is gone with its leases."""
+        """Ack, ack late, nack or abandon a batch at random. Return True if it was abandoned."""
         match self.random.randrange(8):
             case 0:
                 return True
@@ -127,9 +126,9 @@ class Load:
         return False
 
     async def drained(self, timeout_s: float) -> bool:
-        """Wait until both groups have settled all there is; False when that takes too long."""
+        """Wait until both groups have settled every event. Return False on timeout."""
         with trio.move_on_after(timeout_s):
-            while not await self._idle():  # noqa: ASYNC110 - the node is asked, and says no more
+            while not await self._idle():  # noqa: ASYNC110 - polls the node
                 await trio.sleep(0.3)
             return True
         return False

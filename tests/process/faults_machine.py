@@ -1,6 +1,6 @@
-"""What faults need of the machine: a file system that can lose its power, a network that can be cut, a false clock.
+"""Host facilities for fault injection: an ext4 image, a network namespace and a fake clock.
 
-Each says what it lacks here instead of failing half-way; whatever is made is taken away again.
+Each one reports missing prerequisites up front and cleans up after itself.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-#: _IOR('X', 125, __u32), and its flag that throws away what the journal has not written.
+#: _IOR('X', 125, __u32), and the flag that discards unwritten journal data.
 _EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 _NO_LOG_FLUSH: Final = 2
 _IMAGE_BYTES: Final = 512 * 1024 * 1024
@@ -30,11 +30,11 @@ _numbers: Final = count(os.getpid() % 200)
 
 
 class Refused(Exception):
-    """A system tool said no; the message is what it said."""
+    """A system command failed."""
 
 
 def run(*words: str) -> str:
-    """Runs a tool; raises Refused."""
+    """Run a command and return its output. Raise Refused if it fails."""
     done = subprocess.run(words, capture_output=True, check=False, text=True)
     if done.returncode:
         raise Refused(f"{' '.join(words)}: {done.stderr.strip() or done.returncode}")
@@ -42,7 +42,7 @@ def run(*words: str) -> str:
 
 
 def lacking(*tools: str) -> str | None:
-    """Which of these tools, or the right to use them, is missing."""
+    """Describe any missing tools or root privileges, or return None."""
     missing = [tool for tool in tools if shutil.which(tool) is None]
     if missing:
         return f"{', '.join(missing)} not installed"
@@ -50,7 +50,7 @@ def lacking(*tools: str) -> str | None:
 
 
 def _refusal(attempt: Callable[[], None]) -> str | None:
-    """Why it is not allowed here, although the tools are: in a container root may do little."""
+    """Try an operation and return why it failed, or None. Containers restrict even root."""
     try:
         attempt()
     except (Refused, OSError) as error:
@@ -59,9 +59,9 @@ def _refusal(attempt: Callable[[], None]) -> str | None:
 
 
 class Ext4:
-    """A real ext4 in a file, mounted. Its power can be cut: what was not synced is gone.
+    """A loop-mounted ext4 image that can simulate a power cut, losing unsynced data.
 
-    The loop device writes into the page cache of this machine, so it is a drive without a cache of its own.
+    The loop device writes to the host's page cache, so it acts as a drive without a volatile cache.
     """
 
     def __init__(self, image: Path, where: Path) -> None:
@@ -70,12 +70,12 @@ class Ext4:
 
     @staticmethod
     def missing() -> str | None:
-        """Why there is none here."""
+        """Return why this host cannot mount an image, or None if it can."""
         return lacking("mkfs.ext4", "mount", "umount") or _refusal(_mount_once)
 
     @contextmanager
     def mounted(self) -> Iterator[None]:
-        """Made, and taken away; raises Refused."""
+        """Create and mount the image, and unmount it on exit. Raise Refused on failure."""
         self.where.mkdir()
         with self._image.open("wb") as image:
             image.truncate(_IMAGE_BYTES)
@@ -88,11 +88,11 @@ class Ext4:
                 run("umount", "--lazy", str(self.where))
 
     def mount(self) -> None:
-        """Reads the journal, as after a real cut; raises Refused."""
+        """Mount the image, replaying its journal. Raise Refused on failure."""
         run("mount", "-o", "loop", str(self._image), str(self.where))
 
     def cut_power(self) -> None:
-        """From now on nothing reaches the device; every write fails."""
+        """Shut down the file system without flushing. All later writes fail."""
         directory = os.open(self.where, os.O_RDONLY)
         try:
             fcntl.ioctl(directory, _EXT4_IOC_SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
@@ -100,17 +100,17 @@ class Ext4:
             os.close(directory)
 
     def unmount(self) -> None:
-        """Raises Refused when it stays in use."""
+        """Unmount the image. Raise Refused if it stays busy."""
         for _ in range(50):
             with suppress(Refused):
                 run("umount", str(self.where))
                 return
-            time.sleep(0.1)  # the kernel lets go of a killed process's files in its own time
+            time.sleep(0.1)  # The kernel closes a killed process's files asynchronously.
         run("umount", str(self.where))
 
 
 class Namespace:
-    """A network namespace of its own for the node, joined to ours by a cable that can be cut."""
+    """A network namespace for the node, connected by a veth pair that can drop packets."""
 
     def __init__(self) -> None:
         number = next(_numbers)
@@ -121,12 +121,12 @@ class Namespace:
 
     @staticmethod
     def missing() -> str | None:
-        """Why there is none here."""
+        """Return why this host cannot create a namespace, or None if it can."""
         return lacking("ip", "nft") or _refusal(_cut_once)
 
     @contextmanager
     def joined(self) -> Iterator[None]:
-        """Made, and taken away; raises Refused."""
+        """Create the namespace, and delete it on exit. Raise Refused on failure."""
         run("ip", "netns", "add", self.name)
         try:
             far = f"{self._cable}p"
@@ -143,18 +143,18 @@ class Namespace:
 
     @property
     def wrapper(self) -> tuple[str, ...]:
-        """Before a command that is to run inside."""
+        """The command prefix that runs a program in the namespace."""
         return ("ip", "netns", "exec", self.name)
 
     def cut(self, *hooks: str) -> None:
-        """Drops all packets, in silence: "input" those to the node, "output" those from it."""
+        """Silently drop packets to ("input") or from ("output") the node."""
         rules = "".join(
             f"chain {hook} {{\n type filter hook {hook} priority 0\n drop\n }}\n" for hook in hooks
         )
         self._inside("nft", f"table inet chronos {{\n{rules}}}")
 
     def heal(self) -> None:
-        """Lets packets through again."""
+        """Stop dropping packets."""
         with suppress(Refused):
             self._inside("nft", "delete table inet chronos")
 
@@ -163,32 +163,32 @@ class Namespace:
 
 
 class FakeClock:
-    """A wall clock for one process, set at will; the monotonic one and the machine's own are left alone."""
+    """An adjustable wall clock for one process. Monotonic and host clocks are unaffected."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        #: What the node's wall clock shows beyond this machine's.
+        #: The offset from the host's clock.
         self.offset_ms = 0
         self.set(0)
 
     @staticmethod
     def missing() -> str | None:
-        """Why there is none here."""
+        """Return why this host cannot fake a clock, or None if it can."""
         return None if _library() else "libfaketime not installed"
 
     @property
     def wrapper(self) -> tuple[str, ...]:
-        """Before a command that is to live by this clock."""
+        """The command prefix that runs a program with this clock."""
         return (
             *("env", f"LD_PRELOAD={_library()}", f"FAKETIME_TIMESTAMP_FILE={self._file}"),
             *("FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"),
         )
 
     def set(self, offset_ms: int) -> None:
-        """Steps the clock to so far from this machine's."""
+        """Step the clock to the given offset from the host's clock."""
         other = self._file.with_suffix(".new")
         other.write_text(f"{offset_ms / 1000:+.3f}\n")
-        other.rename(self._file)  # at once: it is read at every look at the clock
+        other.rename(self._file)  # Atomic, because every clock call reads the file.
         self.offset_ms = offset_ms
 
 
@@ -198,7 +198,7 @@ def _library() -> Path | None:
 
 
 def missing_tracer() -> str | None:
-    """Why system calls of a running process cannot be made slow, or fail, here."""
+    """Return why this host cannot inject faults with strace, or None if it can."""
     return lacking("strace") or _refusal(_trace_once)
 
 

@@ -1,9 +1,9 @@
-"""Ten thousand connections that say nothing: what each costs a node, and whether others notice.
+"""Measure the memory cost of idle connections and their effect on publish latency.
 
     python -m tests.process.idle_connections --connections 10000
 
-Rounds of publishing without them and with them, in turn: the machine's own mood changes over minutes.
-Memory is the node's resident set; what the kernel keeps for a socket is not in it.
+Measurements with and without the connections alternate, because host load varies over time. Memory
+is the node's resident set, which excludes kernel socket buffers.
 """
 
 from __future__ import annotations
@@ -32,44 +32,44 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.process.harness import TOPIC, NodeProcess, client, now_ms
 
-#: Descriptors that node and measurement need for themselves.
+#: File descriptors reserved for uses other than the idle connections.
 _SPARE_FILES = 200
 _IN_A_BURST = 500
 _YEAR_MS = 366 * 86_400_000
-#: Between two publishes of the one who must not notice.
+#: The pause between measured publishes.
 _PAUSE_S = 0.002
-#: A node that is asked nothing uses less than this share of a processor.
+#: An idle node uses less than this fraction of a core.
 _QUIET_SHARE = 0.05
 _QUIET_S = 0.5
 _QUIET_S_MAX = 60.0
-#: A slow sender's byte comes so often.
+#: The interval between a slow sender's bytes.
 _DRIBBLE_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Publishing, µs, without the silent and with them; and what one of them costs the node, in bytes."""
+    """Publish latency in µs with and without idle connections, and memory per connection."""
 
     p50_without: int
     p99_without: int
     p50_with: int
     p99_with: int
-    #: Processor time of the node for one publish, µs: what a busy machine cannot blur.
+    #: The node's CPU time per publish in µs, which host load does not distort.
     cpu_without: int
     cpu_with: int
-    #: One publish while all of them leave at the same moment.
+    #: The latency of one publish while all idle connections close at once.
     while_leaving: int
     bytes_each: int
 
     @property
     def p99_moved(self) -> float:
-        """By which share the p99 is higher with them; below 0: it is lower."""
+        """The relative increase in p99 latency with idle connections."""
         return self.p99_with / self.p99_without - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """All rounds."""
+    """The parameters and rounds of an idle connection measurement."""
 
     connections: int
     greeted: bool
@@ -78,27 +78,27 @@ class Result:
 
     @property
     def bytes_each(self) -> int:
-        """Of the first round: later ones reuse what the node has freed."""
+        """Memory per connection in the first round. Later rounds reuse freed memory."""
         return self.rounds[0].bytes_each
 
     @property
     def p99_moved(self) -> float:
-        """The median of the rounds."""
+        """The median relative increase in p99 latency over all rounds."""
         return median(one.p99_moved for one in self.rounds)
 
 
 def make_room(files: int) -> None:
-    """Lets this process, and the node it starts, open so many files; raises click.ClickException."""
+    """Raise the open file limit to `files`, or fail with click.ClickException."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < files:
         raise click.ClickException(
-            f"{files} open files are needed and {hard} allowed (ulimit -Hn): fewer --connections"
+            f"need {files} open files, but `ulimit -Hn` is {hard}: lower --connections"
         )
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, files), hard))
 
 
 def resident_bytes(pid: int) -> int:
-    """The resident set of a process."""
+    """Return the resident set size of a process."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * resource.getpagesize()
 
@@ -107,7 +107,7 @@ def resident_bytes(pid: int) -> int:
 async def silent(
     address: str, count: int, *, greeted: bool, slow: int
 ) -> AsyncIterator[list[socket.socket]]:
-    """So many connections; the first `slow` of them send a byte of a greeting now and then."""
+    """Open `count` idle connections. The first `slow` of them trickle handshake bytes."""
     (place,) = parse_addresses(address)
     sockets: list[socket.socket] = []
     try:
@@ -129,7 +129,7 @@ async def silent(
 
 
 async def _dribble(slow: Sequence[socket.socket]) -> None:
-    """A greeting of 4 KB, byte by byte."""
+    """Send a 4 KB handshake frame one byte at a time."""
     for byte in (4096).to_bytes(4, "big") + bytes(4096):
         for one in slow:
             one.sendall(bytes([byte]))
@@ -137,13 +137,13 @@ async def _dribble(slow: Sequence[socket.socket]) -> None:
 
 
 def cpu_us(pid: int) -> int:
-    """Processor time that a process has used."""
+    """Return the CPU time that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) * 1_000_000 // os.sysconf("SC_CLK_TCK")
 
 
 async def quiet(node: NodeProcess) -> None:
-    """Wait until the node has let all of them in, or go."""
+    """Wait until the node is idle again after accepting or closing connections."""
     with trio.fail_after(_QUIET_S_MAX):
         while True:
             before_us = cpu_us(node.pid)
@@ -153,14 +153,14 @@ async def quiet(node: NodeProcess) -> None:
 
 
 async def cost_of(node: NodeProcess, db: Client, seconds: float) -> tuple[list[int], int]:
-    """As `publish_for`, and the node's processor time for one of them, in µs."""
+    """Return publish latencies and the node's CPU time per publish, in µs."""
     before_us = cpu_us(node.pid)
     took_us = await publish_for(db, seconds)
     return took_us, (cpu_us(node.pid) - before_us) // len(took_us)
 
 
 async def publish_for(db: Client, seconds: float) -> list[int]:
-    """Publishes one event after the other; how long each took, in µs."""
+    """Publish events one at a time and return their latencies in µs."""
     took_us: list[int] = []
     due_ms = now_ms() + _YEAR_MS
     until_s = trio.current_time() + seconds
@@ -174,7 +174,7 @@ async def publish_for(db: Client, seconds: float) -> list[int]:
 async def one_round(
     node: NodeProcess, db: Client, count: int, seconds: float, *, greeted: bool, slow: int
 ) -> Round:
-    """Without, then with."""
+    """Measure publishing without idle connections, then with them."""
     without, cpu_without = await cost_of(node, db, seconds)
     before = resident_bytes(node.pid)
     async with silent(node.address, count, greeted=greeted, slow=slow) as sockets:
@@ -201,7 +201,7 @@ async def one_round(
 def _still_open(one: socket.socket) -> bool:
     one.setblocking(False)
     try:
-        return bool(one.recv(4096))  # a Welcome, if it was greeted; b"" is the end
+        return bool(one.recv(4096))  # A Welcome message, or b"" at EOF.
     except BlockingIOError:
         return True
 
@@ -209,10 +209,10 @@ def _still_open(one: socket.socket) -> bool:
 async def measure(
     directory: Path, count: int, seconds: float, rounds: int, *, greeted: bool, slow: int
 ) -> Result:
-    """The whole measurement, on a node of its own."""
+    """Start a node and measure all rounds."""
     options = (
         *("--http", "off", "--max-connections", str(count + 10)),
-        # Nobody is shown the door while it is being measured what they cost.
+        # Keep idle connections from timing out during the measurement.
         *("--handshake-timeout", "1h", "--idle-timeout", "1d"),
     )
     node = NodeProcess(directory / "data", directory / "node.log", options)
@@ -230,16 +230,16 @@ async def measure(
 @click.command()
 @click.option("--connections", type=click.IntRange(min=1), default=10_000, show_default=True)
 @click.option("--seconds", type=click.FloatRange(min=0.1), default=5.0, show_default=True,
-              help="Of publishing, without and with, in each round.")  # fmt: skip
+              help="Seconds of publishing in each half of a round.")  # fmt: skip
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True)
-@click.option("--greeted", is_flag=True, help="They shake hands before they fall silent.")
+@click.option("--greeted", is_flag=True, help="Complete the handshake before going idle.")
 @click.option("--slow", type=click.IntRange(min=0), default=100, show_default=True,
-              help="So many of them send a byte a second.")  # fmt: skip
+              help="Number of connections that send one byte per second.")  # fmt: skip
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
 def main(
     connections: int, seconds: float, rounds: int, slow: int, *, greeted: bool, out: Path | None
 ) -> None:
-    """Measure what silent connections cost; exit with 1 if it is more than is promised."""
+    """Measure the cost of idle connections. Exit with 1 if it exceeds the targets."""
     make_room(connections + _SPARE_FILES)
     slow = 0 if greeted else min(slow, connections)
     with tempfile.TemporaryDirectory(prefix="chronos-idle-") as directory:
@@ -256,7 +256,7 @@ def main(
         )
     kept = result.bytes_each <= 64 * 1024 and result.p99_moved < 0.2
     click.echo(
-        f"{connections:,} silent connections{' that were greeted' * greeted}, {slow} of them slow:"
+        f"{connections:,} idle connections{' after a handshake' * greeted}, {slow} of them slow:"
         f" {result.bytes_each / 1024:.1f} KiB each (at most 64), p99 of a publish"
         f" {result.p99_moved:+.0%} (less than +20 %): {'kept' if kept else 'NOT KEPT'}"
     )

@@ -1,4 +1,4 @@
-"""Keys whose events go to a partition of one's choice."""
+"""Find event keys that route to a chosen partition."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from chronosdb.wire.routing import partition_for
 
 
 def key_of(partition: int, partitions: int) -> bytes:
-    """A key whose events go to this one of so many partitions; always the same."""
+    """Return a fixed key that routes to `partition` out of `partitions`."""
     return next(
         key
         for key in (b"p%d" % n for n in count())

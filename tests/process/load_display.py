@@ -1,4 +1,4 @@
-"""What the commands that put a load on nodes have in common: a display of how it goes, and a place on disk."""
+"""Progress output and temporary directories for the load commands."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _LINE_EVERY_S: Final = 15
 
 
 async def telling(world: World, tell: Callable[[World, float], None]) -> None:
-    """Tells once a second how it goes, for ever."""
+    """Report progress once per second until cancelled."""
     began_s = trio.current_time()
     while True:
         tell(world, trio.current_time() - began_s)
@@ -32,7 +32,7 @@ async def telling(world: World, tell: Callable[[World, float], None]) -> None:
 def progress(
     title: str, seconds: float, how: Callable[[World], str]
 ) -> Iterator[Callable[[World, float], None]]:
-    """A bar with live counters on a terminal, a line now and then elsewhere."""
+    """Show a progress bar with counters on a terminal, or else periodic lines."""
     console = Console(stderr=True)
     if not console.is_terminal:
         yield lambda world, at_s: _note(console, how(world), at_s)
@@ -51,16 +51,16 @@ def _note(console: Console, how: str, at_s: float) -> None:
 
 @dataclass(slots=True)
 class Workplace:
-    """Where a run has its history and its data."""
+    """The directory that holds a run's history and data."""
 
     path: Path
-    #: Whoever can do without them says so.
+    #: Set to False to delete the directory on exit.
     keep: bool = True
 
 
 @contextmanager
 def workplace(prefix: str) -> Iterator[Workplace]:
-    """A new directory, removed at the end unless it is to be kept."""
+    """Create a temporary directory, and delete it on exit only if `keep` was cleared."""
     place = Workplace(Path(tempfile.mkdtemp(prefix=prefix)))
     try:
         yield place

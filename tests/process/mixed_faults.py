@@ -1,4 +1,4 @@
-"""What is done to the node of the mixed load: killed, stopped, its views deleted; and what it costs."""
+"""Faults and resource sampling for the mixed load: kills, stops and deleted views."""
 
 from __future__ import annotations
 
@@ -15,29 +15,28 @@ from chronosdb.wal import DataDir
 from tests.process.harness import NodeDied, NodeProcess
 from tests.process.mixed_world import STEADY, TOPIC, World
 
-#: Seconds between two deaths; less in a run that is shorter than two of them.
+#: The range of time between restarts. It is scaled down in short runs.
 LIFE_S: Final = (10.0, 30.0)
-#: No run ends before so many, however slowly the machine starts a node.
+#: The minimum number of restarts per run, however slow the host is.
 DEATHS_MIN: Final = 2
-#: After a start, how long the steady group may take to be back at its work.
+#: Time allowed for the steady group to resume after a restart.
 SETTLE_S: Final = 3.0
-#: Shares of deaths: by SIGTERM; with the views deleted after it; followed by a kill while starting.
+#: The probabilities that a restart uses SIGTERM, deletes the views, or is killed during startup.
 STOPS: Final = 0.3
 VIEWS: Final = 0.2
 STILLBORN: Final = 0.15
 START_S: Final = 0.8
-#: What falls due while all is well reaches the steady group within this; generous, for the machine is
-#: shared. How late it was is measured.
+#: The steady group's allowed lateness in healthy periods. It is generous, to suit shared hosts.
 BOUND_MS: Final = 5000
-#: A publish succeeds this soon after a restart.
+#: A publish must succeed within this time after a restart.
 HEALED_MS: Final = 10_000
 
 
 class Reaper:
-    """Ends the node's lives, one after the other."""
+    """A fault injector that repeatedly stops or kills the node and restarts it."""
 
     def __init__(self, world: World, node: NodeProcess, run_s: float) -> None:
-        #: Set once there were enough deaths for a run to say anything.
+        #: Set after the minimum number of restarts.
         self.enough = trio.Event()
         self._world = world
         self._node = node
@@ -45,7 +44,7 @@ class Reaper:
         self._haste = min(1.0, run_s / (2 * LIFE_S[1]))
 
     async def run(self) -> None:
-        """Until cancelled, and then until the node is back."""
+        """Restart the node repeatedly until the load ends. The node is always left running."""
         for death in itertools.count(1):
             await self._live(self._chance.uniform(*LIFE_S) * self._haste)
             with trio.CancelScope(shield=True):
@@ -86,7 +85,7 @@ class Reaper:
             world.counts["views deleted"] += 1
 
     async def revive(self) -> None:
-        """Start it, perhaps not at the first attempt."""
+        """Start the node, sometimes killing it during startup first."""
         world, chance = self._world, self._chance
         while chance.random() < STILLBORN:
             world.recorder.saw("start")
@@ -108,14 +107,14 @@ async def _quiet(world: World, seconds: float) -> None:
 
 @dataclass(slots=True)
 class Gauges:
-    """The node's memory and disk, sampled."""
+    """Samples of the node's memory and disk usage."""
 
     #: (seconds since the run began, bytes)
     memory: list[tuple[float, int]] = field(default_factory=list)
     disk: list[tuple[float, int]] = field(default_factory=list)
 
     async def run(self, node: NodeProcess, every_s: float = 1.0) -> None:
-        """Sample until cancelled."""
+        """Sample memory and disk usage until cancelled."""
         began_s = trio.current_time()
         while True:
             await trio.sleep(every_s)
@@ -126,7 +125,7 @@ class Gauges:
             self.disk.append((at_s, await trio.to_thread.run_sync(folder_bytes, node.data_dir)))
 
     def memory_figures(self, warm_up_s: float) -> dict[str, float]:
-        """In MiB, after the warm-up: at its end, median, most; and how it grows in a minute."""
+        """Return the initial, median and peak MiB after warm-up, and the growth per minute."""
         later = [(at_s, size / 2**20) for at_s, size in self.memory if at_s >= warm_up_s]
         if len(later) < 2:
             return {}
@@ -141,7 +140,7 @@ class Gauges:
 
 
 def resident_bytes(pid: int) -> int | None:
-    """What a process has in memory; None if it has just ended."""
+    """Return the resident set size of a process, or None if it has exited."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except OSError:
@@ -151,7 +150,7 @@ def resident_bytes(pid: int) -> int | None:
 
 
 def folder_bytes(folder: Path) -> int:
-    """What all files of a folder take; those that vanish meanwhile count nothing."""
+    """Return the total size of a directory's files, ignoring any deleted during the scan."""
     total = 0
     for path in folder.rglob("*"):
         try:

@@ -1,11 +1,10 @@
-"""Everything at once, for as long as you like, judged by the checker of tests/proof.
+"""Run every kind of operation against a real node through restarts, and check the history.
 
     python -m tests.process.mixed_load --minutes 30 --seed 1
 
-Publishers, changers and replayers work while three groups consume, members come, go and vanish, and
-the node is stopped or killed -9 about every 20 s, its views deleted now and then. Then everything is
-drained, the logs are dumped, and one history of all of it is held against the promises. The seed fixes
-what every task does; the machine's timing is what is being tested.
+Clients publish, change and replay events while three groups consume with changing members. About
+every 20 s the node is stopped or killed, and sometimes its views are deleted. The groups are then
+drained and the logs dumped for tests/proof. The seed fixes the workload, but not the timing.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from tests.proof.history import read_history, recording
 from tests.proof.recorded import Recorded
 from tests.proof.screen import print_verdict
 
-#: Small, so that segments roll, checkpoints run and attempts end within seconds.
+#: Short intervals, so that checkpoints run and retries are exhausted within seconds.
 OPTIONS: Final = (
     *("--http", "off"),
     *("--checkpoint-interval", "2s"),
@@ -47,40 +46,40 @@ OPTIONS: Final = (
     *("--max-attempts", "5"),
 )
 SETTINGS: Final = {"dedup_window_ms": 7 * 86_400_000, "max_attempts": 5}
-#: The farthest ordinary due time, in seconds.
+#: The maximum delay until an ordinary event is due.
 HORIZON_S_MAX: Final = 45.0
 DRAIN_S: Final = 180.0
 WARM_UP_S: Final = 60.0
-#: More than this is a leak: the node's caches and buffers are set to take some 100 MiB.
+#: More indicates a leak, since caches and buffers are configured for about 100 MiB.
 MEMORY_MIB_MAX: Final = 400.0
-#: Log, views and metadata, for each event published.
+#: Includes the log, views and metadata.
 DISK_BYTES_PER_EVENT_MAX: Final = 1500
-#: Of the ordered group, and of the shared one.
+#: The size of both the ordered and the shared group.
 MEMBERS: Final = 3
-#: How far the last replays by time reach back.
+#: The time range of the final replays.
 LAST_REPLAYS_MS: Final = 20_000
 _PAUSE_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a run is to be."""
+    """The parameters of a mixed load run."""
 
     seconds: float
     seed: int
-    #: Events published in a second, about; less on a machine that has other things to do.
+    #: The target number of events published per second.
     rate: float
-    #: How long what is over is kept, and ids are remembered; 0: to the end.
+    #: The retention time and dedup window; 0 keeps everything.
     retention_s: float = 0.0
 
     @property
     def node_options(self) -> tuple[str, ...]:
-        """Small sizes, so that segments roll and checkpoints run; smaller where segments shall go."""
+        """The node's flags. Segments are small so that they roll, and smaller with retention."""
         return (*OPTIONS, "--segment-bytes", "1MB" if self.retention_s else "8MB")
 
     @property
     def topic_settings(self) -> dict[str, int]:
-        """Of the topic everything happens in."""
+        """The retention settings of the test topic."""
         if not self.retention_s:
             return {}
         retention_ms = round(1000 * self.retention_s)
@@ -89,7 +88,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One run, to be quoted."""
+    """The statistics and checker results of a mixed load run."""
 
     plan: Plan
     seconds: float
@@ -105,18 +104,18 @@ class Result:
 
     @property
     def bounded(self) -> bool:
-        """Whether the node stayed within its memory and disk."""
+        """Whether the node stayed within its memory and disk limits."""
         most = self.memory_mib.get("max", 0.0)
         return most <= MEMORY_MIB_MAX and self.disk_bytes_per_event <= DISK_BYTES_PER_EVENT_MAX
 
     @property
     def kept(self) -> bool:
-        """Whether all is as promised."""
+        """Whether the run had no violations, stayed within limits and stopped cleanly."""
         return not self.broken and self.bounded and self.exit_code == 0
 
 
 class MixedLoad:
-    """One run."""
+    """A standalone node with its workload and fault injection."""
 
     def __init__(self, world: World, node: NodeProcess, plan: Plan) -> None:
         self.gauges = Gauges()
@@ -125,7 +124,7 @@ class MixedLoad:
         self._plan = plan
 
     async def run(self, tell: Callable[[World, float], None]) -> int:
-        """The load, the drain, and an orderly stop; the node's exit code."""
+        """Run the load, drain the groups, stop the node and return its exit code."""
         world = self._world
         world.recorder.saw("settings", SETTINGS)
         async with self._node:
@@ -168,10 +167,10 @@ class MixedLoad:
             world.finishing.set()
 
     async def _drain(self) -> None:
-        """Until every group has everything that is due, which all is but what is due in days."""
+        """Wait until every group has settled all events except those due days later."""
         async with self._world.client("drain") as db:
             horizon_ms = now_ms() + self._world.horizon_ms + 1000
-            while await self._behind(db, horizon_ms):  # noqa: ASYNC110 - the node tells nobody
+            while await self._behind(db, horizon_ms):  # noqa: ASYNC110 - polls the node
                 await trio.sleep(_PAUSE_S)
             await db.count_pending(TOPIC)
             await self._replay_the_last(db)
@@ -180,21 +179,21 @@ class MixedLoad:
     async def _replay_the_last(self, db: Recorded) -> None:
         since_ms = now_ms() - LAST_REPLAYS_MS
         for by, start in (("offset", None), ("fired", since_ms), ("scheduled", since_ms)):
-            with suppress(NotFound):  # retention may go faster than a replay of everything
+            with suppress(NotFound):  # Retention can overtake a full replay.
                 async for _ in db.replay(TOPIC, by=by, start=start):
                     self._world.counts["replayed"] += 1
 
     async def _behind(self, db: Recorded, horizon_ms: int) -> bool:
-        """Whether an event is still to fire, or to be settled by a group."""
+        """Return whether any near-term event is still pending or unsettled."""
         return bool(await db.count_pending(TOPIC, end=horizon_ms) or await lag(db, GROUPS))
 
 
 async def steps(
     world: World, step: Callable[[Recorded], Awaitable[None]], name: str, timeout_s: float
 ) -> None:
-    """One worker, to the end of the load. What the node's death does to a request is no failure."""
+    """Repeat `step` until the load ends, counting client errors instead of raising them."""
     while not world.finishing.is_set():
-        # In a hurry, and while everybody else connects too, that can fail like any request.
+        # Connecting can also fail, given a short timeout and many clients reconnecting.
         with _counted(world):
             async with world.client(name, timeout_s) as db:
                 while not world.finishing.is_set():
@@ -211,7 +210,7 @@ def _counted(world: World) -> Iterator[None]:
 
 
 async def lag(db: Recorded, groups: Iterable[str]) -> int:
-    """Fired and not settled, in all groups."""
+    """Return the total number of fired but unsettled events in the groups."""
     infos = [await db.group(TOPIC, name) for name in groups]
     return sum(part.lag for info in infos for part in info.partitions)
 
@@ -219,7 +218,7 @@ async def lag(db: Recorded, groups: Iterable[str]) -> int:
 def mixed_load(
     directory: Path, plan: Plan, tell: Callable[[World, float], None]
 ) -> tuple[Result, Verdict]:
-    """One run in `directory`."""
+    """Run the load with its data in `directory`, and check the history."""
     began_s = time.monotonic()
     node = NodeProcess(directory / "data", directory / "node.log", plan.node_options)
     history = directory / "history.jsonl"
@@ -258,13 +257,18 @@ def _how(world: World) -> str:
 @click.option("--minutes", type=click.FloatRange(min=0.1), default=30.0, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--rate", type=click.FloatRange(min=10), default=600.0, show_default=True)
-@click.option("--retention", type=click.FloatRange(min=0), default=0.0, help="In s; 0: for ever.")
-@click.option("--keep", is_flag=True, help="Leave history and data, also when nothing is broken.")
+@click.option(
+    "--retention",
+    type=click.FloatRange(min=0),
+    default=0.0,
+    help="Retention time in seconds; 0 keeps everything.",
+)
+@click.option("--keep", is_flag=True, help="Keep the history and data even if the run passes.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
 def main(
     minutes: float, seed: int, rate: float, retention: float, *, keep: bool, out: Path | None
 ) -> None:
-    """Load a node with everything there is, kill it again and again, judge the history of it all."""
+    """Run a mixed workload while repeatedly killing the node, and check the history."""
     with workplace("chronos-mixed-") as place:
         plan = Plan(minutes * 60, seed, rate, retention)
         with progress("mixed load", plan.seconds, _how) as tell:
@@ -278,16 +282,16 @@ def main(
 
 
 def summary(result: Result) -> str:
-    """The run in a few lines."""
+    """Format a result as a few lines of text."""
     counts, memory = result.counts, result.memory_mib
     done = ", ".join(f"{count:,} {name}" for name, count in counts.items())
     return (
-        f"{'every promise kept' if result.kept else 'NOT AS PROMISED'}: seed {result.plan.seed},"
+        f"{'no violations' if result.kept else 'FAILED'}: seed {result.plan.seed},"
         f" {result.seconds:.0f} s, the node's last exit code {result.exit_code}; {done}\n"
         f"memory in MiB: {', '.join(f'{name} {size}' for name, size in memory.items())}"
         f" (limit {MEMORY_MIB_MAX:.0f}); disk {result.disk_mib} MiB,"
         f" {result.disk_bytes_per_event} bytes an event (limit {DISK_BYTES_PER_EVENT_MAX})\n"
-        f"{result.history_lines:,} lines of history, judged in {result.checker_seconds} s"
+        f"{result.history_lines:,} lines of history, checked in {result.checker_seconds} s"
     )
 
 

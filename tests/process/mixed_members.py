@@ -1,4 +1,4 @@
-"""Those of the mixed load who consume: steady, ordered and shared groups, with members of every kind."""
+"""The consumers of the mixed load: a steady, an ordered and a shared group."""
 
 from __future__ import annotations
 
@@ -23,10 +23,9 @@ from tests.proof.recorded_subscription import (
 #: Longer than the node's ack timeout.
 SLOW_S: Final = 2.5
 _PAUSE_S: Final = 0.2
-#: Of a batch that is looked at one by one, so many are settled so; in ever so large ones that is all
-#: a member would do.
+#: The number of events per batch to settle individually. More would make a member fall behind.
 _SINGLES: Final = 50
-#: How many deliveries a member may have, by what it takes in hand: too few, a few, and plenty.
+#: Possible credit limits, as multiples of a member's batch size.
 _CREDITS: Final = (1 / 6, 1, 7)
 
 Handle = Callable[[RecordedBatch], Awaitable[None]]
@@ -35,7 +34,7 @@ Handle = Callable[[RecordedBatch], Awaitable[None]]
 async def steady(
     world: World, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """The one member of its group; it rides through everything on one client."""
+    """Consume as the steady group's only member, on one client through all restarts."""
     async with (
         world.client("steady") as db,
         db.consume(TOPIC, group=STEADY, credits=5000) as events,
@@ -46,7 +45,7 @@ async def steady(
 
 
 async def ordered(world: World, number: int) -> None:
-    """Members of the ordered group, one after the other."""
+    """Run a succession of ordered group members that occasionally nack."""
     chance = world.chance(f"ordered {number}")
 
     async def handle(batch: RecordedBatch) -> None:
@@ -59,14 +58,14 @@ async def ordered(world: World, number: int) -> None:
 
 
 async def shared(world: World, number: int) -> None:
-    """Members of the shared group: some slow, some who refuse."""
+    """Run a succession of shared group members that are sometimes slow or nack."""
     chance = world.chance(f"shared {number}")
     handle = partial(_handle_shared, world, chance)
     await _members(world, f"shared {number}", SHARED, chance, handle)
 
 
 async def _members(world: World, name: str, group: str, chance: Random, handle: Handle) -> None:
-    """Join, work for a while, leave or vanish, again and again."""
+    """Repeatedly join, consume for a while, and leave or drop the connection."""
     mode = "shared" if group == SHARED else "ordered"
     for life in count(1):
         member = f"{name}.{life}"
@@ -100,7 +99,7 @@ async def _handle_shared(world: World, chance: Random, batch: RecordedBatch) -> 
     if any(one.event.payload.startswith(POISON) for one in batch):
         await _one_by_one(world, chance, batch)
     elif kind < 0.01:
-        await trio.sleep(SLOW_S)  # an ack that comes after the timeout counts too
+        await trio.sleep(SLOW_S)  # An ack after the timeout still counts.
         await _settled(world, batch)
     elif kind < 0.02:
         with suppress(LeaseLost):
@@ -114,8 +113,8 @@ async def _handle_shared(world: World, chance: Random, batch: RecordedBatch) -> 
 
 
 async def _one_by_one(world: World, chance: Random, batch: RecordedBatch) -> None:
-    """The first ones by themselves, all at once: some are refused, the poisoned ones always."""
-    #: Settled, or about to be.
+    """Settle the first events individually, nacking a few. Poison events are always nacked."""
+    #: The index of the first event not yet handled.
     done = 0
     async with trio.open_nursery() as nursery:
         for at, one in enumerate(batch):

@@ -1,4 +1,4 @@
-"""Those of the mixed load who publish, who change what is pending, and who replay."""
+"""The mixed load's clients that publish, change and replay events."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from chronosdb.client import ChronosError, Conflict, Event
 from tests.process.mixed_world import PARTITIONS, TOPIC, World, now_ms
 from tests.proof.recorded import Recorded
 
-#: Events whose payload begins so are refused by the shared group until they are dead letters.
+#: The shared group nacks payloads with this prefix until they are dead-lettered.
 POISON: Final = b"poison"
-#: As many in a second at any rate: each takes five attempts, and its batch is settled one by one.
+#: A cap on poison events. Each takes five attempts and makes its batch settle individually.
 _POISON_PER_S: Final = 0.5
 _POISON_MAX: Final = 0.0005
-#: What was held up for so long is made up for.
+#: The longest delay that a publisher makes up for.
 _MADE_UP_S: Final = 5.0
-#: Due so far away that they stay pending to the end of any run.
+#: A delay that keeps an event pending past the end of any run.
 FAR_MS: Final = 86_400_000
-#: How far back a replay reaches: what it reads is recorded, and compared.
+#: Limits on a replay's range, because every replayed event is recorded and checked.
 REPLAY_MS: Final = 8_000
 REPLAY_OFFSETS: Final = 5_000
 _ORDERS: Final = ("offset", "published", "fired", "scheduled")
 
 
 class Publisher:
-    """Publishes events with ids of their own, and most of what got no answer once more.
+    """A client that publishes unique events and retries most unacknowledged batches.
 
-    After an outage it goes faster, until it has made up for it: users do not wait either.
+    After an outage it publishes faster until it has caught up with its target rate.
     """
 
     def __init__(self, world: World, name: str, events_per_s: float, batch_max: int) -> None:
@@ -46,11 +46,11 @@ class Publisher:
         self._next_s = -math.inf
         self._chance = world.chance(name)
         self._serial = count()
-        #: Published without an answer; to be published again.
+        #: The unacknowledged batch to retry.
         self._again: list[Event] = []
 
     async def step(self, db: Recorded) -> None:
-        """One batch, and the pause that keeps the rate."""
+        """Publish one batch, then sleep to maintain the target rate."""
         chance = self._chance
         self._next_s = max(self._next_s, trio.current_time() - _MADE_UP_S)
         batch = self._again or [self._event() for _ in range(chance.randint(1, self._batch_max))]
@@ -82,7 +82,7 @@ class Publisher:
 
 
 def due_time(chance: Random, horizon_ms: int) -> int | None:
-    """Now, past, soon, within the horizon, or after the end of the run."""
+    """Choose a due time: now (None), past, soon, within the horizon, or after the run."""
     kind = chance.random()
     if kind < 0.1:
         return None
@@ -96,10 +96,10 @@ def due_time(chance: Random, horizon_ms: int) -> int | None:
 
 
 def expiry(chance: Random, due_ms: int | None) -> int | None:
-    """Some events are good for a few seconds only, from when they are due.
+    """Give 5% of events an expiry time a few seconds after their due time.
 
-    None of those that are due when they are stored: that may be after they expire, and then their whole
-    batch is refused, however often it is published again.
+    Events without a due time get none. They might arrive already expired, and then every retry of
+    their batch would be rejected.
     """
     if due_ms is None or chance.random() >= 0.05:
         return None
@@ -107,14 +107,14 @@ def expiry(chance: Random, due_ms: int | None) -> int | None:
 
 
 class Repeater:
-    """Publishes again what was published, answered or not; now and then with other bytes."""
+    """A client that republishes recent events, sometimes with different content."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._chance = world.chance("repeater")
 
     async def step(self, db: Recorded) -> None:
-        """A few duplicates, or one that is none."""
+        """Publish a few duplicates or one conflicting event."""
         chance, pool = self._chance, self._world.pool
         await trio.sleep(chance.uniform(0, 0.4))
         if not pool:
@@ -132,21 +132,21 @@ class Repeater:
 
 
 class Changer:
-    """Cancels, moves, looks up and counts."""
+    """A client that cancels, reschedules, looks up and counts events."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._chance = world.chance("changer")
 
     async def step(self, db: Recorded) -> None:
-        """One of them."""
+        """Perform one random change or query."""
         chance, pool = self._chance, self._world.pool
         await trio.sleep(chance.uniform(0, 0.1))
         if not pool:
             return
         event = chance.choice(pool)
         assert event.message_id is not None
-        # Without the key, every partition is asked.
+        # Without the key, the client queries every partition.
         key = event.key if chance.random() < 0.8 else None
         kind = chance.random()
         if kind < 0.35:
@@ -167,14 +167,14 @@ class Changer:
 
 
 class Replayer:
-    """Replays what happened lately, in each order; some are cut, and resumed by another client."""
+    """A client that replays recent events in every order."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._chance = world.chance("replayer")
 
     async def step(self, db: Recorded) -> None:
-        """One replay."""
+        """Run one replay, sometimes interrupting it and resuming on another client."""
         chance = self._chance
         await trio.sleep(chance.uniform(0.5, 3))
         by = chance.choice(_ORDERS)
@@ -206,7 +206,7 @@ class Replayer:
         return start, None if chance.random() < 0.5 else start + chance.randint(0, REPLAY_MS)
 
     async def _newest(self, db: Recorded) -> int:
-        """About where the log ends: the offset of an event of late."""
+        """Estimate the end of the log from the offset of a recent event."""
         event = self._newest_event()
         found = event and await db.get(TOPIC, event.message_id or "", key=event.key)
         return found.offset if found else 0
@@ -217,14 +217,14 @@ class Replayer:
 
 
 class Undertaker:
-    """Sends dead letters once more, and gives some up."""
+    """A client that redrives or purges dead letters."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._chance = world.chance("undertaker")
 
     async def step(self, db: Recorded) -> None:
-        """All letters there are."""
+        """Redrive or purge all current dead letters."""
         await trio.sleep(self._chance.uniform(2, 8))
         if f"{TOPIC}.dlq" not in {topic.name for topic in await db.client.topics()}:
             return

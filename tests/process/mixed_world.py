@@ -1,4 +1,4 @@
-"""What all tasks of a load share: the nodes, the record, what was published, and how it goes."""
+"""State shared by the tasks of a load: node addresses, history, recent events and counters."""
 
 from __future__ import annotations
 
@@ -21,46 +21,46 @@ from tests.proof.recorded import Recorded
 
 TOPIC: Final = "mixed"
 PARTITIONS: Final = 3
-#: One member that stays; one member for each partition, in turn; any member takes any event.
+#: Group names. The steady group has one permanent member; the others have changing members.
 STEADY: Final = "steady"
 ORDERED: Final = "ordered"
 SHARED: Final = "shared"
 GROUPS: Final = (STEADY, ORDERED, SHARED)
-#: Events that changers and republishers choose from.
+#: The number of recent events that other operations choose from.
 _POOL: Final = 5000
 _RECONNECT_S: Final = 0.1
-#: More than a client has at one time, one to each node.
+#: An upper bound on a client's open connections.
 _CONNECTIONS: Final = 16
 
 
 @dataclass(slots=True)
 class World:
-    """One run."""
+    """The shared state of one load run."""
 
-    #: Where clients begin: "host:port" of a node, or of several.
+    #: Returns the comma-separated node addresses.
     servers: Callable[[], str]
     recorder: Recorder
     seed: int
-    #: The farthest that an event of the run is due in the future, but for those that never fire in it.
+    #: The maximum delay of the events that fire during the run.
     horizon_ms: int
-    #: Of those in `GROUPS`, the ones that have members.
+    #: The groups that have members.
     groups: tuple[str, ...] = GROUPS
-    #: As many events a member takes in hand at a time, at the most.
+    #: A member's maximum batch size.
     hand: int = 300
-    #: Publishes, deliveries, kills…
+    #: Counts of operations, errors and faults.
     counts: Counter[str] = field(default_factory=Counter)
-    #: Published lately, answered or not.
+    #: Recently published events, acknowledged or not.
     pool: deque[Event] = field(default_factory=lambda: deque(maxlen=_POOL))
-    #: Set when nothing new is to be begun.
+    #: Set when the workers should stop.
     finishing: trio.Event = field(default_factory=trio.Event)
 
     def chance(self, name: str) -> Random:
-        """A task's own, so that what one does changes nothing for the others."""
+        """Return an independent random generator, derived from the seed and `name`."""
         return Random(f"{self.seed}/{name}")
 
     @asynccontextmanager
     async def client(self, proc: str, timeout_s: float = 30.0) -> AsyncIterator[Recorded]:
-        """A client of its own, connected as soon as there is a node."""
+        """Connect a new recording client as soon as a node is reachable."""
         async with self.line(proc, timeout_s) as (db, _):
             yield db
 
@@ -68,7 +68,7 @@ class World:
     async def line(
         self, proc: str, timeout_s: float = 30.0
     ) -> AsyncIterator[tuple[Recorded, Callable[[], None]]]:
-        """As `client`, with a way to cut its connections."""
+        """Connect like `client`, and also yield a function that aborts the connections."""
         streams = deque[ByteStream](maxlen=_CONNECTIONS)
 
         async def dial(host: str, port: int) -> ByteStream:
@@ -88,7 +88,7 @@ class World:
             yield Recorded(client, self.recorder, proc), cut
 
     async def _reachable(self) -> None:
-        """Return when somebody listens; a client's first connection is tried once only."""
+        """Wait until a node is listening, because a client's first connection is not retried."""
         while True:
             for server in self.servers().split(","):
                 host, port = server.rsplit(":", 1)
@@ -99,11 +99,10 @@ class World:
 
 
 def _abort(stream: ByteStream) -> None:
-    """As if the cable were pulled: nothing more is read or written."""
-    with suppress(OSError, anyio.ClosedResourceError):  # it is cut already
+    """Shut down a socket in both directions without a protocol-level close."""
+    with suppress(OSError, anyio.ClosedResourceError):  # Already closed.
         stream.extra(SocketAttribute.raw_socket).shutdown(socket.SHUT_RDWR)
 
 
 def now_ms() -> int:
-    """This machine's clock, which is the node's too."""
     return time.time_ns() // 1_000_000

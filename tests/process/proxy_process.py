@@ -1,8 +1,7 @@
-"""The cables between nodes in a process of their own.
+"""Run the peer proxies in a separate process.
 
-Whoever loads the nodes is busy for a tenth of a second at a time; what they say to each other must not
-wait for that, or leases run out that nobody has struck at. Orders come in as lines of JSON; when they end,
-so does the process.
+The load generator can block for 100 ms at a time, which would delay peer traffic and expire node
+leases. The process reads JSON commands from stdin and exits at EOF.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ import trio
 from tests.process.cluster_network import Cables
 
 _COMMAND: Final = (sys.executable, "-m", "tests.process.proxy_process")
-#: Says that a port is listened on.
+#: The reply that confirms a proxy is listening.
 _DONE: Final = b"\n"
 
 
 class CableProcess:
-    """As `Cables`, from outside."""
+    """A handle that controls the peer proxies in a subprocess."""
 
     def __init__(self) -> None:
         self._process: trio.Process | None = None
@@ -41,16 +40,16 @@ class CableProcess:
         self._order("mend")
 
     async def forward(self, node: str, listen: int, port: int) -> None:
-        """Carry what is said to `node` from now on; see `Cables.forward`."""
+        """Start a proxy from port `listen` to the node's `port`."""
         self._order("forward", node, listen, port)
         assert self._process is not None
         assert self._process.stdout is not None
-        assert await self._process.stdout.receive_some(1) == _DONE, "the cables' process ended"
+        assert await self._process.stdout.receive_some(1) == _DONE, "the proxy process exited"
 
     def _order(self, *words: str | int) -> None:
         assert self._process is not None
         assert isinstance(self._process.stdin, trio.lowlevel.FdStream)
-        # A line is far smaller than a pipe: this neither waits nor writes a part.
+        # A line is far smaller than the pipe buffer, so the write is atomic and does not block.
         os.write(self._process.stdin.fileno(), msgspec.json.encode(words) + b"\n")
 
 

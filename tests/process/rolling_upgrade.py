@@ -1,10 +1,10 @@
-"""Upgrades three real nodes from the released version under load, rolls back, upgrades and finalizes.
+"""Upgrade a real cluster from the released version under load, roll back, and upgrade again.
 
     python -m tests.process.rolling_upgrade
 
-The released version is extracted from git history and runs on this environment's libraries. The load and the
-checker are those of `cluster_load`. The released client runs against the mixed and the finalized cluster, and
-against an upgraded standalone node.
+The released version is extracted from git and uses this environment's libraries. The load and
+checker come from `cluster_load`. The released client runs against the mixed cluster, the finalized
+cluster and an upgraded standalone node.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Publish, kill -9 at a random moment, start again, and so on; at the end every promise is checked.
+"""Repeatedly kill a loaded node with kill -9 at random times, then check the guarantees.
 
     python -m tests.process.torture --cycles 200 --seed 1
 
-One group consumes across all lives of the node: one member rides through every restart on one
-client, another is new in each life. Publishers are cut off with the node; what they were not
-answered they publish again in the next life, together with a sample of what they were. The seed
-fixes the work and the moments of the kills; the machine's own timing is what is being tested.
+One group consumes throughout: one member keeps its client across restarts, and another is new each
+time. After each restart, publishers resend all unacknowledged events and a sample of acknowledged
+ones. The seed fixes the workload and the kill times, but not the node's timing.
 """
 
 from __future__ import annotations
@@ -43,14 +42,14 @@ from tests.process.harness import (
 PARTITIONS = 2
 PUBLISHERS = 2
 LIFE_S_MAX = 0.6
-#: Share of lives that end before the node serves.
+#: The fraction of starts that are killed before the node is ready.
 STILLBORN = 0.1
 BATCH_EVENTS_MAX = 60
 PAUSE_S_MAX = 0.03
 DUE_MS_MAX = 3000
-#: Acked events that are published again in each life.
+#: The number of acknowledged events to republish after each restart.
 SAMPLE = 20
-#: Small, so that segments roll and checkpoints run in lives of half a second.
+#: Small limits, so that segments roll and checkpoints run within half a second.
 OPTIONS = (
     *("--http", "off"),
     *("--segment-bytes", "1MB"),
@@ -58,47 +57,47 @@ OPTIONS = (
 )
 REQUEST_TIMEOUT_S = 60.0
 LAST_LIFE_S = 120.0
-#: What is not settled comes again to a member with credits within milliseconds.
+#: Long enough for any unsettled event to be redelivered.
 QUIET_S = 1.0
-#: About what a node takes to start.
+#: The approximate startup time of a node.
 START_S = 1.0
 LINE_EVERY = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One run, to be quoted."""
+    """The statistics and audit report of a kill -9 run."""
 
     seed: int
     cycles: int
     killed_while_starting: int
-    #: Events whose publisher was cut off; all were published again.
+    #: Events in flight during a kill. All of them were published again.
     unanswered_at_a_kill: int
     seconds: float
     report: Report
 
 
 class Torture:
-    """One run."""
+    """A workload against a node that is killed repeatedly."""
 
     def __init__(self, node: NodeProcess, seed: int) -> None:
         self.ledger = Ledger()
         self.killed_while_starting = 0
         self.unanswered_at_a_kill = 0
         self._node = node
-        # Of its own, so that the moments of the kills do not depend on how much work was done.
+        # Separate generators, so that kill times do not depend on the workload's progress.
         self._kills = random.Random(f"{seed}/kills")
         self._work = random.Random(f"{seed}/work")
-        #: Being published: not answered yet.
+        #: Published events that are not yet acknowledged.
         self._unanswered: dict[str, Event] = {}
-        #: Acked, and not answered: the log says whether they are settled.
+        #: Events with an unconfirmed ack. Only the log shows whether they are settled.
         self._in_doubt: set[str] = set()
         self._serial = count()
-        #: The node of this life is being killed.
+        #: Whether the node is being killed.
         self._dying = False
 
     async def run(self, cycles: int, after_each: Callable[[], None]) -> int:
-        """`cycles` lives that end by kill -9, and one that ends well; its exit code."""
+        """Kill and restart the node `cycles` times, then stop it and return its exit code."""
         async with self._node, trio.open_nursery() as nursery:
             await self._node.start()
             await nursery.start(self._ride_through)
@@ -112,7 +111,7 @@ class Torture:
         return exit_code
 
     async def _ride_through(self, task_status: trio.TaskStatus[None]) -> None:
-        """The member that stays for all lives."""
+        """Consume on one client across all restarts."""
         async with connect(self._node.address, timeout=REQUEST_TIMEOUT_S) as db:
             await db.create_topic(TOPIC, partitions=PARTITIONS)
             task_status.started()
@@ -145,7 +144,7 @@ class Torture:
             await self._quiet()
 
     async def _quiet(self) -> None:
-        """Wait until every event came, every ack was answered or cut off, and nothing comes again."""
+        """Wait until every event is acked or in doubt, and redeliveries have stopped."""
         ledger, seen = self.ledger, -1
         while (
             len(ledger.acked.keys() | self._in_doubt) < len(ledger.expected) or seen < ledger.again
@@ -177,7 +176,7 @@ class Torture:
             await trio.sleep(work.uniform(0, PAUSE_S_MAX))
 
     async def _publish_again(self, db: Client) -> None:
-        """What the last kill left unanswered, and a sample of what was answered (I5)."""
+        """Republish all unacknowledged events and a sample of acknowledged ones (I5)."""
         answered = list(self.ledger.published)
         sample = self._work.sample(answered, min(SAMPLE, len(answered)))
         again = self._unanswered | {i: self.ledger.expected[i] for i in sample}
@@ -192,7 +191,7 @@ class Torture:
             self._unanswered.pop(message_id, None)
 
     def _event(self) -> Event:
-        """Due in the past, soon, or some lives later; every tenth when it is stored."""
+        """Return an event due in the recent past or near future. Every tenth has no due time."""
         work, number = self._work, next(self._serial)
         due_ms = now_ms() + work.randint(-100, DUE_MS_MAX)
         return Event(
@@ -206,7 +205,7 @@ class Torture:
 
 @contextmanager
 def progress(cycles: int) -> Iterator[Callable[[], None]]:
-    """A bar on a terminal, a line now and then elsewhere."""
+    """Show a progress bar on a terminal, or else periodic lines."""
     console = Console(stderr=True)
     if console.is_terminal:
         columns = (*Progress.get_default_columns(), MofNCompleteColumn(), TimeElapsedColumn())
@@ -224,7 +223,7 @@ def progress(cycles: int) -> Iterator[Callable[[], None]]:
 
 
 def torture(directory: Path, cycles: int, seed: int, after_each: Callable[[], None]) -> Result:
-    """One run in `directory`."""
+    """Run the kill cycles with their data in `directory`, and audit the logs."""
     node = NodeProcess(directory / "data", directory / "node.log", OPTIONS)
     run = Torture(node, seed)
     began_ms = now_ms()
@@ -242,10 +241,10 @@ def torture(directory: Path, cycles: int, seed: int, after_each: Callable[[], No
 @click.command()
 @click.option("--cycles", type=click.IntRange(min=1), default=200, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
-@click.option("--keep", is_flag=True, help="Leave the data directory.")
+@click.option("--keep", is_flag=True, help="Keep the data directory.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
 def main(cycles: int, seed: int, *, keep: bool, out: Path | None) -> None:
-    """Kill a node -9 again and again while it works; exit with 1 if any promise was broken."""
+    """Repeatedly kill a loaded node with kill -9. Exit with 1 on a violation."""
     directory = Path(tempfile.mkdtemp(prefix="chronos-torture-"))
     try:
         with progress(cycles) as after_each:
@@ -263,9 +262,9 @@ def main(cycles: int, seed: int, *, keep: bool, out: Path | None) -> None:
 
 
 def summary(result: Result) -> str:
-    """The run in one line."""
+    """Format a result as one line."""
     figures = result.report.figures
-    verdict = "every promise kept" if result.report.kept else "PROMISES BROKEN"
+    verdict = "no violations" if result.report.kept else "FAILED"
     return (
         f"{verdict}: seed {result.seed}, {result.cycles} kills -9 while serving and"
         f" {result.killed_while_starting} while starting in {result.seconds:.0f} s;"

@@ -1,4 +1,4 @@
-"""`python -m tests.proof check FILE…`: judge histories, print a table, exit with 1 if a promise is broken."""
+"""`python -m tests.proof check FILE…`: check histories, and exit with 1 on a violation."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.proof.screen import print_verdict
 
 @click.group()
 def main() -> None:
-    """Histories of tests, judged against the promises of design §4."""
+    """Check recorded test histories against the guarantees in docs/guarantees.md."""
 
 
 @main.command("check")
 @click.argument("files", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path))
 def check_files(files: tuple[Path, ...]) -> None:
-    """Judge each FILE by itself."""
+    """Check each history file separately."""
     console = Console(width=140, highlight=False)
     kept = True
     for path in files:
@@ -34,7 +34,7 @@ def check_files(files: tuple[Path, ...]) -> None:
 
 
 def _watched(path: Path) -> Iterator[Line]:
-    """The lines, with a bar on a terminal."""
+    """Yield a history's lines, with a progress bar if stderr is a terminal."""
     console = Console(stderr=True)
     if not console.is_terminal:
         yield from read_history(path)

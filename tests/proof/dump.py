@@ -1,7 +1,7 @@
-"""The judge: what the logs of a stopped node say, record by record, as lines of a history.
+"""Dump a stopped node's log records as history lines.
 
-Read from the files alone, without any view, and without changing a byte. Of the node's code only the
-decoding of records has a part in it.
+The dump reads only the files, uses no views and changes nothing. It shares only record decoding
+with the node.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _OPTIONS: Final = LogOptions()
 def dump(
     recorder: Recorder, disk: Disk, data_dir: str, topics: Mapping[int, str] | None = None
 ) -> None:
-    """File all logs in `data_dir` as sights "log". No node may be running there.
+    """Record all logs in `data_dir` as "log" observations.
 
-    Without `topics` their names are what the metadata in `data_dir` say.
+    The node must be stopped. By default, topic names come from the metadata in `data_dir`.
     """
     if topics is None:
         topics = topic_names(disk, data_dir)
@@ -43,13 +43,13 @@ def dump(
 
 
 def dump_log(recorder: Recorder, disk: Disk, directory: str, topic: str, partition: int) -> None:
-    """File one log as sights "log"; nobody may be writing it."""
+    """Record one log as "log" observations. The log must have no writer."""
     for line in _lines(disk, directory):
         recorder.saw("log", {"topic": topic, "partition": partition, **line})
 
 
 def topic_names(disk: Disk, data_dir: str) -> dict[int, str]:
-    """The topics there are, by the id that their directories have."""
+    """Return the topic names by topic id."""
     return {topic.id: topic.name for topic in metadata_view(disk, data_dir).topics.values()}
 
 
@@ -100,7 +100,7 @@ def _events(batch: EventBatch) -> dict[str, Any]:
 
 
 def _letter(facts: Facts | None) -> dict[str, Any] | None:
-    """Of which event a dead letter is the copy."""
+    """Return the fields that identify a dead letter's original event."""
     return None if facts is None else msgspec.structs.asdict(facts)
 
 

@@ -1,7 +1,6 @@
-"""The judge of a cluster: of each partition the log of its last leader, and what every copy holds.
+"""Dump a stopped cluster: each partition's leader log and checksums of every replica.
 
-The copies are compared by the checker, record by record: a "copy" line has the place, the epoch and a sum
-of the bytes of each record.
+A "copy" line has the LSN, epoch and checksum of each record, so the checker can compare replicas.
 """
 
 from __future__ import annotations
@@ -18,23 +17,23 @@ from tests.proof.dump import dump_log
 from tests.proof.history import Recorder
 from tests.proof.metadata_view import metadata_view
 
-#: Records on one line.
+#: Records per history line.
 _TOGETHER: Final = 500
 _OPTIONS: Final = LogOptions()
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A stopped node's directory."""
+    """The disk and data directory of a stopped node."""
 
     disk: Disk
     data_dir: str
 
 
 def dump_cluster(recorder: Recorder, nodes: Mapping[str, Holder]) -> None:
-    """File each partition's log as sights "log", and all its copies as sights "copy".
+    """Record each leader's log as "log" observations and each replica as "copy" observations.
 
-    `nodes` are those that are members, by name.
+    `nodes` holds the current cluster members by name.
     """
     views = [metadata_view(one.disk, one.data_dir) for one in nodes.values()]
     view = max(views, key=lambda one: one.version)
@@ -52,7 +51,7 @@ def dump_cluster(recorder: Recorder, nodes: Mapping[str, Holder]) -> None:
 def _partitions(
     view: ClusterView, nodes: Mapping[str, Holder]
 ) -> Iterator[tuple[TopicInfo, int, dict[str, str]]]:
-    """Each partition, and where its copies lie."""
+    """Yield each partition with its replica directories by node."""
     found = {
         name: {path.rpartition("/")[2]: path for path in find_logs(one.disk, _partitions_of(one))}
         for name, one in nodes.items()
@@ -68,7 +67,7 @@ def _partitions(
 def _last_leader(
     topic: TopicInfo, partition: int, copies: Mapping[str, str], nodes: Mapping[str, Holder]
 ) -> str:
-    """If nobody leads it: who would be elected, the longest log of the newest epoch that is in sync."""
+    """Return the leader, or else the in-sync replica with the highest epoch and longest log."""
     if topic.leaders[partition] in copies:
         return topic.leaders[partition]
     able = [node for node in topic.isrs[partition] if node in copies]
@@ -88,7 +87,7 @@ def _partitions_of(one: Holder) -> str:
 
 
 def copy_lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
-    """What one log holds, as columns; then where it begins and ends."""
+    """Yield a log's record checksums in chunks. The last chunk has its start and end LSN."""
     log = Log.open(disk, directory, _OPTIONS, log_id=None, writable=False)
     try:
         records: list[Record] = []
@@ -99,7 +98,7 @@ def copy_lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
                     yield _columns(records)
                     records.clear()
         except CorruptRecord:
-            pass  # said by the dump of the leader's log; of another copy it is that copy's end
+            pass  # `dump_log` reports a corrupt leader. A follower's dump just ends here.
         yield {**_columns(records), "begin": log.start_lsn, "end": log.end_lsn}
     finally:
         log.close()
@@ -114,7 +113,7 @@ def _columns(records: list[Record]) -> dict[str, Any]:
 
 
 def _sum(record: Record) -> str:
-    """Equal if and only if the bytes are."""
+    """Return a checksum of the record's header fields and body."""
     head = (
         *(record.synced_lsn, record.kind, record.ts_ms),
         *(record.offset, record.offsets, record.position, record.positions),

@@ -1,4 +1,4 @@
-"""An error as a line of a history says it: the same in every run of one seed."""
+"""Format errors for a history, identically in every run of a seed."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from chronosdb.client import ChronosError
 
 
 def text_of(error: BaseException) -> str:
-    """Code and message."""
+    """Return an error's code and message."""
     if isinstance(error, trio.Cancelled):
-        return "cancelled"  # its message has the address of a task in it
+        return "cancelled"  # The real message contains a memory address.
     code = error.code if isinstance(error, ChronosError) else type(error).__name__
     return f"{code}: {error}"

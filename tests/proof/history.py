@@ -1,16 +1,12 @@
-"""The history of a test: one JSON line for everything that was asked of a node, answered, or seen.
+"""The history of a test: one JSON line per call, result or observation.
 
-======== =========================================== ==========================================
-line     fields                                      meaning
-======== =========================================== ==========================================
-call     n, t_ns, wall_ms, proc, f, args             `proc` asks for `f`
-return   n, t_ns, wall_ms, outcome, ret, error       how call `n` ended
-sight    t_ns, wall_ms, proc, f, seen                something that nobody asked for
-======== =========================================== ==========================================
+    call         n, t_ns, wall_ms, proc, f, args        `proc` calls operation `f`
+    result       n, t_ns, wall_ms, outcome, ret, error  call `n` returns or raises
+    observation  t_ns, wall_ms, proc, f, seen           a delivery, fault, log record, etc.
 
-`t_ns` is one monotonic clock for the whole history, `wall_ms` the wall clock beside it. `outcome` is "ok",
-"fail" (the node said that nothing was done) or "unknown" (no answer, or one that does not say). What
-`args`, `ret` and `seen` hold is in README.md. Many events are one line with a column for each field.
+`t_ns` comes from one monotonic clock and `wall_ms` from the wall clock. `outcome` is "ok", "fail"
+(the call had no effect) or "unknown". README.md lists the contents of `args`, `ret` and `seen`. A
+batch of events is one line with a column per field.
 """
 
 from __future__ import annotations
@@ -29,9 +25,9 @@ Outcome = Literal["ok", "fail", "unknown"]
 
 
 class Line(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """One line: a call has `args`, a return has `outcome`, a sight has `seen`."""
+    """A history line. A call has `args`, a result has `outcome`, an observation has `seen`."""
 
-    #: Joins a call and its return; -1 in a sight.
+    #: Links a call to its result; -1 in an observation.
     n: int = -1
     t_ns: int
     wall_ms: int
@@ -40,7 +36,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     args: dict[str, Any] | None = None
     outcome: Outcome | None = None
     ret: dict[str, Any] | None = None
-    #: Code and text of the error that was raised, if one was.
+    #: The code and message of the raised error, if any.
     error: str = ""
     seen: dict[str, Any] | None = None
 
@@ -50,10 +46,10 @@ _decode: Final = msgspec.json.Decoder(Line).decode
 
 
 class Recorder:
-    """Writes a history.
+    """A writer of history lines.
 
-    `now_ns` is monotonic; `wall_ms` is the wall clock of the node's machine, in simulation too. With
-    `flush`, each line is given to the operating system at once, so that a killed test leaves it.
+    `now_ns` is monotonic, and `wall_ms` is the real or simulated wall clock of the node's host.
+    With `flush`, each line is written immediately, so the history survives if the test is killed.
     """
 
     def __init__(
@@ -72,7 +68,7 @@ class Recorder:
         self._calls = 0
 
     def call(self, proc: str, f: str, args: dict[str, Any]) -> int:
-        """`proc` is about to ask for `f`; the number to give to `returned`."""
+        """Record that `proc` calls `f`. Return the call number to pass to `returned`."""
         self._calls += 1
         self._write(
             Line(
@@ -89,7 +85,7 @@ class Recorder:
     def returned(
         self, n: int, outcome: Outcome, ret: dict[str, Any] | None = None, error: str = ""
     ) -> None:
-        """Call `n` has ended."""
+        """Record the result of call `n`."""
         self._write(
             Line(
                 n=n,
@@ -102,7 +98,7 @@ class Recorder:
         )
 
     def saw(self, f: str, seen: dict[str, Any] | None = None, proc: str = "") -> None:
-        """Something was seen, or done to the node."""
+        """Record an observation, such as a delivery or an injected fault."""
         self._write(
             Line(t_ns=self._now_ns(), wall_ms=self.wall_ms(), proc=proc, f=f, seen=seen or {})
         )
@@ -118,22 +114,20 @@ class Recorder:
 def recording(
     path: Path, now_ns: Callable[[], int], wall_ms: Callable[[], int], *, flush: bool = False
 ) -> Iterator[Recorder]:
-    """A recorder that writes to a file."""
+    """Open a recorder that writes to `path`."""
     with path.open("wb") as sink:
         yield Recorder(sink, now_ns, wall_ms, flush=flush)
 
 
 class BadHistory(Exception):
-    """A line that is none; the message says where."""
+    """A history line cannot be parsed."""
 
 
 def read_history(source: Path | Iterable[bytes]) -> Iterator[Line]:
-    """The lines of a history, one at a time. Empty lines and lines that begin with # are no lines.
-
-    A last line that was cut off by the end of the test that wrote it is left out.
+    """Yield the lines of a history, skipping blank lines, comments and a truncated last line.
 
     Raises:
-        BadHistory: another line is not one of a history.
+        BadHistory: any other line is malformed.
     """
     if isinstance(source, Path):
         with source.open("rb") as lines:
@@ -150,7 +144,7 @@ def read_history(source: Path | Iterable[bytes]) -> Iterator[Line]:
 
 
 def content_of(key: bytes | None, meta: Meta, payload: bytes) -> str:
-    """What stands for an event's bytes in a history: equal if and only if they are."""
+    """Return a hash that identifies an event's key, headers and payload in a history."""
     head = repr(sorted(meta.items())).encode() if meta else b""
     lengths = b"%d %d " % (len(key or b""), len(head))
     return blake2b(b"".join((lengths, key or b"", head, payload)), digest_size=8).hexdigest()

@@ -1,4 +1,4 @@
-"""What the metadata of a stopped node say, read from its files alone: it needs no majority, as a replica does."""
+"""Read a stopped node's cluster metadata from its files, without a Raft quorum."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _FILES = ("ballot", "journal", "snapshot")
 
 
 def metadata_view(disk: Disk, data_dir: str) -> ClusterView:
-    """The snapshot, and everything in the journal: also what is not committed yet, if there is any."""
+    """Return the metadata from the snapshot and all journal entries, even uncommitted ones."""
     source, copy = DataDir(data_dir).raft, MemoryDisk()
     copy.mkdir(source)
-    for name in _FILES:  # opening writes
+    for name in _FILES:  # Work on a copy, because opening the store writes to it.
         path = f"{source}/{name}"
         if disk.exists(path):
             copy.write_file_atomic(path, disk.read_file(path))

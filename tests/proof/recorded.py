@@ -1,7 +1,7 @@
-"""The public client, with everything it does on record.
+"""A wrapper of the public client that records every operation in a history.
 
-Same names and arguments as `chronosdb.client.Client`; times are epoch ms only. Works under virtual time
-as over real sockets: the clocks are the recorder's.
+Methods match `chronosdb.client.Client`, except that times must be epoch milliseconds. The recorder
+supplies the clocks, so the wrapper works in both virtual and real time.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from tests.proof.recorded_subscription import RecordedSubscription
 
 T = TypeVar("T")
 
-#: Errors that say that nothing was done, by this attempt or an earlier one. Not Overloaded and LeaseLost:
-#: the client may have lost the answer to an attempt before.
+#: Errors that prove no attempt had an effect. Overloaded and LeaseLost do not, because the response
+#: to an earlier attempt may have been lost.
 _NOTHING_DONE: Final = frozenset({"conflict", "invalid_argument", "not_found"})
 
 
 def outcome_of(error: BaseException, events: int = 1) -> Outcome:
-    """What an error says about a request for so many events: of many, some may have been stored."""
+    """Classify an error as "fail" or "unknown". A rejected batch may be partly stored."""
     definite = isinstance(error, TypeError) or (
         isinstance(error, ChronosError) and error.code in _NOTHING_DONE and events == 1
     )
@@ -44,9 +44,9 @@ def outcome_of(error: BaseException, events: int = 1) -> Outcome:
 
 
 class Recorded:
-    """A client whose requests, answers and deliveries are filed under the name `proc`.
+    """A client that records its requests, responses and deliveries under the name `proc`.
 
-    Two tasks that ask at once through one client need no names of their own.
+    Concurrent tasks can share one instance.
     """
 
     def __init__(self, client: Client, recorder: Recorder, proc: str) -> None:
@@ -58,7 +58,6 @@ class Recorded:
     # ---- topics ------------------------------------------------------------------------------
 
     async def create_topic(self, topic: str, partitions: int = 1, **settings: Any) -> TopicInfo:
-        """As the client's; the history learns of partitions and settings."""
         args = {"topic": topic, "partitions": partitions, "settings": settings}
         work = self.client.create_topic(topic, partitions, **settings)
         return await self.ask("create_topic", args, work, _nothing)
@@ -77,7 +76,6 @@ class Recorded:
         after: float | None = None,
         expires_at: int | None = None,
     ) -> PublishResult:
-        """As the client's."""
         due_ms = at if after is None else self.recorder.wall_ms() + round(1000 * after)
         event = Event(
             payload=payload,
@@ -94,11 +92,11 @@ class Recorded:
     async def publish_many(
         self, topic: str, events: Iterable[Event], *, acks: str | None = None
     ) -> list[PublishResult]:
-        """As the client's. An event without an id gets one here, as it would there."""
+        """Publish events, first assigning ids to those without one so they can be recorded."""
         named = [event if event.message_id else self._named(event) for event in events]
         args = {"topic": topic, **_published(named)}
         work = self.client.publish_many(topic, named, acks=acks)
-        # What only the leader has on disk may be lost with it: the history takes no such answer for one.
+        # With acks="leader" an acknowledged event can be lost, so the outcome is "unknown".
         certain = acks != "leader"
         return await self.ask("publish", args, work, _stored, events=len(named), certain=certain)
 
@@ -107,7 +105,6 @@ class Recorded:
     async def get(
         self, topic: str, message_id: str, *, key: bytes | None = None
     ) -> StoredEvent | None:
-        """As the client's."""
         args = _one(topic, message_id, key)
         work = self.client.get(topic, message_id, key=key)
         return await self.ask("get", args, work, _found)
@@ -115,7 +112,6 @@ class Recorded:
     async def cancel(
         self, topic: str, message_id: str, *, key: bytes | None = None
     ) -> ChangeResult:
-        """As the client's."""
         args = _one(topic, message_id, key)
         work = self.client.cancel(topic, message_id, key=key)
         return await self.ask("cancel", args, work, _changed)
@@ -123,7 +119,6 @@ class Recorded:
     async def reschedule(
         self, topic: str, message_id: str, *, at: int | None = None, key: bytes | None = None
     ) -> ChangeResult:
-        """As the client's; without `at`, now."""
         args = {**_one(topic, message_id, key), "due": at}
         work = self.client.reschedule(topic, message_id, at=at, key=key)
         return await self.ask("reschedule", args, work, _changed)
@@ -137,7 +132,6 @@ class Recorded:
         key: bytes | None = None,
         dry_run: bool = False,
     ) -> int:
-        """As the client's."""
         args = {**_range(topic, start, end, key), "dry_run": dry_run}
         work = self.client.cancel_where(topic, start=start, end=end, key=key, dry_run=dry_run)
         return await self.ask("cancel_where", args, work, _count)
@@ -150,7 +144,6 @@ class Recorded:
         end: int | None = None,
         key: bytes | None = None,
     ) -> int:
-        """As the client's."""
         args = _range(topic, start, end, key)
         work = self.client.count_pending(topic, start=start, end=end, key=key)
         return await self.ask("count_pending", args, work, _count)
@@ -163,7 +156,7 @@ class Recorded:
         end: int | None = None,
         key: bytes | None = None,
     ) -> list[StoredEvent]:
-        """All that the client's iterator gives."""
+        """Return all matching pending events as a list."""
 
         async def listed() -> list[StoredEvent]:
             rows = self.client.pending(topic, start=start, end=end, key=key)
@@ -179,12 +172,12 @@ class Recorded:
         topic: str,
         *,
         group: str,
-        credits: int = 256,  # noqa: A002 - the contract's name
+        credits: int = 256,  # noqa: A002 - matches the client API
         mode: str = "ordered",
         start: str | int = "earliest",
         member: str | None = None,
     ) -> AsyncIterator[RecordedSubscription]:
-        """As the client's; the deliveries are filed under the name `member`, this client's by default."""
+        """Subscribe, and record deliveries under the name `member` (default: `proc`)."""
         name = member or self.proc
         place = {"topic": topic, "group": group}
         joining = self.recorder.call(
@@ -219,7 +212,7 @@ class Recorded:
         key: bytes | None = None,
         follow: bool = False,
     ) -> RecordedReplay:
-        """As the client's; see `RecordedReplay.resumed` for going on behind an event."""
+        """Start a recorded replay. Use `RecordedReplay.resumed` to continue it later."""
         terms: dict[str, Any] = {
             "by": by,
             "start": start,
@@ -233,46 +226,41 @@ class Recorded:
     # ---- schedules ---------------------------------------------------------------------------
 
     async def put_schedule(self, name: str, topic: str, payload: bytes, *, every: float) -> None:
-        """As the client's `schedules.put`: publishes events that are no publish call's."""
+        """Call `schedules.put`. The resulting events have no publish call in the history."""
         content = content_of(None, {}, payload)
         args = {"name": name, "topic": topic, "content": content, "every_ms": round(1000 * every)}
         work = self.client.schedules.put(name, topic, payload, every=every)
         await self.ask("put_schedule", args, work, _nothing)
 
     async def pause_schedule(self, name: str) -> None:
-        """As the client's `schedules.pause`."""
         work = self.client.schedules.pause(name)
         await self.ask("pause_schedule", {"name": name}, work, _nothing)
 
     # ---- groups ------------------------------------------------------------------------------
 
     async def group(self, topic: str, group: str) -> GroupInfo:
-        """As the client's; the history learns of the cursors."""
         args = {"topic": topic, "group": group}
         return await self.ask("group", args, self.client.group(topic, group), _cursors)
 
     async def reset_group(
         self, topic: str, group: str, *, to: str | int, dry_run: bool = False, force: bool = False
     ) -> list[GroupMove]:
-        """As the client's."""
         args = {"topic": topic, "group": group, "to": to, "dry_run": dry_run, "force": force}
         work = self.client.reset_group(topic, group, to=to, dry_run=dry_run, force=force)
         return await self.ask("reset_group", args, work, _moves)
 
     async def delete_group(self, topic: str, group: str) -> None:
-        """As the client's."""
         args = {"topic": topic, "group": group}
         await self.ask("delete_group", args, self.client.delete_group(topic, group), _nothing)
 
     # ---- dead letters ------------------------------------------------------------------------
 
     async def redrive(self, topic: str, *, ids: Sequence[str] | None = None) -> int:
-        """As the client's `dlq.redrive`: publishes events that are no publish call's."""
+        """Call `dlq.redrive`. The resulting events have no publish call in the history."""
         args = {"topic": topic, "ids": ids}
         return await self.ask("redrive", args, self.client.dlq.redrive(topic, ids=ids), _count)
 
     async def purge(self, topic: str, *, ids: Sequence[str] | None = None) -> int:
-        """As the client's `dlq.purge`."""
         args = {"topic": topic, "ids": ids}
         return await self.ask("purge", args, self.client.dlq.purge(topic, ids=ids), _count)
 
@@ -287,7 +275,7 @@ class Recorded:
         events: int = 1,
         certain: bool = True,
     ) -> T:
-        """One call and its return; `answer` is what the history keeps of the result, if that is certain."""
+        """Await `work` and record the call. If `certain`, record `answer(result)` as well."""
         n = self.recorder.call(proc or self.proc, f, args)
         try:
             result = await work

@@ -1,4 +1,4 @@
-"""A replay on record."""
+"""A replay that records its events in a history."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.proof.history import content_of
 if TYPE_CHECKING:
     from tests.proof.recorded import Recorded
 
-#: Events on one line.
+#: Events per history line.
 _TOGETHER: Final = 500
 
 
 class RecordedReplay:
-    """What `Recorded.replay` gives. Left half-way, it is to be closed."""
+    """The iterator returned by `Recorded.replay`. Close it if it is not exhausted."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class RecordedReplay:
         self._topic = topic
         self._terms = terms
         self._inner: Replay = db.client.replay(topic, **terms, token=token)
-        #: The call that this one goes on from, if any.
+        #: The number of the call that this replay resumes, if any.
         self._behind = behind
         self._token = token
         self._n: int | None = None
@@ -44,19 +44,18 @@ class RecordedReplay:
         return self
 
     async def __anext__(self) -> ReplayedEvent:
-        """The next event."""
         if not self._ready:
             self._ready.extend(await self._next())
         return self._ready.popleft()
 
     async def aclose(self) -> None:
-        """End it; what was on record by then counts."""
+        """Close the replay. Events recorded so far are still checked."""
         await self._inner.aclose()
         if self._n is not None:
             self._end("unknown", "closed")
 
     def resumed(self, db: Recorded) -> RecordedReplay:
-        """A replay that goes on behind the last event of this one, through this or another client."""
+        """Return a replay through `db` that continues after the last recorded event."""
         return RecordedReplay(db, self._topic, self._terms, token=self._token, behind=self._n)
 
     async def _next(self) -> Sequence[ReplayedEvent]:

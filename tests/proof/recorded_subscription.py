@@ -1,4 +1,4 @@
-"""Deliveries on record, and what is done with them."""
+"""A subscription that records deliveries, acks, nacks and extensions in a history."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class RecordedSubscription:
-    """What `Recorded.consume` gives: an iterator of deliveries, or of batches."""
+    """The iterator of deliveries or batches that `Recorded.consume` provides."""
 
     def __init__(
         self, db: Recorded, inner: Subscription, topic: str, group: str, member: str
@@ -28,17 +28,15 @@ class RecordedSubscription:
         return self
 
     async def __anext__(self) -> RecordedDelivery:
-        """The next delivery."""
         inner = await anext(self._inner)
         self.saw((inner,))
         return RecordedDelivery(self, inner)
 
     def batches(self, max_events: int = 500) -> AsyncIterator[RecordedBatch]:
-        """As the client's."""
         return _Batches(self, self._inner.batches(max_events))
 
     async def settle(self, f: str, inner: Delivery | DeliveryBatch, **more: Any) -> None:
-        """Acks, nacks or extends, on record."""
+        """Perform and record an ack, nack or extend."""
         deliveries = [inner] if isinstance(inner, Delivery) else list(inner)
         args = {**self._place, **_leases(deliveries), **more}
         await self._db.ask(
@@ -46,7 +44,7 @@ class RecordedSubscription:
         )
 
     def saw(self, deliveries: Sequence[Delivery]) -> None:
-        """Files what has come."""
+        """Record received deliveries."""
         columns: dict[str, Any] = {
             "partition": [d.partition for d in deliveries],
             "position": [d.position for d in deliveries],
@@ -61,7 +59,7 @@ class RecordedSubscription:
 
 
 class RecordedDelivery:
-    """One delivery. `event` is the client's own."""
+    """A wrapper of the delivery `event` that records how it is settled."""
 
     __slots__ = ("_subscription", "event")
 
@@ -70,15 +68,12 @@ class RecordedDelivery:
         self.event = event
 
     async def ack(self) -> None:
-        """As the client's."""
         await self._subscription.settle("ack", self.event)
 
     async def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """As the client's."""
         await self._subscription.settle("nack", self.event, delay=delay, reason=reason)
 
     async def extend(self, seconds: float) -> None:
-        """As the client's."""
         await self._subscription.settle("extend", self.event, seconds=seconds)
 
     async def __aenter__(self) -> Self:
@@ -97,7 +92,7 @@ class RecordedDelivery:
 
 
 class RecordedBatch(Sequence[RecordedDelivery]):
-    """Deliveries that came together."""
+    """A batch of deliveries that records how it is settled."""
 
     def __init__(
         self, subscription: RecordedSubscription, inner: DeliveryBatch, events: Sequence[Delivery]
@@ -107,11 +102,9 @@ class RecordedBatch(Sequence[RecordedDelivery]):
         self._events = events
 
     async def ack(self) -> None:
-        """As the client's."""
         await self._subscription.settle("ack", self._inner)
 
     async def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """As the client's."""
         await self._subscription.settle("nack", self._inner, delay=delay, reason=reason)
 
     def __len__(self) -> int:
@@ -154,7 +147,7 @@ async def _work(f: str, inner: Delivery | DeliveryBatch, more: dict[str, Any]) -
     elif f == "nack":
         await inner.nack(**more)
     else:
-        assert isinstance(inner, Delivery), "a batch is not extended"
+        assert isinstance(inner, Delivery), "a batch cannot be extended"
         await inner.extend(**more)
 
 

@@ -1,4 +1,4 @@
-"""A verdict for people: a table of what was judged, and the lines that prove what is broken."""
+"""Print a verdict: a coverage table and the history lines behind each violation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LINE_CHARS: Final = 400
 
 
 def print_verdict(console: Console, path: Path, verdict: Verdict) -> None:
-    """All of it."""
+    """Print the summary table and each violation with its history lines."""
     console.print(verdict_table(verdict))
     lines = _lines(path, {line for one in verdict.violations for line, _ in one.proof})
     for one in verdict.violations:
@@ -32,8 +32,8 @@ def print_verdict(console: Console, path: Path, verdict: Verdict) -> None:
 
 
 def verdict_table(verdict: Verdict) -> Table:
-    """One row for each invariant. One that found nothing to check says so."""
-    table = Table("", "promise", "judged", "broken")
+    """Build a table with one row per invariant, flagging those with nothing to check."""
+    table = Table("", "guarantee", "checked", "violations")
     for invariant, meaning in INVARIANTS.items():
         judged = verdict.judged.get(invariant, Counter())
         what = ", ".join(f"{count:,} {name}" for name, count in judged.items() if count)
@@ -51,13 +51,13 @@ def _lines(path: Path, wanted: Iterable[int]) -> dict[int, bytes]:
     if not numbers:
         return {}
     with path.open("rb") as lines:
-        # As `read_history` counts: without comments and empty lines.
+        # Number lines as the checker does, skipping comments and blank lines.
         real = (raw for raw in lines if not (raw.isspace() or raw.startswith(b"#")))
         return {number: raw for number, raw in enumerate(real, 1) if number in numbers}
 
 
 def _shown(lines: dict[int, bytes], place: Place) -> str:
-    """The line; of one with columns, only the row."""
+    """Format a history line, reduced to the cited row if it has columns."""
     number, row = place
     fields: dict[str, Any] = msgspec.json.decode(lines[number])
     if row is not None:

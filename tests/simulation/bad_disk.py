@@ -1,4 +1,4 @@
-"""One node's disk loses synced data: files are truncated, or put back from an older copy (I18)."""
+"""Make one node's disk lose synced data by truncating or rolling back its files (I18)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.simulation.supervisor import Keeper
 from tests.simulation.world import World
 from tests.support.data_loss import FileCopy, truncate_journal, truncate_logs
 
-#: How long the others go on without one node, and how long the intact ones stay down.
+#: How long the lagging nodes miss commits, and how long the intact nodes stay down.
 _AWAY_S: Final = (0.5, 2, 4)
 _LATE_S: Final = (0, 3, 6)
 
 
 @final
 class BadDisk:
-    """Strikes the same node throughout a run, since I18 covers a minority of the disks."""
+    """Data-loss faults on one fixed node, because I18 covers only a minority of the disks."""
 
     def __init__(self, world: World, keepers: Sequence[Keeper]) -> None:
         self._world = world
@@ -31,7 +31,7 @@ class BadDisk:
         self._victim = self._chance.choice(keepers)
 
     async def truncate(self) -> None:
-        """Cut the newest segment of each log, and sometimes the metadata journal."""
+        """Truncate the newest segment of each log, and sometimes the metadata journal."""
         disk = self._victim.computer.disk
 
         def damage() -> None:
@@ -58,7 +58,7 @@ class BadDisk:
         return any(keeper.leaves for keeper in self._founders)
 
     async def _strike(self, damage: Callable[[], None]) -> None:
-        """Do the damage, mostly when it hurts: a node has missed commits, and the intact ones are late."""
+        """Apply `damage`, usually while some nodes lag and the intact ones restart late."""
         victim, keepers = self._victim, list(self._keepers)
         async with AsyncExitStack() as held:
             for keeper in keepers:

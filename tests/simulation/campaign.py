@@ -1,4 +1,4 @@
-"""Many runs on several cores, and what came of them."""
+"""Run many simulation seeds in parallel and summarize the results."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from rich.table import Table
 
 from tests.simulation.run import Result
 
-#: Of a violation's text, what the summary shows.
+#: The maximum number of characters printed per violation.
 _SHOWN_CHARS: Final = 3000
 
 
 @final
 @dataclass(slots=True)
 class Campaign:
-    """The sum of many runs."""
+    """The combined results of many runs."""
 
     runs: int = 0
     simulated_s: float = 0
@@ -38,11 +38,11 @@ class Campaign:
     violations: dict[int, tuple[str, ...]] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)
     replayed: int = 0
-    #: Seeds whose second run was not the first again.
+    #: Seeds whose second run had a different digest.
     differing: list[int] = field(default_factory=list)
 
     def add(self, result: Result) -> None:
-        """Counts a run; the second of a seed is only compared."""
+        """Add a run to the totals. For a repeated seed, only compare the digest."""
         if result.seed in self.digests:
             self.replayed += 1
             if self.digests[result.seed] != result.digest:
@@ -60,7 +60,7 @@ class Campaign:
 
     @property
     def clean(self) -> bool:
-        """Whether nothing happened that must not."""
+        """Whether all runs were reproducible and free of violations."""
         return not self.violations and not self.differing
 
 
@@ -71,7 +71,7 @@ def campaign(
     run_one: Callable[[int], Result],
     console: Console,
 ) -> Campaign:
-    """Runs every seed, and a share of them once more in a process of another hash seed."""
+    """Run every seed, then repeat the fraction `replayed` under another hash seed."""
     total = Campaign()
     with Progress(
         TextColumn("{task.description}"),
@@ -94,7 +94,7 @@ def campaign(
 
 
 def show(total: Campaign, elapsed_s: float, again: str, console: Console) -> None:
-    """The summary."""
+    """Print the totals, and a command that reproduces each failing seed."""
     table = Table(show_header=False, box=None)
     rows: list[tuple[str, object]] = [
         ("seeds", total.runs),
@@ -107,7 +107,7 @@ def show(total: Campaign, elapsed_s: float, again: str, console: Console) -> Non
         ("history lines", f"{total.lines:,}"),
         ("faults", f"{total.faults.total():,}"),
         *((f"  {kind}", f"{number:,}") for kind, number in sorted(total.faults.items())),
-        ("run twice", f"{total.replayed}, {len(total.differing)} with another digest"),
+        ("run twice", f"{total.replayed}, {len(total.differing)} with a different digest"),
         ("violations", f"in {len(total.violations)} seeds"),
     ]
     for name, value in rows:
@@ -118,7 +118,7 @@ def show(total: Campaign, elapsed_s: float, again: str, console: Console) -> Non
 
 
 def _results(seeds: Sequence[int], jobs: int, run_one: Callable[[int], Result]) -> Iterator[Result]:
-    # Fresh interpreters: each has a hash seed of its own, so what depends on it shows.
+    # Each spawned interpreter has its own hash seed, which exposes any dependence on hash order.
     context = multiprocessing.get_context("spawn")
     processors = context.SimpleQueue()
     allowed = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else {0}
@@ -133,11 +133,11 @@ def _results(seeds: Sequence[int], jobs: int, run_one: Callable[[int], Result]) 
 
 
 def _settle_down(processors: SimpleQueue[int]) -> None:
-    """Once in each process, before its first run."""
-    # What is there now is there for good: no collection need look at it.
+    """Initialize a worker process."""
+    # Exclude long-lived objects from garbage collection.
     gc.freeze()
-    # The threads of a run take turns, which is a fifth cheaper where they share a processor.
-    with suppress(AttributeError, OSError):  # Not every system has it, nor lets everybody.
+    # A run's threads alternate, which is 20% faster when they are pinned to one CPU.
+    with suppress(AttributeError, OSError):  # Pinning may be unsupported or not permitted.
         os.sched_setaffinity(0, {processors.get()})
 
 

@@ -1,4 +1,4 @@
-"""Who uses the node: publishers, members of groups, and a clerk who looks things up and changes them."""
+"""Simulated clients: publishers, consumers, and a clerk that queries and changes events."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from tests.proof.recorded_subscription import RecordedBatch, RecordedDelivery
 from tests.simulation.world import TOPIC, World
 
 _DAY_MS: Final = 86_400_000
-#: The events of a larger batch share one fate.
+#: Larger batches are acked, nacked or dropped as a whole.
 _ONE_BY_ONE: Final = 8
 
 
 class Person:
-    """Somebody at a machine of the same name, who may be gone for a while and comes back."""
+    """A simulated client on its own host, which can disappear and return."""
 
-    #: Whether the end of the trouble leaves it something to do, which must come to its end too.
+    #: Whether the run must wait for this client to finish after the faults end.
     has_to_finish = False
 
     def __init__(self, world: World, name: str) -> None:
@@ -35,7 +35,7 @@ class Person:
         self._absence_s = 0.0
 
     async def live(self) -> None:
-        """Until there is nothing left to do."""
+        """Run `work` to completion, restarting it after each disappearance."""
         while True:
             with trio.CancelScope() as self._activity:
                 await self.work()
@@ -44,41 +44,40 @@ class Person:
             self.world.network.power_back(self.name)
 
     def vanish(self, absence_s: float) -> None:
-        """Without a word."""
+        """Power off the client's host for `absence_s`, without closing its connections."""
         self._absence_s = absence_s
         self.world.network.power_lost(self.name)
         self._activity.cancel()
 
     async def work(self) -> None:
-        """What this person does, over one connection or several."""
+        """Run this client's workload."""
         raise NotImplementedError
 
     async def pause(self, average_s: float) -> bool:
-        """Waits a while; whether there is still trouble to be made."""
+        """Sleep for a random time. Return whether the fault phase is still running."""
         with trio.move_on_after(min(self.random.expovariate(1 / average_s), 10 * average_s)):
             await self.world.calm.wait()
         return not self.world.calm.is_set()
 
     def one_of(self, *choices: float) -> float:
-        """By chance."""
         return self.random.choice(choices)
 
 
 @final
 class Shelf:
-    """What was published, for whoever looks for an event."""
+    """The published events, from which other operations pick their targets."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
 
     def any(self, random: Random) -> Event | None:
-        """One of the last two hundred."""
+        """Return a random one of the last 200 events, or None if there are none."""
         return random.choice(self.events[-200:]) if self.events else None
 
 
 @final
 class Publisher(Person):
-    """Publishes; what it got no answer to, it publishes again under the same id."""
+    """A client that publishes events and retries unacknowledged ones with the same ids."""
 
     has_to_finish = True
 
@@ -125,7 +124,7 @@ class Publisher(Person):
         )
 
     def _expiry(self, due_ms: int | None) -> int | None:
-        # What is due when it comes would be refused if it came again after it has expired.
+        # Events without a due time never expire, because a retry after expiry would be rejected.
         if due_ms is None or self.random.random() >= self.world.swarm.expiring:
             return None
         return max(due_ms, self.world.now_ms) + self.random.choice((1, 300, 5_000, 60_000))
@@ -134,13 +133,13 @@ class Publisher(Person):
         try:
             if self.random.random() < 0.02:
                 await self._contradict(db, events[0])
-            # What is published in the end shows that all is well again, and must be certain.
+            # Publishes after healing must have a definite outcome, because they prove recovery.
             hasty = not self.world.calm.is_set() and self._haste.random() < self.world.swarm.hasty
             await db.publish_many(TOPIC, events, acks="leader" if hasty else None)
         except Conflict:
-            return  # nothing of the batch is stored
+            return  # No event of the batch was stored.
         except ChronosError as error:
-            # "internal": the disk of the node fails, and soon the node does.
+            # "internal" means that the node's disk failed and the node is about to exit.
             if not error.retryable and error.code != "internal":
                 raise
             self._unanswered.append(events)
@@ -150,7 +149,7 @@ class Publisher(Person):
             raise
 
     async def _contradict(self, db: Recorded, event: Event) -> None:
-        """The same id with other content, which one of the two publishes must lose."""
+        """Publish the same id with different content, so that one publish must conflict."""
         other = Event(
             payload=event.payload + b"!",
             schedule_ts=event.schedule_ts,
@@ -163,14 +162,14 @@ class Publisher(Person):
 
 @final
 class Member(Person):
-    """Consumes in a group; joins it again and again, each time under a new name."""
+    """A consumer that repeatedly joins a group, each time under a new name."""
 
     def __init__(self, world: World, name: str, group: str, mode: str) -> None:
         super().__init__(world, name)
         self._group = group
         self._mode = mode
         self._lives = count()
-        #: Deliveries of this life that are neither acked nor given back.
+        #: Deliveries of this subscription that were neither acked nor nacked.
         self._left_alone = 0
 
     async def work(self) -> None:
@@ -193,7 +192,7 @@ class Member(Person):
             async for batch in events.batches(int(self.one_of(1, 4, 500))):
                 await self._handle(batch)
                 bored = trio.current_time() > until_s and not self.world.calm.is_set()
-                # Who settles nothing is sent nothing more: to go on, it must come anew.
+                # A member that has used up its credits receives nothing until it rejoins.
                 if bored or self._left_alone >= self.world.swarm.credits:
                     return
 
@@ -221,7 +220,7 @@ class Member(Person):
 
 @final
 class Clerk(Person):
-    """Cancels, moves, looks up, lists, replays, and sometimes lets a group begin again."""
+    """A client that cancels, reschedules, queries and replays events, and resets groups."""
 
     def __init__(self, world: World, name: str, shelf: Shelf) -> None:
         super().__init__(world, name)

@@ -1,5 +1,7 @@
-"""A simulated computer: `chronosdb.testing.machine`, with threads that interleave, a clock that drifts, a process
-that can stand still, and a place on the network. Everything it does with its world goes into the trace.
+"""A simulated host for one node.
+
+It extends `chronosdb.testing.machine` with interleaved threads, a drifting clock, a pausable
+process and a network interface. All of its I/O is added to the trace.
 """
 
 from __future__ import annotations
@@ -20,28 +22,28 @@ from tests.simulation.trace import Trace
 from tests.simulation.wall_clock import DriftingWall
 from tests.support.stopped_tasks import Process
 
-#: Disk calls whose time matters, because somebody waits for what they promise.
+#: Disk calls that always take time, because commits wait for them.
 _SLOW_CALLS: Final = frozenset({"pwrite", "fdatasync", "fsync_dir"})
-#: The share of the other calls that take time too.
+#: The fraction of other disk calls that take time.
 _SLOW_READS: Final = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What all computers of a world share."""
+    """The resources shared by all hosts in a simulation."""
 
     nursery: trio.Nursery
     clock: LeapingClock
     trace: Trace
     network: Network
-    #: A slow call of a disk takes up to so many seconds.
+    #: The maximum duration of a disk call.
     disk_s: float
     disk_chance: Random
 
 
 @final
 class Computer(Machine):
-    """Runs one node."""
+    """A simulated host that runs one node."""
 
     def __init__(
         self,
@@ -55,9 +57,9 @@ class Computer(Machine):
         super().__init__(around.nursery, settings, start_ms=start_ms)
         self.name = name
         self.clock = DriftingWall(around.clock, around.trace, name, start_ms)
-        #: Its disk takes so many times as long as it usually does.
+        #: A multiplier for disk latency.
         self.disk_factor = 1.0
-        #: How many processes it has had.
+        #: The number of times the node was started.
         self.lives = 0
         self._around = around
         self._process = Process()
@@ -67,7 +69,7 @@ class Computer(Machine):
 
     @property
     def now_ms(self) -> int:
-        """What its wall clock shows."""
+        """The host's wall time."""
         return self.clock() // 1_000_000
 
     def environment(self) -> Environment:
@@ -89,19 +91,19 @@ class Computer(Machine):
             super().launch()
 
     def stand_still(self) -> None:
-        """Its process does nothing until it may go on (SIGSTOP); its system goes on receiving."""
+        """Pause the process, as SIGSTOP does. The host keeps receiving network data."""
         self._process.stop()
 
     def go_on(self) -> None:
         self._process.go_on()
 
     async def lose_power(self, random: Random | None) -> None:
-        """Everything that was not synced is lost, or with `random` any part of it."""
+        """Cut the power, losing all unsynced data or, with `random`, a random part of it."""
         self._around.network.power_lost(self.name)
         await self.crash(random)
 
     async def kill(self) -> None:
-        """The process ends where it is (kill -9); what it wrote stays with the operating system."""
+        """Kill the process, as kill -9 does. Unsynced writes stay in the page cache."""
         self._around.network.process_ended(self.name)
         await self.end_process()
         self.disk.abandon()

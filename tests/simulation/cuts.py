@@ -1,4 +1,4 @@
-"""Which ways between machines are cut when a network falls apart."""
+"""Choose the links that a network partition blocks."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from itertools import permutations
 
 from chronosdb.testing.random_source import Random
 
-#: From one machine to another.
+#: A directed link: (source host, target host).
 Way = tuple[str, str]
 
 
 def cut_between(
     nodes: Sequence[str], others: Sequence[str], important: Sequence[str], chance: Random
 ) -> tuple[str, list[Way]]:
-    """What happens, for people, and the ways that are cut.
+    """Return a description of a random network partition and the links that it blocks.
 
-    `others` are machines that stay with one of the sides; `important`, nodes that somebody depends on.
+    `others` are client hosts that are partitioned too. `important` are the preferred victims.
     """
     shape = chance.choice(("isolated", "deaf", "mute", "halves", "ring", "chaos"))
     victim = chance.choice(important or nodes) if chance.random() < 0.7 else chance.choice(nodes)
@@ -36,7 +36,7 @@ def cut_between(
 
 
 def _ring(nodes: Sequence[str]) -> list[Way]:
-    """Each node has its neighbours in a circle; of three, which all are neighbours, two lose each other."""
+    """Return the links between non-adjacent nodes of a ring. Three nodes become a chain."""
     if len(nodes) <= 3:
         return [(nodes[0], nodes[-1]), (nodes[-1], nodes[0])]
     size = len(nodes)
@@ -47,5 +47,5 @@ def _ring(nodes: Sequence[str]) -> list[Way]:
 
 
 def _of_nodes(ways: Sequence[Way], nodes: Sequence[str]) -> list[Way]:
-    """Those with a node at one end: nobody else talks with each other."""
+    """Keep only links that involve a node, since clients do not connect to each other."""
     return [way for way in ways if way[0] in nodes or way[1] in nodes]

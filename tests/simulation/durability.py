@@ -1,7 +1,7 @@
-"""What people were told and shown must be on disk at the moment a machine goes down.
+"""Check at each crash that all acknowledged and delivered events are on disk.
 
-The checker judges the end of a run. A promise that was broken at a crash may have healed by then: an event
-whose firing was lost fires again, mostly at the same position. So each crash is judged by itself.
+The history checker sees only the final logs, where a loss may be hidden: an event whose firing was
+lost fires again, usually at the same position.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from chronosdb.testing.memory_disk import MemoryDisk
 from tests.proof.dump import dump, topic_names
 from tests.proof.history import Outcome, Recorder, read_history
 
-#: A partition, and an offset or a position in it.
+#: (partition, offset) or (partition, position).
 _Place = tuple[int, int]
 
 
 @final
 class AttentiveRecorder(Recorder):
-    """A recorder that remembers what the checker of one crash needs, about one topic."""
+    """A recorder that also tracks one topic's acknowledged and delivered events."""
 
     def __init__(self, topic: str, *args: Any) -> None:
         super().__init__(*args)
         self.topic = topic
-        #: The id of each event whose publish was answered, by its offset.
+        #: The id of each acknowledged event, by offset.
         self.acked: dict[_Place, str] = {}
-        #: The offset of each event that was delivered, by its position.
+        #: The offset of each delivered event, by position.
         self.delivered: dict[_Place, int] = {}
         self._publishing: dict[int, list[str]] = {}
 
@@ -55,16 +55,16 @@ class AttentiveRecorder(Recorder):
 
 
 def lost(known: AttentiveRecorder, disks: Sequence[MemoryDisk], *, copies: int) -> list[str]:
-    """What people know of the topic and fewer than so many of these disks say."""
+    """Describe each acknowledged or delivered event that is on fewer than `copies` disks."""
     held = [_Held(log) for log in _logs(disks, known.topic)]
     return [
         *(
-            f"I1: {name} was acked at offset {place[1]} of partition {place[0]}, and is not on disk"
+            f"I1: {name} was acked at offset {place[1]} of partition {place[0]} but is not on disk"
             for place, name in known.acked.items()
             if sum(one.stores(place, name) for one in held) < copies
         ),
         *(
-            f"I6: position {place[1]} of partition {place[0]} was delivered, and is not on disk"
+            f"I6: position {place[1]} of partition {place[0]} was delivered but is not on disk"
             for place, offset in known.delivered.items()
             if sum(one.fired(place, offset) for one in held) < copies
         ),
@@ -72,12 +72,12 @@ def lost(known: AttentiveRecorder, disks: Sequence[MemoryDisk], *, copies: int) 
 
 
 class _Held:
-    """What one disk holds of a topic."""
+    """A topic's events and firings as stored on one disk."""
 
     def __init__(self, log: Iterable[dict[str, Any]]) -> None:
         self._ids: dict[_Place, str] = {}
         self._offsets: dict[_Place, int] = {}
-        #: Where the log of each partition begins: retention may have deleted what was before.
+        #: The first offset and position of each partition that retention has not deleted.
         self._first: dict[int, tuple[int, int]] = {}
         for seen in log:
             if seen["what"] == "publish":
@@ -88,18 +88,18 @@ class _Held:
                 self._first[seen["partition"]] = seen["offset"], seen["position"]
 
     def stores(self, place: _Place, name: str) -> bool:
-        """Whether it has this event at this offset, or had it."""
+        """Return whether the event is at this offset, or retention deleted the offset."""
         first, _ = self._first.get(place[0], (0, 0))
         return place[1] < first or self._ids.get(place) == name
 
     def fired(self, place: _Place, offset: int) -> bool:
-        """Whether it has this offset at this position, or had it."""
+        """Return whether the offset fired at this position, or retention deleted the position."""
         _, first = self._first.get(place[0], (0, 0))
         return place[1] < first or self._offsets.get(place) == offset
 
 
 def _logs(disks: Sequence[MemoryDisk], topic: str) -> Iterator[list[dict[str, Any]]]:
-    """Of each disk the lines of its logs. A node may hold a log and not have heard of its topic yet."""
+    """Yield each disk's log lines for a topic, even if that disk's metadata lacks the topic."""
     topics: dict[int, str] = {}
     for disk in disks:
         topics |= topic_names(disk, DATA_DIR)

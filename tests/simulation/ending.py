@@ -1,4 +1,4 @@
-"""The end of a run: everything heals, and then everything due must arrive within a stated time."""
+"""The final phase of a run: end all faults and require due events to arrive in bounded time."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from tests.simulation.nemesis import Nemesis
 from tests.simulation.traces import copies_of
 from tests.simulation.world import TOPIC, World
 
-#: What comes on top of the settings until all is delivered: dialling again, a stop, a pause between.
+#: Time allowed beyond the configured timeouts for reconnects, restarts and retry pauses.
 _GRACE_MS: Final = 15_000
-#: Settings that may each put off a delivery once.
+#: Timeouts that can each delay a delivery once.
 _WAITS: Final = ("idle_timeout_ms", "ack_timeout_ms", "backoff_max_ms")
 _PUBLISH_MS: Final = 10_000
-#: After everything was delivered, until every copy is in sync and has all of it.
+#: Time allowed after the last delivery for every replica to catch up.
 _LEVEL_S: Final = 30.0
 _LOOK_EVERY_S: Final = 0.25
-#: Within this time after it is due an event has fired, on a machine without faults.
+#: Time allowed for a due event to fire when there are no faults.
 _FIRED_S: Final = 1.0
-#: At the end all is well: so many events, due within this time, come within this bound.
+#: The final latency check: the number of events, their spread, and the allowed lateness.
 _EVENTS: Final = 8
 _SPREAD_MS: Final = 2_000
 _PUNCTUAL_MS: Final = 1_000
@@ -34,7 +34,7 @@ _PUNCTUAL_MS: Final = 1_000
 
 @final
 class Ending:
-    """Heals the world and looks at what becomes of it."""
+    """The recovery phase of a run and its liveness checks."""
 
     def __init__(self, world: World, nemesis: Nemesis) -> None:
         self._world = world
@@ -43,17 +43,17 @@ class Ending:
 
     @property
     def bound_ms(self) -> int:
-        """From healing, or from the moment it is due, to the last settled delivery of an event.
+        """The time allowed to settle an event after healing, or after its due time if later.
 
-        A member that vanished keeps its leases, and in an ordered group its partitions, until the node
-        has given it up; then may come a lease that another one left alone, and a back-off.
+        A vanished member keeps its leases, and its partitions in an ordered group, until the idle
+        timeout. An ack timeout and a backoff may follow.
         """
         settings = self._world.swarm.settings
         own: list[int] = [settings[name] for name in _WAITS]
         return sum(own) + _GRACE_MS
 
     async def wait_until_quiet(self, published: trio.Event) -> None:
-        """Heals; every publish must succeed, and each group must come to the end of what is due."""
+        """End all faults, then require publishers to finish and groups to drain."""
         world = self._world
         await self._nemesis.heal()
         world.calm.set()
@@ -63,14 +63,14 @@ class Ending:
         if world.is_cluster:
             await self._wait_for_leaders()
         async with world.connected("judge") as db:
-            # Perhaps nobody else has anything left to publish; what comes of it the checker judges.
+            # Make sure that the checker sees at least one publish after healing.
             with suppress(ChronosError):
                 await db.publish_many(TOPIC, [Event(payload=b"")])
         with trio.move_on_after(self.bound_ms / 1000) as patience:
             await published.wait()
         if patience.cancelled_caught:
             world.violation(f"I16: a publisher is stuck {self.bound_ms} ms after healing")
-        # A step back has put off what was due soon; a step forward leaves nothing to wait for.
+        # Wait for the last near-term due time, which a backward clock step may have postponed.
         due_ms = max(healed_ms, world.soon_until_ms)
         async with world.connected("judge") as db:
             await trio.sleep(max(0, due_ms - world.now_ms) / 1000 + _FIRED_S)
@@ -83,15 +83,15 @@ class Ending:
         world.recorder.saw("drained", {"topic": TOPIC, "groups": groups})
 
     async def rebuild_views(self) -> None:
-        """What the nodes say with views computed anew is what they said before."""
+        """Check that rebuilding the views changes neither pending events nor group progress."""
         before = await self._account()
         await self._nemesis.restart(without_views=True)
         after = await self._account()
         if before != after:
-            self._world.violation(f"views differ from views rebuilt: {before} / {after}")
+            self._world.violation(f"rebuilt views differ from the originals: {before} / {after}")
 
     async def stop(self) -> None:
-        """Of a node alone in order; of a cluster at one moment, when all copies are level."""
+        """Stop a standalone node cleanly, or kill a whole cluster once its replicas catch up."""
         if self._world.is_cluster:
             await self._wait_until_level()
             await self._nemesis.kill_all()
@@ -100,13 +100,13 @@ class Ending:
 
     async def _wait_for_leaders(self) -> None:
         with trio.move_on_after(_PUBLISH_MS / 1000):
-            while self._unserved():  # noqa: ASYNC110 - as above
+            while self._unserved():  # noqa: ASYNC110 - polls the nodes
                 await trio.sleep(_LOOK_EVERY_S)
             return
-        self._world.violation(f"I16: not served {_PUBLISH_MS} ms after healing: {self._unserved()}")
+        self._world.violation(f"I16: no leader {_PUBLISH_MS} ms after healing: {self._unserved()}")
 
     def _unserved(self) -> list[int]:
-        """The partitions that no node serves."""
+        """Return the partitions that have no serving leader."""
         served = {
             identity.partition
             for computer in self._world.computers
@@ -117,17 +117,17 @@ class Ending:
 
     async def _wait_until_level(self) -> None:
         with trio.move_on_after(_LEVEL_S):
-            while behind := [*self._behind(), *unrepaired(self._world)]:  # noqa: ASYNC110 - as above
+            while behind := [*self._behind(), *unrepaired(self._world)]:  # noqa: ASYNC110
                 await trio.sleep(_LOOK_EVERY_S)
             self._world.recorder.saw("level", {"topic": TOPIC})
             return
-        self._world.violation(f"I10: not level {_LEVEL_S} s after all faults: {behind}")
+        self._world.violation(f"I10: replicas still lag {_LEVEL_S} s after healing: {behind}")
 
     def _behind(self) -> Iterator[str]:
-        """Copies that are not in sync, or do not know yet that everything is committed."""
+        """Describe the replicas that are out of sync or have a stale high watermark."""
         view = self._world.metadata_view()
         if view is None:
-            yield "nobody knows the metadata"
+            yield "no running node has the metadata"
             return
         ends: dict[tuple[str, int], list[tuple[int, int]]] = {}
         for computer in self._world.computers:
@@ -139,16 +139,16 @@ class Ending:
                 place = topic.name, index
                 if set(isr) != set(replicas):
                     yield f"{place}: {replicas}, in sync {isr}"
-                # A node that is still starting has not opened its copies yet.
+                # A node that is still starting has not opened its replicas yet.
                 some = ends.get(place, [])
                 if len(some) < len(replicas) or len({end for both in some for end in both}) > 1:
                     yield f"{place}: ends and high watermarks {some} of {replicas}"
 
     async def _be_punctual(self, db: Recorded) -> None:
-        """All is well, and everybody who has gone is given up: now what is due comes at once."""
+        """Wait for vanished members to time out, then publish events that must arrive on time."""
         world, settings = self._world, self._world.swarm.settings
         await trio.sleep((settings["idle_timeout_ms"] + settings["ack_timeout_ms"]) / 1000)
-        # Where a member may have one delivery at a time, each waits for the acks of those before it.
+        # With one credit, each delivery waits for the previous ack.
         bound_ms = _PUNCTUAL_MS + round(_EVENTS * 1000 * self._settling_s)
         now_ms = world.now_ms
         dues = [now_ms + self._random.randint(0, _SPREAD_MS) for _ in range(_EVENTS)]
@@ -169,7 +169,7 @@ class Ending:
                 left, lag = await self._left(db)
                 if not left:
                     return
-                # With one credit, or a sync for each ack, a slow disk needs its time for each event.
+                # Extend the deadline per event: with one credit, each ack needs its own sync.
                 most = max(most, lag)
                 patience.deadline = began_s + self.bound_ms / 1000 + most * self._settling_s
                 await trio.sleep(_LOOK_EVERY_S)
@@ -179,11 +179,11 @@ class Ending:
 
     @property
     def _settling_s(self) -> float:
-        """For how long one event may keep the next one waiting, when one group gets them one by one."""
+        """The worst-case time to deliver and ack one event."""
         return 4 * self._world.swarm.latency_s + 6 * self._world.swarm.disk_s
 
     async def _left(self, db: Recorded) -> tuple[list[str], int]:
-        """What has not arrived; and how many events that is, as far as it is known."""
+        """Return a description of each lagging group, and the total known lag."""
         left, lag, world = list[str](), 0, self._world
         for name, _, _ in world.swarm.groups:
             try:
@@ -194,12 +194,12 @@ class Ending:
                 lag += info.lag
                 unknown = world.swarm.partitions - len(info.partitions)
                 if info.lag or unknown:
-                    behind = f"{info.lag} events behind, and {unknown} partitions say nothing"
+                    behind = f"{info.lag} events behind, with {unknown} partitions not reporting"
                     left.append(f"group {name} is {behind}")
         return left, lag
 
     async def _account(self) -> dict[str, Any]:
-        """Everything pending, and each group's progress, as the node sees it."""
+        """Fetch the pending events and each group's progress."""
         async with self._world.connected("judge") as db:
             pending = await db.pending(TOPIC)
             groups = [await db.group(TOPIC, name) for name, _, _ in self._world.swarm.groups]

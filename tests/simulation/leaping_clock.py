@@ -1,7 +1,7 @@
-"""A clock that leaps to the next deadline as soon as nobody has anything to do.
+"""A virtual clock that jumps to the next deadline as soon as all tasks are waiting.
 
-What trio's MockClock does with `autojump_threshold=0`, in half as many turns of trio's loop: that one waits a
-turn to see whether anything comes from outside, and here nothing does. Not for `wait_all_tasks_blocked`.
+It needs half the loop iterations of trio's `MockClock(autojump_threshold=0)`, because it does not
+wait for external I/O. It does not support `wait_all_tasks_blocked`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class LeapingClock(trio.abc.Clock):
     def __init__(self) -> None:
         self._now_s = 0.0
         self._numbers = count()
-        #: What is to be called, and when: the soonest first, and of one time in the order of asking.
+        #: A heap of callbacks, ordered by time and then by insertion.
         self._calls: list[tuple[float, int, Callable[[], object]]] = []
 
     def start_clock(self) -> None:
@@ -34,29 +34,28 @@ class LeapingClock(trio.abc.Clock):
         return self._now_s
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Asked when no task can run, until when they all wait: then it is that late."""
+        """Advance to the next deadline or callback. Trio calls this when no task can run."""
         next_s = min(deadline, self._calls[0][0]) if self._calls else deadline
         if next_s == inf:
-            return _LONG_S  # trio itself, as it begins and ends
+            return _LONG_S  # Happens only while trio starts up and shuts down.
         self._now_s = max(self._now_s, next_s)
         while self._calls and self._calls[0][0] <= self._now_s:
             heappop(self._calls)[2]()
         return 0
 
     def call_at(self, time_s: float, function: Callable[[], object]) -> None:
-        """Once all tasks wait at this time or later: a tenth of the cost of a deadline for a task."""
+        """Schedule a callback in virtual time, at a tenth of the cost of a trio deadline."""
         heappush(self._calls, (time_s, next(self._numbers), function))
 
 
 def call_at(time_s: float, function: Callable[[], object]) -> None:
-    """See `LeapingClock.call_at`: of the clock that runs here."""
     clock = trio.lowlevel.current_clock()
     assert isinstance(clock, LeapingClock)
     clock.call_at(time_s, function)
 
 
 async def sleep(seconds: float) -> None:
-    """As `trio.sleep`, cheaper."""
+    """Sleep like `trio.sleep`, but with a cheaper clock callback."""
     over = trio.Event()
     call_at(trio.current_time() + seconds, over.set)
     await over.wait()

@@ -15,7 +15,7 @@ from tests.simulation.world import World
 
 
 def corrupt_log(world: World, keeper: Keeper, random: Random) -> None:
-    """Corrupt a place in the logs of `keeper`'s node, if two other nodes have all of its segment."""
+    """Corrupt a random log position on `keeper`'s node, if two other nodes have the segment."""
     others = [list(_segments(one)) for one in world.computers if one is not keeper.computer]
     places = [
         place for place in _segments(keeper.computer) if sum(place in held for held in others) >= 2

@@ -1,4 +1,4 @@
-"""The nemesis: does to machines, disks, clocks, network and clients what the world does to them."""
+"""The nemesis injects process, disk, clock, network and client faults."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from tests.simulation.network import Link
 from tests.simulation.supervisor import ROOM, Keeper
 from tests.simulation.world import World
 
-#: A way from one machine to another.
+#: A directed link: (source host, target host).
 _Way = tuple[str, str]
 
-#: For how long a machine is without power, or a process does nothing.
+#: Possible durations of a host stall or process pause.
 _PAUSES_S: Final = (0.3, 2, 7)
 
 
 @final
 class Nemesis:
-    """Makes trouble until cancelled; `heal` ends all of it."""
+    """The fault injector of a run. `heal` undoes all active faults."""
 
     def __init__(self, world: World, people: Sequence[Person]) -> None:
         self.keepers = [
@@ -36,11 +36,11 @@ class Nemesis:
         self._people = people
         self._trace = world.trace
         self._chance = world.chance("nemesis")
-        #: Of those who watch over the nodes.
+        #: The nursery of the node supervisors.
         self._watch: trio.Nursery | None = None
 
     async def run(self) -> None:
-        """One task for each kind of fault that this run has."""
+        """Inject faults until cancelled, with one task per enabled kind."""
         bad_disk = BadDisk(self._world, self.keepers)
         deeds: dict[str, Callable[[], Awaitable[None]]] = {
             "power cut": lambda: self._any().strike(power=True),
@@ -72,7 +72,7 @@ class Nemesis:
                 nursery.start_soon(self._again_and_again, kind, every_s, deeds[kind])
 
     async def supervise(self) -> None:
-        """Nodes that have died are started again, until cancelled: some are still dying when all is healed."""
+        """Restart dead nodes until cancelled. Nodes can still die shortly after healing."""
         try:
             async with trio.open_nursery() as self._watch:
                 for keeper in self.keepers:
@@ -82,11 +82,10 @@ class Nemesis:
             self._watch = None
 
     async def begin(self) -> None:
-        """Starts the nodes for the first time."""
         await self._with_all(Keeper.start)
 
     async def heal(self) -> None:
-        """Everything works again; whoever was cut off learns of it."""
+        """Restore all links, disks and clocks, and make sure that every node is running."""
         network = self._world.network
         for way, link in network.links():
             link.jitter_s, link.latency_s, link.bytes_per_s = 0.0001, 0.0002, 50e6
@@ -99,25 +98,25 @@ class Nemesis:
         await self._with_all(Keeper.ensure_running)
 
     async def restart(self, *, without_views: bool) -> None:
-        """An orderly stop and start of all, one after the other."""
+        """Restart the nodes cleanly, one at a time."""
         for keeper in self.keepers:
             await keeper.restart(without_views=without_views)
 
     async def stop(self) -> None:
-        """The end."""
+        """Stop all nodes cleanly."""
         await self._with_all(Keeper.stop)
 
     async def kill_all(self) -> None:
-        """The end, at one moment."""
+        """Kill all nodes at the same instant and check durability."""
         for keeper in self.keepers:
             await keeper.end(power=False)
         self._world.check_survival(synced=not self._world.syncs_later)
 
     async def hire(self, computer: Computer) -> None:
-        """A node more, to be made trouble."""
+        """Start a new node and include it in fault injection."""
         keeper = Keeper(self._world, computer, self._world.chance(f"{computer.name} kept"))
         self.keepers.append(keeper)
-        # Whoever hires may be gone before it has started.
+        # The caller may be cancelled before the node has started.
         with trio.CancelScope(shield=True):
             async with keeper.process:
                 await keeper.start()
@@ -125,7 +124,7 @@ class Nemesis:
             self._watch.start_soon(keeper.supervise)
 
     async def dismiss(self, keeper: Keeper) -> None:
-        """A node less: its machine is scrapped."""
+        """Remove a node and its disk permanently."""
         with trio.CancelScope(shield=True):
             async with keeper.process:
                 keeper.scrapped = True
@@ -147,7 +146,7 @@ class Nemesis:
                 nursery.start_soon(deed, keeper)
 
     async def _strike_all(self, *, power: bool) -> None:
-        """At one moment, whatever each was doing."""
+        """Crash all nodes at the same instant, then restart them."""
         async with AsyncExitStack() as held:
             everybody = list(self.keepers)
             for keeper in everybody:
@@ -211,7 +210,7 @@ class Nemesis:
         await self._slow(keeper, _between(person, keeper.computer.name))
 
     async def _stall(self) -> None:
-        """The machine neither hears nor speaks, and its disk takes its time."""
+        """Block all of a host's links and slow down its disk."""
         keeper = self._any()
         computer = keeper.computer
         names = [
@@ -226,7 +225,7 @@ class Nemesis:
         computer.disk_factor = 1.0
 
     async def _partition(self) -> None:
-        """Between the nodes; sometimes the people are on one side too."""
+        """Partition the network between the nodes, sometimes including the clients."""
         names = [one.name for one in self._world.computers]
         others = [one.name for one in self._people] if self._chance.random() < 0.3 else []
         shape, ways = cut_between(names, others, self._world.important(), self._chance)
@@ -283,7 +282,7 @@ class Nemesis:
     # ---- the rest ----------------------------------------------------------------------------
 
     def _for_s(self, *seconds: float) -> float:
-        """How long something lasts: one of these, unless that is too long for this run."""
+        """Choose one of the durations, capped at this run's maximum fault length."""
         return min(self._chance.choice(seconds), self._world.swarm.fault_max_s)
 
     async def _again_and_again(
@@ -292,7 +291,7 @@ class Nemesis:
         chance = self._world.chance(kind)
         while True:
             await trio.sleep(chance.expovariate(1 / every_s))
-            # What has begun is ended: a machine that is half started could not be healed.
+            # Let the fault finish, because a half-started node cannot be healed.
             with trio.CancelScope(shield=True):
                 self._trace.fault(kind)
                 await strike()

@@ -1,8 +1,8 @@
-"""A network of machines: what is sent takes its time, and may never come.
+"""A simulated network with latency, blocked links and broken connections.
 
-A connection is two wires. A wire carries bytes in order, after the delay of its link, and like TCP it
-neither loses nor changes any: while a link is blocked its bytes wait, and a connection that breaks
-takes with it what had not arrived, from any byte on.
+A connection is two wires, one per direction. Like TCP, a wire delivers bytes unchanged and in
+order. Bytes wait while the link is blocked, and a broken connection can lose any suffix of the
+bytes in flight.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from tests.simulation.trace import Trace
 @final
 @dataclass(slots=True)
 class Link:
-    """The way from one machine to another."""
+    """The properties of the path from one host to another."""
 
     latency_s: float
-    #: Added to the latency of each piece, up to so many seconds; pieces never overtake each other.
+    #: The maximum random delay added to each chunk. Chunks are never reordered.
     jitter_s: float
     bytes_per_s: float
     blocked: bool = False
@@ -49,21 +49,21 @@ class Wire(Pipe):
         self.link = link
         self._network = network
         self._name = name
-        #: Pieces on their way, with the time at which each arrives; an empty one: the end.
+        #: Chunks in flight with their arrival times. An empty chunk means EOF.
         self._transit: deque[tuple[float, bytes]] = deque()
         self._transit_bytes = 0
-        #: When the last piece arrives. Invariant: never falls, so pieces stay in order.
+        #: The arrival time of the last chunk. It never decreases, so chunks stay in order.
         self._last_s = 0.0
-        #: So many bytes more get through, then the connection breaks.
+        #: The number of bytes that still get through before the connection breaks.
         self.breaks_after: int | None = None
-        #: The connection is no more, from the receiver's view at `_last_s`.
+        #: Whether the connection is broken. The receiver notices at `_last_s`.
         self.severed = False
-        #: The sending machine is gone: nothing enters the wire.
+        #: Whether the sending host is down.
         self.deserted = False
-        #: The receiving machine is gone: nobody there who could say that nobody reads.
+        #: Whether the receiving host is down, and so cannot reset the connection.
         self.unattended = False
-        #: When the receiver that waits is woken; None: nobody waits. Invariant: when the first piece
-        #: arrives, if that is known.
+        #: When to wake the waiting receiver, or None if there is none. This is the arrival time of
+        #: the first chunk, if known.
         self._woken_s: float | None = None
 
     def send_now(self, data: bytes) -> int:
@@ -91,7 +91,7 @@ class Wire(Pipe):
 
     async def receive_some(self, max_bytes: int | None) -> bytes:
         if self._data or self._transit or self.broken or self.severed:
-            await trio.lowlevel.checkpoint()  # otherwise it waits, which is one
+            await trio.lowlevel.checkpoint()  # Otherwise the wait below is the checkpoint.
         while True:
             if self.broken:
                 raise trio.ClosedResourceError
@@ -119,7 +119,7 @@ class Wire(Pipe):
             super().break_off()
 
     def sever(self, kept: int) -> None:
-        """Breaks here: of what is on its way, `kept` bytes still arrive."""
+        """Break the wire, delivering only the first `kept` bytes in flight."""
         transit, self._transit = self._transit, deque()
         self._transit_bytes = 0
         for arrival_s, piece in transit:
@@ -132,7 +132,7 @@ class Wire(Pipe):
         self.notify()
 
     def unblocked(self) -> None:
-        """What has waited arrives one latency from now at the earliest."""
+        """Resume delivery. Held chunks arrive no sooner than one latency from now."""
         earliest_s = trio.current_time() + self.link.latency_s
         self._transit = deque((max(at_s, earliest_s), piece) for at_s, piece in self._transit)
         self._last_s = max(self._last_s, earliest_s)
@@ -148,7 +148,7 @@ class Wire(Pipe):
         self._put(piece)
 
     def put_last(self, piece: bytes) -> None:
-        """The last that gets through."""
+        """Queue the last chunk before the connection breaks."""
         if piece:
             self._put(piece)
 
@@ -159,7 +159,7 @@ class Wire(Pipe):
         self._last_s = arrival_s
         self._transit.append((arrival_s, piece))
         self._transit_bytes += len(piece)
-        # The receiver need not be woken only to wait again: by far most pieces come to one that waits.
+        # Wake a waiting receiver on arrival rather than now, which saves a task switch.
         if self._woken_s is not None and arrival_s < self._woken_s and not self.link.blocked:
             self._wake_at(arrival_s)
 
@@ -173,7 +173,7 @@ class Wire(Pipe):
             self.notify()
 
     def _arrive(self) -> float:
-        """Moves what has arrived; when the next piece does: `inf` not yet known, below 0 the end."""
+        """Buffer arrived chunks. Return the next arrival time, `inf` if unknown, or -1 at EOF."""
         now_s = trio.current_time()
         while self._transit and not self.link.blocked:
             arrival_s, piece = self._transit[0]
@@ -199,7 +199,7 @@ class Wire(Pipe):
 
 @final
 class Connection:
-    """Between two machines: `there` is the wire from the first to the second."""
+    """A connection between two hosts. `there` is the wire from client to server."""
 
     def __init__(self, network: Network, client: str, server: str) -> None:
         number = next(network.numbers)
@@ -213,28 +213,28 @@ class Connection:
 
     @property
     def over(self) -> bool:
-        """Whether both sides have let go of it."""
+        """Whether both directions are closed or broken."""
         return all(wire.severed or (wire.ended and wire.broken) for wire in self.wires)
 
     def sever(self, random: Random) -> None:
-        """Breaks both directions, somewhere in what is on its way."""
+        """Break both directions at a random point in the bytes in flight."""
         for wire in self.wires:
             wire.sever(random.choice((0, random.randrange(1, 4000), BUFFER_BYTES)))
 
     def desert(self, machine: str) -> None:
-        """One of the two machines is gone, and says nothing any more."""
+        """Mark one end's host as down, without notifying the other end."""
         out, into = self.wires if self.ends[0] == machine else reversed(self.wires)
         out.deserted = into.unattended = True
 
 
 @final
 class Network:
-    """Machines by name, each with its ports."""
+    """The links, listeners and connections of all simulated hosts."""
 
     def __init__(self, trace: Trace, random: Random, *, short_reads: float) -> None:
         self.trace = trace
         self.random = random
-        #: How often a receiver gets only a part of what has arrived.
+        #: The probability that a read returns only part of the available data.
         self.short_reads = short_reads
         self.numbers: Iterator[int] = iter(range(1_000_000))
         self._links: dict[tuple[str, str], Link] = {}
@@ -244,15 +244,15 @@ class Network:
         self._dark: set[str] = set()
 
     def link(self, source: str, target: str) -> Link:
-        """The way from one machine to another; a quick one until somebody changes it."""
+        """Return the link from `source` to `target`, creating a fast one on first use."""
         return self._links.setdefault((source, target), Link(0.0002, 0.0001, 50e6))
 
     def links(self) -> list[tuple[tuple[str, str], Link]]:
-        """All that were ever used, in that order, and between which machines they are."""
+        """Return each link with its (source, target), in order of creation."""
         return list(self._links.items())
 
     def block(self, source: str, target: str, blocked: bool) -> None:
-        """Lets nothing through in this direction, or everything again."""
+        """Block or unblock traffic from `source` to `target`."""
         link = self.link(source, target)
         link.blocked = blocked
         if not blocked:
@@ -261,32 +261,32 @@ class Network:
                     wire.unblocked()
 
     def connections(self, machine: str) -> list[Connection]:
-        """The open ones of a machine, oldest first."""
+        """Return a host's open connections, oldest first."""
         self._connections = [one for one in self._connections if not one.over]
         return [one for one in self._connections if machine in one.ends]
 
     def process_ended(self, machine: str) -> None:
-        """The machine's system closes what its process had open."""
+        """Close a dead process's ports and reset its connections, as the OS would."""
         self._close_ports(machine)
         for connection in self.connections(machine):
             connection.desert(machine)
             connection.sever(self.random)
 
     def power_lost(self, machine: str) -> None:
-        """Nobody there to close anything: the others learn of it when it is back, or by its silence."""
+        """Take a host offline silently. Peers notice only by timeout or when it returns."""
         self._close_ports(machine)
         self._dark.add(machine)
         for connection in self.connections(machine):
             connection.desert(machine)
 
     def power_back(self, machine: str) -> None:
-        """It knows nothing of its connections, and says so."""
+        """Bring a host back online and reset its old connections."""
         self._dark.discard(machine)
         for connection in self.connections(machine):
             connection.sever(self.random)
 
     def broke(self, wire: Wire, last: bytes) -> None:
-        """The wire has reached its breaking point; `last` still gets through."""
+        """Break the connection of `wire` after delivering `last`."""
         wire.put_last(last)
         for connection in self._connections:
             if wire in connection.wires:
@@ -294,19 +294,19 @@ class Network:
                     one.sever(BUFFER_BYTES)
 
     def interface(self, machine: str) -> Interface:
-        """The network as a node on this machine sees it."""
+        """Return the network interface for a node on this host."""
         return Interface(self, machine)
 
     def listen(self, machine: str, port: int) -> MemoryListener:
-        """For whoever dials this machine."""
+        """Open a listener on a host's port."""
         listener = self._listeners[machine, port] = MemoryListener()
         return listener
 
     async def dial(self, source: str, target: str, port: int) -> MemoryStream:
-        """A connection.
+        """Connect to a port. This hangs if a link is blocked or the target has no power.
 
         Raises:
-            ConnectionRefusedError: nobody listens there.
+            ConnectionRefusedError: the port has no listener.
         """
         there, back = self.link(source, target), self.link(target, source)
         await trio.sleep(there.latency_s + back.latency_s)

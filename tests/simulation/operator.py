@@ -1,4 +1,4 @@
-"""Somebody who operates the cluster while everything else goes wrong: moves leaders and copies, replaces nodes."""
+"""A simulated operator that moves leaders and replicas and replaces nodes during faults."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.simulation.supervisor import Keeper
 from tests.simulation.traces import copies_of
 from tests.simulation.world import TOPIC, World
 
-#: How often an answer is asked for that may change.
+#: The polling interval.
 _LOOK_S: Final = 0.5
 
 
 @final
 class Operator(Person):
-    """Asks one thing after the other; what it asks for may be refused, and what was begun is ended."""
+    """A client that runs random cluster operations, and completes or undoes them at the end."""
 
     has_to_finish = True
 
@@ -32,9 +32,9 @@ class Operator(Person):
         super().__init__(world, name)
         self._nemesis = nemesis
         self._topics = count()
-        #: Whom a node was drained for, and that it is to be let alone again.
+        #: The node that is being drained, which must be undrained later.
         self._drained: str | None = None
-        #: The node that is to go, and the one that comes for it, until it has gone.
+        #: The outgoing and incoming nodes of a replacement in progress.
         self._leaving: Keeper | None = None
         self._coming = ""
         self._replaced = False
@@ -45,7 +45,7 @@ class Operator(Person):
                 with suppress(ChronosError):
                     await self._operate(db)
         async with self.world.connected(self.name, 5.0) as db:
-            while not await self._tidied_up(db.client.cluster):  # noqa: ASYNC110 - nobody tells
+            while not await self._tidied_up(db.client.cluster):  # noqa: ASYNC110 - polling
                 await trio.sleep(_LOOK_S)
 
     async def _operate(self, db: Recorded) -> None:
@@ -74,7 +74,7 @@ class Operator(Person):
         await cluster.set_replication(TOPIC, self.random.randint(least, 3))
 
     async def _create_topic(self, db: Recorded) -> None:
-        """What was created is there, and takes events."""
+        """Create a topic and publish to it."""
         name = f"extra-{next(self._topics)}"
         await db.create_topic(name, self.random.choice((1, 3)))
         await db.publish(name, b"first", message_id="first")
@@ -90,7 +90,7 @@ class Operator(Person):
     # ---- replacing a node --------------------------------------------------------------------
 
     async def _replace(self, cluster: ClusterAdmin) -> None:
-        """A node goes, by its own will or with its disk, and another comes under another name."""
+        """Start or continue replacing a node, which either leaves cleanly or loses its disk."""
         if self._leaving is None and not self._replaced and self._drained is None:
             self._replaced = True
             self._coming = self.world.next_name()
@@ -104,16 +104,17 @@ class Operator(Person):
         min_insync: int = self.world.swarm.topic["min_insync"]
         is_spare = min_insync > 1 and self.world.bad_disk in {"", keeper.computer.name}
         if self.random.random() < 0.5 and is_spare and self._others_hold_all(keeper):
-            self.world.trace.say(keeper.computer.name, "is gone with its disk")
-            # What was on two disks is on one until it has been copied.
+            self.world.trace.say(keeper.computer.name, "is lost with its disk")
+            # Data that was on two disks is on only one until it is replicated again.
             self.world.copies = 1
             await self._nemesis.dismiss(keeper)
         await self._go_on_replacing(cluster)
 
     def _others_hold_all(self, keeper: Keeper) -> bool:
-        """Whether every other replica has its copy, so that two more are left.
+        """Return whether every other node has opened all replicas assigned to it.
 
-        A node that was down when a topic was created cannot say later that its copy was never there, or was lost.
+        A node that was down when a topic was created cannot tell a replica that it never had from
+        one that it lost.
         """
         view = self.world.metadata_view()
         held = {
@@ -145,7 +146,7 @@ class Operator(Person):
             self._leaving = None
 
     async def _tidied_up(self, cluster: ClusterAdmin) -> bool:
-        """Whether no node is on its way, in or out, and everybody may have everything."""
+        """Try to finish any replacement and undo any drain. Return whether both are done."""
         try:
             if self._leaving is not None:
                 await self._go_on_replacing(cluster)
@@ -153,8 +154,8 @@ class Operator(Person):
                 await cluster.drain(self._drained, undo=True)
                 self._drained = None
             if self._leaving is None:
-                # Earlier it would cancel what has to move before the node can go.
+                # Cancelling earlier would stop the reassignments that the removal needs.
                 await cluster.rebalance(cancel=True)
         except ChronosError as error:
-            self.world.trace.say("not tidied up yet:", error)
+            self.world.trace.say("cleanup failed, will retry:", error)
         return self._leaving is None and self._drained is None

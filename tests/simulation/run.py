@@ -1,4 +1,4 @@
-"""One run of the simulation: trouble for a while, then healing, then judgement."""
+"""One simulation run: inject faults under load, heal, and check the history."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ from tests.simulation.traces import Tracer
 from tests.simulation.world import TOPIC, World
 from tests.support.seeded_trio import schedule_by
 
-#: How long the trouble lasts, in simulated seconds.
+#: The default length of the fault phase, in simulated seconds.
 TROUBLE_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What became of one run."""
+    """The statistics, violations and history of one run."""
 
     seed: int
     digest: str
     simulated_s: float
-    #: Of one core.
+    #: Real CPU time.
     cpu_s: float
-    #: Things in the trace; calls and sights in the history.
+    #: The number of trace events and history lines.
     events: int
     lines: int
     faults: Mapping[str, int]
@@ -58,11 +58,11 @@ def run(
     trouble_s: float = TROUBLE_S,
     nodes: int = 1,
 ) -> Result:
-    """The run of `seed` with so many nodes; `tell` hears its story."""
+    """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
     clock = LeapingClock()
     trace = Trace(clock.current_time, tell)
-    # A collection may close what a task left half-way, at a moment that other runs decide.
+    # Garbage collection would run finalizers at times that depend on earlier runs.
     gc.collect()
     gc.disable()
     schedule_by(seed)
@@ -75,7 +75,7 @@ def run(
     except BaseException as error:
         if not _is_endless(error):
             raise
-        history, violations = b"", [f"no end: it is still {clock.current_time()} s"]
+        history, violations = b"", [f"livelock at {clock.current_time()} s"]
     finally:
         gc.enable()
     trace.close(history)
@@ -111,7 +111,7 @@ async def _live(
         trace.say("seed", seed, world.swarm)
         try:
             await _story(world, trouble_s)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it must not be
+        except Exception as error:  # noqa: BLE001 - any exception is a violation
             world.violation("".join(format_exception(error)))
         for computer in world.computers:
             await computer.kill()
@@ -152,7 +152,7 @@ def _dump(world: World) -> None:
 
 
 async def _until_all_have_ended(people: list[Person], published: trio.Event) -> None:
-    """Runs everybody; tells when nobody has anything left to publish."""
+    """Run all clients, and set `published` when those that must finish have done so."""
 
     async def publish() -> None:
         async with trio.open_nursery() as nursery:
@@ -182,7 +182,7 @@ def _people(world: World, nemesis: Nemesis) -> list[Person]:
 
 
 def only_of_disk(error: BaseException) -> bool:
-    """Whether nothing but the disk's own errors is in it."""
+    """Return whether an exception or exception group contains only disk errors."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(only_of_disk, error.exceptions))
     return isinstance(error, OSError | UnreadableRecord)
@@ -190,7 +190,7 @@ def only_of_disk(error: BaseException) -> bool:
 
 @final
 class _Complaints(logging.Handler):
-    """Errors in the node's log: bugs that it survived."""
+    """A log handler that collects node errors, which indicate bugs even if the node survives."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
@@ -208,11 +208,13 @@ class _Complaints(logging.Handler):
         error = record.exc_info[1] if record.exc_info else _told(record)
         if error is None or not only_of_disk(error):
             cause = "".join(format_exception(error)) if error else ""
-            self._logged.append((error, f"the node complains: {record.getMessage()}\n{cause}"))
+            self._logged.append(
+                (error, f"the node logged an error: {record.getMessage()}\n{cause}")
+            )
 
 
 def _told(record: logging.LogRecord) -> BaseException | None:
-    """The error that a line is about."""
+    """Return the first exception among a log record's arguments."""
     told = record.args if isinstance(record.args, tuple) else ()
     return next((one for one in told if isinstance(one, BaseException)), None)
 

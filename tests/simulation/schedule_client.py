@@ -1,4 +1,4 @@
-"""Somebody who has the node publish the same thing again and again."""
+"""A simulated client that manages a recurring schedule."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.proof.recorded import Recorded
 from tests.simulation.clients import Person
 from tests.simulation.world import TOPIC, World
 
-#: So long a node tries to have a change committed, whether or not anybody waits for the answer.
+#: How long a node keeps trying to commit a change, even after the client has gone.
 _TRIED_S: Final = 10.0
 
 
 @final
 class Planner(Person):
-    """Puts one schedule after the other under one name, and pauses it now and then; in the end for good."""
+    """A client that repeatedly replaces or pauses one schedule, and pauses it at the end."""
 
     has_to_finish = True
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         self._numbers = count()
-        #: Whether something it asked for may still be done, although it was given no answer.
+        #: Whether a request without a response may still take effect.
         self._unanswered = False
 
     async def work(self) -> None:
@@ -38,7 +38,7 @@ class Planner(Person):
         if self._unanswered:
             await trio.sleep(_TRIED_S)
         async with self.world.connected(self.name) as db:
-            while not await self._stand_still(db):  # noqa: ASYNC110 - a node calls nobody back
+            while not await self._stand_still(db):  # noqa: ASYNC110 - retry loop
                 await trio.sleep(0.2)
 
     async def _change(self, db: Recorded) -> None:
@@ -50,7 +50,7 @@ class Planner(Person):
         if self.random.random() < 0.3:
             await db.pause_schedule(self.name)
         else:
-            # Each has a payload of its own, which says in the log whose events they are.
+            # A unique payload tells the checker which version of the schedule made an event.
             payload = b"%s %d" % (self.name.encode(), next(self._numbers))
             every = self.random.choice((0.3, 1.0, 4.0))
             await db.put_schedule(self.name, TOPIC, payload, every=every)

@@ -1,4 +1,4 @@
-"""Who starts and stops the processes of one computer, and looks what they die of: a supervisor."""
+"""Start, stop and restart a simulated node, and check why it exited."""
 
 from __future__ import annotations
 
@@ -14,39 +14,39 @@ from chronosdb.wal import DiskFull, LogCorrupt, WalError
 from tests.simulation.computer import Computer
 from tests.simulation.world import World
 
-#: How often it looks whether the node has died, and starts it again.
+#: The interval between checks for a dead node.
 _SUPERVISION_S: Final = 0.25
-#: A node of a cluster serves when a majority is there, which may take longer than anybody waits.
+#: How long to wait for a cluster node to be ready. Without a majority it never will be.
 _PATIENCE_S: Final = 3.0
-#: Bytes on a disk that is not full.
+#: The capacity in bytes of a disk that is not full.
 ROOM: Final = 1 << 40
-#: What a node may say when its disk fails under it.
+#: The errors with which a node may exit when its disk fails.
 _EXCUSES: Final = (WalError, RaftError, OSError)
 
 
 @final
 class Keeper:
-    """Of one computer. Whatever is done to its process is done here, one thing at a time."""
+    """The supervisor of one host. It serializes all operations on the node process."""
 
     def __init__(self, world: World, computer: Computer, chance: Random) -> None:
         self.computer = computer
-        #: Who starts and stops the process holds it.
+        #: Held while starting or stopping the process.
         self.process = trio.Lock()
-        #: Whether a disk has failed in the life of the process that runs now.
+        #: Whether a disk fault was injected during the current incarnation.
         self.excused = False
-        #: Whether the cluster may expel it.
+        #: Whether the node is being removed from the cluster.
         self.leaves = False
-        #: Whether there is no such machine any more.
+        #: Whether the host was removed permanently.
         self.scrapped = False
-        #: Whether its disk has been full in that life.
+        #: Whether the disk was full during the current incarnation.
         self.was_full = False
         self._world = world
         self._chance = chance
-        #: Whether it is on record that the process that runs now serves.
+        #: Whether "serving" was recorded for the current incarnation.
         self._serves = False
 
     async def supervise(self) -> None:
-        """Starts a node that has died again, until the cluster does not want it any more."""
+        """Restart the node whenever it dies, until it is removed from the cluster."""
         while True:
             await trio.sleep(_SUPERVISION_S)
             with trio.CancelScope(shield=True):
@@ -62,7 +62,7 @@ class Keeper:
                         await self.start()
 
     async def ensure_running(self) -> None:
-        """Whatever was to go wrong and has not, will not; a node that has died is started again."""
+        """Restart the node if it is down or a disk fault is still armed."""
         async with self.process:
             await self.examine()
             if self.computer.disk.armed or not self.computer.running:
@@ -70,7 +70,7 @@ class Keeper:
                 await self.start()
 
     async def restart(self, *, without_views: bool) -> None:
-        """An orderly stop and start."""
+        """Restart the node cleanly, optionally discarding its views."""
         async with self.process:
             await self._stop()
             if without_views:
@@ -78,12 +78,12 @@ class Keeper:
             await self.start()
 
     async def stop(self) -> None:
-        """The end."""
+        """Stop the node cleanly."""
         async with self.process:
             await self._stop()
 
     async def strike(self, *, power: bool) -> None:
-        """The power goes, or the process is killed; somewhat later it starts again."""
+        """Cut the power or kill the process, and restart it after a random delay."""
         async with self.process:
             await self.examine()
             await (self.lose_power if power else self.kill)()
@@ -91,9 +91,9 @@ class Keeper:
             await self.start()
 
     async def crash_in_a_call(self, *, power: bool) -> None:
-        """In the middle of what the node does with its disk, of which some may be done."""
+        """Crash the node in the middle of a disk call, then restart it."""
         async with self.process:
-            if not self.computer.running:  # scrapped, or expelled and not started again
+            if not self.computer.running:  # The node was removed.
                 return
             self.excused = True
             self.computer.disk.cut_power_at(self._chance.randint(1, 12))
@@ -103,7 +103,7 @@ class Keeper:
             await self.start()
 
     async def stand_still(self, seconds: float) -> None:
-        """SIGSTOP, and some time later SIGCONT."""
+        """Pause the process for `seconds`, as SIGSTOP and SIGCONT would."""
         async with self.process:
             self.saw("fault", what="pause", on=True)
             self.computer.stand_still()
@@ -111,11 +111,12 @@ class Keeper:
             self.computer.go_on()
             self.saw("fault", what="pause", on=False)
 
-    # ---- for who holds the lock --------------------------------------------------------------
+    # The caller of the following methods must hold the `process` lock.
 
     async def start(self) -> None:
-        """Until it serves, or waits for others. An attempt may fail for a fault that is on, not for
-        what is on disk.
+        """Start the node, retrying until it is ready or waiting for a majority.
+
+        An attempt may fail because of an active fault, but never because of the data on disk.
         """
         while not self.scrapped:
             self.saw("start")
@@ -138,17 +139,17 @@ class Keeper:
                 return
 
     async def kill(self) -> None:
-        """The process ends where it is; its system goes on."""
+        """Kill the process and check durability."""
         await self.end(power=False)
         self._world.check_survival(synced=not self._world.syncs_later)
 
     async def lose_power(self) -> None:
-        """What was not synced is lost, or some of it."""
+        """Cut the power and check durability."""
         await self.end(power=True)
         self._world.check_survival()
 
     async def end(self, *, power: bool) -> None:
-        """The process ends; what must have survived is the caller's to check."""
+        """Cut the power or kill the process. The caller must check durability."""
         if power:
             kept = self._chance if self._chance.random() < 0.6 else None
             await self.computer.lose_power(kept)
@@ -157,12 +158,12 @@ class Keeper:
         self.saw("crash", how="power cut" if power else "kill -9")
 
     async def examine(self) -> None:
-        """What a node that has ended by itself died of."""
+        """Check the cause of death if the node exited by itself."""
         if self.computer.died:
             self._judge_death(await self.computer.failure())
 
     def saw(self, f: str, **seen: object) -> None:
-        """For the story and the history."""
+        """Record an observation in the history and the verbose log."""
         name = self.computer.name
         self._world.trace.say(name, f, seen or "")
         self._world.recorder.saw(f, dict(seen), name)
@@ -178,13 +179,16 @@ class Keeper:
             self.saw("stop", code=0)
 
     def _look(self) -> None:
-        """Whether it serves by now."""
+        """Record "serving" once the node has become ready."""
         if not self._serves and self.computer.serves:
             self._serves = True
             self.saw("serving")
 
     def _judge_death(self, errors: Sequence[BaseException]) -> None:
-        """A node ends by itself only for its disk, and never because what was durable is wrong."""
+        """Report a violation unless a disk fault or removal explains the exit.
+
+        LogCorrupt is always a violation.
+        """
         for error in errors:
             if self._is_for_want_of_space(error) or (
                 self.leaves and isinstance(error, RemovedFromCluster)
@@ -194,9 +198,10 @@ class Keeper:
                 self._world.violation(f"{self.computer.name} died: {error!r} ({error.__cause__!r})")
 
     def _is_for_want_of_space(self, error: BaseException) -> bool:
-        """A node that serves lives with a full disk; one that starts has its new term to write.
+        """Return whether a full disk justifies this exit.
 
-        One of a cluster may die of it too: the others' metadata come whether it has room or not.
+        A standalone node must survive a full disk once it is ready, but has to write its term at
+        startup. A cluster node may exit at any time, because it must store replicated metadata.
         """
         if self._world.is_cluster:
             return self.was_full and isinstance(error.__cause__, OSError)

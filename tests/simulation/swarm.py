@@ -1,7 +1,7 @@
-"""What is peculiar to one seed: settings, load, and which faults there are at all.
+"""Swarm testing: each seed chooses its own settings, workload and fault kinds.
 
-Each seed leaves most kinds of faults out, and makes some things extreme. A mix of everything would hide
-what only shows where, say, segments are tiny and nothing ever crashes.
+A seed omits most faults and takes some settings to extremes. Mixing everything would hide bugs that
+need, for example, tiny segments and no crashes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 from chronosdb.node.schedules.schedule import LEAD_MS
 from chronosdb.testing.random_source import Random
 
-#: Kinds of faults, and how often each strikes in a run that has it: seconds between two, on average.
+#: The mean number of seconds between faults of each kind, in runs that enable it.
 FAULTS: Final[Mapping[str, float]] = {
     "power cut": 15,
     "crash in a call": 12,
@@ -33,83 +33,83 @@ FAULTS: Final[Mapping[str, float]] = {
     "clock drifts": 15,
     "client gone": 10,
 }
-#: More kinds, where there are several nodes.
+#: Additional faults for clusters.
 CLUSTER_FAULTS: Final[Mapping[str, float]] = {
     "power cut of all": 40,
     "kill of all": 40,
     "nodes partitioned": 10,
     "link between nodes slow": 12,
 }
-#: Losses of synced data on one node, where the topic promises a second disk.
+#: Loss of synced data on one node. Used only if min_insync is at least 2.
 BAD_DISK_FAULTS: Final[Mapping[str, float]] = {"files truncated": 30, "files rolled back": 30}
-#: Instead of those in some runs: files with a bad sector cannot be copied.
+#: Replaces BAD_DISK_FAULTS in some runs, because files with bad sectors cannot be copied.
 MEDIA_FAULTS: Final[Mapping[str, float]] = {"log corrupted": 4}
-#: A run with less trouble than this is brief, for many of them; with less than that, a glimpse: see `_brief`.
+#: Runs shorter than the first limit are compressed, and further below the second. See `_brief`.
 BRIEF_S: Final = 30.0
 GLIMPSE_S: Final = 20.0
-#: Faults that may cost acked events where the fsync comes after the ack: not for those nodes.
+#: Faults that are disabled with periodic fsync, where they may lose acknowledged events.
 LOSING: Final = frozenset({"power cut", "crash in a call", "disk error"})
 
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    """The peculiarities of one run."""
+    """The settings, workload and faults of one run."""
 
     nodes: int
-    #: On so many disks everything is that anybody was told.
+    #: The number of disks that must hold every acknowledged or delivered event.
     copies: int
-    #: Of the node, by the names of `Config`.
+    #: Node settings, by `Config` field name.
     settings: Mapping[str, Any]
-    #: Of the topic, as it is created.
+    #: Topic settings.
     topic: Mapping[str, Any]
     partitions: int
-    #: Name and mode of each group, and its members at one time.
+    #: The name, mode and member count of each group.
     groups: tuple[tuple[str, str, int], ...]
     publishers: int
-    #: Recurring schedules, and how far ahead their events are published.
+    #: The number of recurring schedules, and how far ahead their events are published.
     planners: int
     lead_ms: int
-    #: Seconds between two things that an operator of the cluster does; 0: there is none.
+    #: The mean time between operator actions; 0 disables the operator.
     operated_s: float
-    #: Seconds between two requests of one publisher, on average.
+    #: The mean time between one publisher's requests.
     pause_s: float
     batch_max: int
     payload_max: int
     credits: int
-    #: How far ahead events are due at most, ms.
+    #: The maximum delay until an ordinary event is due.
     horizon_ms: int
-    #: Shares of deliveries that are given back; that are neither acked nor given back.
+    #: The fractions of deliveries that are nacked, and that are ignored.
     nacked: float
     dropped: float
-    #: The share of events that expire.
+    #: The fraction of events with an expiry time.
     expiring: float
-    #: The share of publishes that wait for the disk of the leader only.
+    #: The fraction of publishes that use acks="leader".
     hasty: float
-    #: Kinds of faults, and the seconds between two of each.
+    #: The enabled fault kinds, with the mean seconds between faults.
     faults: Mapping[str, float]
-    #: No fault lasts longer, in seconds, and no clock is set further, in either direction.
+    #: The longest fault, and the largest clock step in either direction.
     fault_max_s: float
     step_max_ms: float
-    #: Each disk call in a worker thread takes up to so many seconds.
+    #: The maximum duration of a disk call in a worker thread.
     disk_s: float
     short_reads: float
-    #: Each one-way latency, and what is added to it by chance, seconds.
+    #: The one-way network latency.
     latency_s: float
-    #: Whether what takes long is looked at in the end: punctuality, and views that are rebuilt.
+    #: Whether to run the slow final checks of delivery latency and rebuilt views.
     thorough: bool
 
 
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
-    """The run of this seed, with so many nodes."""
+    """Derive the configuration of a run from its seed."""
     long = _long(seed, nodes)
     return long if trouble_s >= BRIEF_S else _brief(seed, long, min(1.0, trouble_s / GLIMPSE_S))
 
 
 def _brief(seed: int, long: Swarm, share: float) -> Swarm:
-    """As much happens in a third of the time, and what must be waited for in the end is soon over.
+    """Compress a configuration: three times as many faults per second, and shorter timeouts.
 
-    A glimpse has a `share` of that time: all is quicker by its root, and the share of them that is thorough
-    is the same, for what that costs is paid by each run alike, however brief.
+    For a run that lasts `share` of the short-run limit, durations also shrink by the square root of
+    `share`. Only that share of seeds runs the slow final checks, whose cost is fixed.
     """
     pace = share**0.5
     longest_ms = {
@@ -126,7 +126,7 @@ def _brief(seed: int, long: Swarm, share: float) -> Swarm:
         name: min(round(ms), of_long[name]) for name, ms in longest_ms.items() if name in of_long
     }
     if share < 1 and long.nodes > 1:
-        # As seldom as the lease allows: of what happens in a quiet second most are heartbeats.
+        # Heartbeats dominate idle time, so send as few as the lease allows.
         shorter["heartbeat_interval_ms"] = shorter["lease_ms"] // 4
     thorough = Random(f"{seed} thorough").random() < share
     return replace(
@@ -151,10 +151,10 @@ def _long(seed: int, nodes: int) -> Swarm:
     settings = _settings(r)
     payload_max = r.choice((0, 20, 300, 2000))
     if batch_max * payload_max > settings["segment_bytes"] / 4:
-        payload_max = 20  # a batch must fit
-    # What came later draws from a generator of its own: a seed stays what it was but for this.
+        payload_max = 20  # A batch must fit in a segment.
+    # Separate generators let options be added without changing a seed's other choices.
     more = Random(f"{seed} more")
-    # A handful of timers at hand, some seconds' worth, or all of them.
+    # Keep a few timers in memory, a few seconds' worth, or all of them.
     settings["memory_budget_bytes"] = Random(f"{seed} wheel").choice((64, 512, 4096, 64 << 20))
     if more.random() < 0.15 and nodes == 1:
         settings |= {"fsync": "periodic", "fsync_interval_ms": more.choice((5, 200, 2_000))}
@@ -176,7 +176,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         planners=more.choice((0, 0, 1, 2)),
         lead_ms=LEAD_MS,
         operated_s=operated_s,
-        # Together they publish as much as one would: the load is for depth, not for speed.
+        # Keep the total publish rate independent of the number of publishers.
         pause_s=pause_s * publishers,
         batch_max=batch_max,
         payload_max=payload_max,
@@ -219,7 +219,7 @@ def _settings(r: Random) -> dict[str, Any]:
 
 
 def _topic(r: Random) -> dict[str, Any]:
-    """Most keep everything. The others let go of what is over as soon as the dedup window allows."""
+    """Choose between unlimited retention and deleting as soon as the dedup window allows."""
     kinds: tuple[dict[str, Any], ...] = (
         {},
         {},
@@ -246,7 +246,7 @@ def _cluster_settings(r: Random) -> dict[str, Any]:
 
 
 def _replication(r: Random, nodes: int) -> dict[str, Any]:
-    """Acks of the leader alone may be lost with it: some publishes ask for that, see `hasty`."""
+    """Choose replication settings. acks="leader" can lose events, so it is set per publish."""
     return {
         "replication": min(3, nodes),
         "min_insync": r.choice((1, 2, 2, 2)),

@@ -1,8 +1,8 @@
-"""Worker threads that take turns with the event loop, call by call of the disk.
+"""Deterministic worker threads that yield to the event loop at disk calls.
 
-A worker runs until it is about to call the disk, stops there for a time that chance decides, and the
-event loop goes on meanwhile: so a delivery may be read between the write of a group and its fsync, as
-with real threads. Only one of them ever runs, and who is next follows from virtual time alone.
+A worker pauses for a random virtual time before a disk call, so the loop can run between a write
+and its fsync, as with real threads. Only one thread runs at a time, and virtual time alone decides
+the order.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from tests.simulation.leaping_clock import sleep
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-#: What a worker says when it stops: after how many seconds to wake it; None, that it is done.
+#: The delay in seconds after which to resume a paused worker, or None if it has finished.
 _Turn = float | None
 _END: Final = None
 
 
 @final
 class SteppedThreads:
-    """The threads of one process, see `chronosdb.node.runtime.environment.Threads`.
+    """A simulated implementation of `chronosdb.node.runtime.environment.Threads`.
 
-    `delay_s` is asked at each disk call how long it takes; 0: no stop. None: none ever takes any time, and
-    no threads are needed.
+    `delay_s` returns the duration of each disk call; 0 means no pause. If `delay_s` is None, all
+    work runs inline without threads.
     """
 
     def __init__(self, delay_s: Callable[[str], float] | None) -> None:
         self._delay_s = delay_s
         self._killed = False
-        #: The worker that runs now; None: the event loop does.
+        #: The running worker, or None while the event loop runs.
         self._current: _Worker | None = None
         self._idle: list[_Worker] = []
-        #: Workers that have work, with the scope of the task that waits for each.
+        #: Busy workers, each with the cancel scope of its waiting task.
         self._busy: dict[_Worker, trio.CancelScope] = {}
 
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Not abandoned on cancellation: only the end of the process ends the work."""
+        """Run `function` in a worker. Only `kill` interrupts it; cancellation does not."""
         await trio.lowlevel.checkpoint()
         self._need_process()
         if self._delay_s is None:
@@ -63,7 +63,7 @@ class SteppedThreads:
         return result
 
     def on_disk_call(self, call: str) -> None:
-        """Called by the disk, before it does anything: the worker that runs, if any, may stop here."""
+        """Pause the running worker, if any. The disk calls this before each operation."""
         worker = self._current
         if worker is None or self._delay_s is None:
             return
@@ -71,10 +71,7 @@ class SteppedThreads:
             worker.stop(delay_s)
 
     def kill(self) -> None:
-        """The process is over: each worker fails at the call before which it stopped.
-
-        Who waits for it can be cancelled now.
-        """
+        """Fail each paused worker's disk call, and make the waiting tasks cancellable."""
         self._killed = True
         for worker, scope in self._busy.items():
             worker.killed = True
@@ -86,8 +83,8 @@ class SteppedThreads:
         self.close()
 
     def close(self) -> None:
-        """Ends the threads, which have nothing to do."""
-        assert not self._busy, "a worker still works"
+        """Stop the threads, which must all be idle."""
+        assert not self._busy, "a worker is still busy"
         while self._idle:
             self._idle.pop().end()
 
@@ -105,10 +102,10 @@ class SteppedThreads:
 
 @final
 class _Worker:
-    """One thread. Invariant: it runs only while `resume` waits for it."""
+    """A thread that runs only while `resume` is waiting for it."""
 
     def __init__(self) -> None:
-        #: Whether the machine it runs on has lost its power.
+        #: Whether the simulated process was killed.
         self.killed = False
         self._inbox: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._turns: SimpleQueue[_Turn] = SimpleQueue()
@@ -118,19 +115,19 @@ class _Worker:
         self._thread.start()
 
     def resume(self, work: Callable[[], object] | None) -> _Turn:
-        """Lets it begin `work`, or go on, until it stops or is done."""
+        """Start `work` or continue the current work, until it pauses or finishes."""
         self._inbox.put(work)
         return self._turns.get()
 
     def stop(self, delay_s: float) -> None:
-        """In the thread: gives the turn back."""
+        """Yield to the event loop. Called in the worker thread."""
         self._turns.put(delay_s)
         self._inbox.get()
         if self.killed:
             raise PowerCut(errno.EIO, "the process is gone")
 
     def result(self) -> Any:
-        """What the work gave, or what it raised."""
+        """Return the work's result, or raise its exception."""
         value, error = self._value, self._error
         self._value = self._error = None
         if error is not None:
@@ -145,6 +142,6 @@ class _Worker:
         while (work := self._inbox.get()) is not None:
             try:
                 self._value = work()
-            except BaseException as error:  # noqa: BLE001 - raised again where it is waited for
+            except BaseException as error:  # noqa: BLE001 - re-raised by `result`
                 self._error = error
             self._turns.put(None)

@@ -1,7 +1,7 @@
-"""The trace of a run: everything the node exchanged with its world, in order, as one digest.
+"""A digest of all clock readings and I/O in a run, in order.
 
-Two runs with equal digests read the same clocks, sent the same bytes, and called the disk alike. What
-people want to know of a run, its story, is kept beside it only when asked for.
+Runs with equal digests read the same times, sent the same bytes and made the same disk calls. A
+readable log is produced only on request.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Final, final
 
-#: A run notes some ten thousand things. One that notes so many will never end.
+#: A normal run has tens of thousands of events. Reaching this limit indicates a livelock.
 _EVENTS_MAX: Final = 1_000_000
 
 
 class EndlessRun(BaseException):
-    """The run turns in a circle. Nobody in it may take this for an error of the world's."""
+    """The run is livelocked. This is a BaseException so that simulated code cannot catch it."""
 
 
 @final
 class Trace:
-    """`now_s` is the virtual time; `tell`, if given, hears the story line by line."""
+    """The running digest of a simulation. `tell`, if given, receives a readable log."""
 
     def __init__(
         self, now_s: Callable[[], float], tell: Callable[[str], None] | None = None
@@ -31,11 +31,11 @@ class Trace:
         self._hash = blake2b(digest_size=16)
         #: How often each kind of fault was injected.
         self.faults: Counter[str] = Counter()
-        #: Things noted.
+        #: The number of events in the digest.
         self.events = 0
 
     def note(self, what: str, *details: object) -> None:
-        """Something happened between the node and its world."""
+        """Add an event and the current virtual time to the digest."""
         self.events += 1
         if self.events > _EVENTS_MAX:
             raise EndlessRun
@@ -45,20 +45,19 @@ class Trace:
             update(detail if isinstance(detail, bytes) else f" {detail}".encode())
 
     def fault(self, kind: str, *details: object) -> None:
-        """The nemesis did something."""
+        """Count, hash and log an injected fault."""
         self.faults[kind] += 1
         self.note(kind, *details)
         self.say(kind, *details)
 
     def say(self, *words: object) -> None:
-        """A line of the story."""
+        """Write a line to the readable log, without affecting the digest."""
         if self._tell is not None:
             self._tell(f"{self._now_s():10.4f}  {' '.join(map(str, words))}")
 
     def close(self, history: bytes) -> None:
-        """The history is the last part of it."""
+        """Add the final history to the digest."""
         self._hash.update(history)
 
     def digest(self) -> str:
-        """Of everything noted so far."""
         return self._hash.hexdigest()

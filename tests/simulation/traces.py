@@ -1,4 +1,4 @@
-"""What the nodes of a cluster say of their copies, asked again and again, for the checker (I9 to I11)."""
+"""Sample the state of every replica for the checker (I9 to I11)."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ _EVERY_S: Final = 0.1
 
 @final
 class Tracer:
-    """Files what has changed since it looked last."""
+    """A sampler that records changes in each replica's epoch, role and high watermark."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._known: dict[tuple[str, PartitionId], dict[str, Any]] = {}
-        #: Each copy that was seen last, and how many there were in its place.
+        #: The last replica object seen per node and partition, and its sequence number.
         self._seen: dict[tuple[str, PartitionId], tuple[Replica, int]] = {}
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Sample the replicas until cancelled."""
         while True:
             await trio.sleep(_EVERY_S)
             for computer in self._world.computers:
@@ -46,7 +46,7 @@ class Tracer:
                         self._world.recorder.saw("trace", seen, computer.name)
 
     def _number(self, computer: Computer, identity: PartitionId) -> str:
-        """Of this copy: one that was given up has lost its files, and the next knows nothing of it."""
+        """Identify a replica's incarnation. A removed and re-added replica starts empty."""
         assert computer.node is not None
         assert isinstance(computer.node.mode, ClusterMode)
         copy = computer.node.mode.replica_manager._replicas[identity.topic_id, identity.partition]
@@ -54,12 +54,12 @@ class Tracer:
         if copy is not last:
             number += 1
             self._seen[computer.name, identity] = copy, number
-        # So does one that replaces a quarantined log.
+        # A replica also starts empty after its log is quarantined.
         return f"{number}.{computer.node.mode.replica_manager.repairs.quarantined}"
 
 
 def copies_of(computer: Computer) -> Iterator[tuple[PartitionId, ReplicaStatus, bool]]:
-    """What the node says of each of its copies, and whether it serves it. Nothing while it is down."""
+    """Yield (partition, status, is leader) for each replica of a running cluster node."""
     node = computer.node
     if not computer.serves or node is None or not isinstance(node.mode, ClusterMode):
         return

@@ -1,4 +1,4 @@
-"""Tests of the simulation's parts run in virtual time, as the simulation itself does."""
+"""Run tests of simulation components in virtual time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulation.leaping_clock import LeapingClock
 
 
 def in_virtual_time(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Runs an async test under a clock that leaps over every wait."""
+    """Decorate an async test to run under a `LeapingClock`."""
 
     @wraps(test)
     def run(**fixtures: Any) -> None:

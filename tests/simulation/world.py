@@ -1,4 +1,4 @@
-"""Everything there is in one run: machines on a network, the people at their clients, and the history."""
+"""The shared state of a simulation run: hosts, network and history."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from tests.simulation.network import Network
 from tests.simulation.swarm import Swarm
 from tests.simulation.trace import Trace
 
-#: What wall clocks show at the beginning: a time in 2030.
+#: The initial wall time, in 2030.
 START_MS: Final = 1_900_000_000_000
 TOPIC: Final = "t"
 
 _CLIENT_PORT: Final = 9000
 _PEER_PORT: Final = 9001
-#: How far the clocks of a cluster are from each other when nothing is wrong.
+#: The maximum clock error of a cluster node without faults.
 _SYNCHRONIZED_MS: Final = 5
 
 
 @final
 class World:
-    """One run. Whoever needs chance in it asks for a generator of its own, by name."""
+    """The hosts, network, history and random sources of one run."""
 
     def __init__(
         self, seed: int, swarm: Swarm, clock: LeapingClock, trace: Trace, nursery: trio.Nursery
@@ -56,9 +56,9 @@ class World:
         )
         self._numbers = count(1)
         self._founders = [self.next_name() for _ in range(swarm.nodes)]
-        #: The nodes' machines; those of a cluster may be replaced.
+        #: The hosts of the current nodes.
         self.computers = [self._computer(name, self._founders) for name in self._founders]
-        #: On so many disks everything is that anybody was told.
+        #: The number of disks that must hold every acknowledged or delivered event.
         self.copies = swarm.copies
         #: The node whose disk has lost synced data, if any.
         self.bad_disk = ""
@@ -66,48 +66,47 @@ class World:
         self.recorder = AttentiveRecorder(
             TOPIC, self.history, lambda: round(clock.current_time() * 1e9), lambda: self.now_ms
         )
-        #: From now on nobody makes trouble: consumers ack what they get, publishers finish.
+        #: Set when the fault phase ends. Consumers then ack everything and publishers finish.
         self.calm = trio.Event()
-        #: By then everything has fired that is due within the horizon; the rest is due in days.
+        #: The latest near-term due time. All other events are due days later.
         self.soon_until_ms = START_MS
-        #: What must not be, in words.
+        #: Descriptions of the violations found so far.
         self.violations: list[str] = []
 
     @property
     def is_cluster(self) -> bool:
-        """Whether there are several nodes."""
         return self.swarm.nodes > 1
 
     @property
     def now_ms(self) -> int:
-        """The time that the history goes by: of one node its own, of several the true one."""
+        """The history's wall time: a standalone node's clock, or true time in a cluster."""
         if not self.is_cluster:
             return self.computers[0].now_ms
         return START_MS + int(self._clock.current_time() * 1000)
 
     def apart(self, computer: Computer) -> dict[str, int]:
-        """How far a clock is from the history's, for the checker."""
+        """Return a cluster node's clock offset as fields of a "clock" observation."""
         return {"offset_ms": computer.now_ms - self.now_ms} if self.is_cluster else {}
 
     def error_ms(self, computer: Computer) -> int:
-        """The step that makes a clock right again; that of a node alone is right by definition."""
+        """Return the step that resynchronizes a host's clock; 0 for a standalone node."""
         if not self.is_cluster:
             return 0
         right_ms = self.now_ms + self._clock_chance.randint(-_SYNCHRONIZED_MS, _SYNCHRONIZED_MS)
         return right_ms - computer.now_ms
 
     def metadata(self) -> list[Metadata]:
-        """What each node that serves knows of the cluster."""
+        """Return the metadata service of each running node."""
         nodes = [one.node for one in self.computers if one.serves]
         return [node.mode.metadata for node in nodes if node is not None and node.mode is not None]
 
     def metadata_view(self) -> ClusterView | None:
-        """The newest that any of them has."""
+        """Return the newest metadata view of any running node."""
         views = [metadata.view for metadata in self.metadata()]
         return max(views, key=lambda view: view.version, default=None)
 
     def important(self) -> list[str]:
-        """The nodes on which others depend: those that lead partitions, or the metadata."""
+        """Return the partition leaders and the Raft leader."""
         names: set[str] = set()
         for metadata in self.metadata():
             names.add(metadata.leader or "")
@@ -115,23 +114,23 @@ class World:
         return [one.name for one in self.computers if one.name in names]
 
     def chance(self, name: str) -> Random:
-        """A generator that no other part of the run draws from."""
+        """Return an independent random generator, derived from the seed and `name`."""
         return Random(f"{self.seed} {name}")
 
     def soon(self, ahead_ms: int) -> int:
-        """A time within the horizon."""
+        """Return a due time `ahead_ms` from now, and make the run wait for it at the end."""
         due_ms = self.now_ms + ahead_ms
         self.soon_until_ms = max(self.soon_until_ms, due_ms)
         return due_ms
 
     def forget_clock(self, computer: Computer) -> None:
-        """It was ahead, perhaps, and is so no more: by it, retries and occurrences were put off so far."""
+        """Extend the final wait to cover retries and occurrences scheduled by a fast clock."""
         self.soon_until_ms = max(self.soon_until_ms, computer.now_ms + self.swarm.lead_ms)
 
     def check_survival(self, *, synced: bool = True) -> None:
-        """At a crash: whatever anybody was told must be there even if all is lost that may be.
+        """Check that acknowledged and delivered events would survive a worst-case power cut.
 
-        Not `synced`: what only a power cut may take counts as there.
+        If `synced` is false, data in the page cache also counts as stored.
         """
         disks = [computer.disk for computer in self.computers]
         left = [
@@ -142,13 +141,13 @@ class World:
             self.violation(text)
 
     def violation(self, text: str) -> None:
-        """Something that must not be."""
+        """Record and log a violation."""
         self.violations.append(text)
         self.trace.say("VIOLATION", text)
 
     @asynccontextmanager
     async def connected(self, machine: str, timeout_s: float = 10.0) -> AsyncIterator[Recorded]:
-        """A client on a machine of its own; dials until somebody answers."""
+        """Connect a recording client from host `machine`, retrying until a node accepts."""
         chance = self.chance(f"{machine} {self.recorder.lines}")
         seams = Seams(now_ms=lambda: self.now_ms, random_bytes=chance.randbytes, unit=chance.random)
 
@@ -180,15 +179,15 @@ class World:
         return bool(self.swarm.settings["fsync"] == "periodic")
 
     def next_name(self) -> str:
-        """For a node that there was not before."""
+        """Return an unused node name."""
         return f"node-{next(self._numbers)}"
 
     def peer_address(self, name: str) -> str:
-        """Where a node is reached by its peers."""
+        """Return the address of a node's peer port."""
         return str(Address(name, _PEER_PORT))
 
     def add_computer(self, name: str, *, without: str) -> Computer:
-        """A machine for a node that joins those that there are, but for one."""
+        """Add a host whose node joins through all current nodes except `without`."""
         others = [one.name for one in self.computers if one.name != without]
         self.computers.append(self._computer(name, others))
         return self.computers[-1]
@@ -205,7 +204,7 @@ class World:
         )
 
     def _place_of(self, name: str, others: Sequence[str]) -> dict[str, Any]:
-        """The settings that make a node one of a cluster: of those that begin it, or one that joins."""
+        """Return the cluster settings of a founding or joining node."""
         if not self.is_cluster:
             return {}
         return {

@@ -1,4 +1,4 @@
-"""Every way in for bytes that others chose."""
+"""All fuzz targets, by name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Columns: the batch, what is made of batches, and the columns beside them in replies and acks."""
+"""Fuzz targets for event batches, headers, and the columns in responses and acks."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _rows(batch: EventBatch) -> list[Row]:
 
 
 def _batch(data: bytes) -> Feature:
-    """Refused, or every field can be read and together they are the same bytes again."""
+    """Check that a batch is either rejected or fully readable and re-encoded identically."""
     try:
         batch = EventBatch(data)
     except ProtocolError as error:
@@ -67,7 +67,7 @@ def _batch(data: bytes) -> Feature:
 
 
 def _builder(data: bytes) -> Feature:
-    """Slices of batches joined are what encoding the same rows gives. First byte: how they are cut."""
+    """Check that joining batch slices equals encoding their rows. Byte 0 selects the slices."""
     cuts, *blobs = data[:1], *data[1:].split(b"|cut|")
     builder, expected = BatchBuilder(), []
     for blob in blobs:
@@ -89,7 +89,7 @@ def _builder(data: bytes) -> Feature:
 
 
 def _mend_batch(data: bytes, random: Random) -> bytes:
-    """A count that fits, and a last payload that takes what is left."""
+    """Build a structurally valid batch from pieces of `data`."""
     rows = [
         Row(
             data[at % (len(data) or 1) :][: random.choice((1, 4, 128, 130))],
@@ -111,7 +111,7 @@ def _mend_builder(data: bytes, random: Random) -> bytes:
 
 
 def _reply(data: bytes) -> Feature:
-    """A node's columns: the client refuses what does not agree, by ProtocolError and nothing else."""
+    """Check that the client rejects inconsistent response columns with a documented error."""
     try:
         message = m.decode_from_server(data)
         return type(message).__name__, _read(message)
@@ -122,7 +122,7 @@ def _reply(data: bytes) -> Feature:
 def _read(message: Any) -> int | None:
     match message:
         case m.Deliver():
-            chunk = Chunk(message, None)  # type: ignore[arg-type]  # nobody acks here
+            chunk = Chunk(message, None)  # type: ignore[arg-type]  # never acked
             return min(
                 5, len([chunk.positions[i] + chunk.attempts[i] for i in range(chunk.batch.count)])
             )
@@ -139,7 +139,7 @@ def _read(message: Any) -> int | None:
 
 
 def _runs(data: bytes) -> Feature:
-    """An ack's runs."""
+    """Check that an ack's position ranges are rejected or round-trip."""
     try:
         runs = decode_runs(memoryview(data))
     except (ProtocolError, InvalidArgument) as error:
@@ -150,7 +150,7 @@ def _runs(data: bytes) -> Feature:
 
 
 def _meta(data: bytes) -> Feature:
-    """An event's headers."""
+    """Check that event headers are rejected or round-trip."""
     found = decode_meta(data)
     try:
         said = encode_meta(found)

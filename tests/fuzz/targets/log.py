@@ -1,4 +1,4 @@
-"""The log's files: what a bad disk, or a bad restore of a backup, makes of them."""
+"""Fuzz targets for log segments and their index files."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _OPTIONS: Final = LogOptions(
     scan_bytes=256,
     open_files_max=2,
 )
-#: An input is a row of files: is it a sidecar, the LSN of its name, its length; its bytes.
+#: An input is a sequence of files, each with this header: is sidecar, base LSN, length.
 _FILE: Final = struct.Struct("<?QH")
 _HEADER_BYTES: Final = 64
 
@@ -65,7 +65,7 @@ def _disk_of(image: bytes) -> MemoryDisk:
 
 
 def _log(data: bytes) -> Feature:
-    """Damage is reported, or the log opens, is what verify says it is, and goes on from there."""
+    """Check that a log is reported as corrupt, or agrees with `verify` and accepts appends."""
     disk = _disk_of(data)
     try:
         report = verify(disk, _DIRECTORY)
@@ -77,12 +77,12 @@ def _log(data: bytes) -> Feature:
         refusal = error
     else:
         return _agreed(disk, report, found)
-    assert not report.ok, f"verify saw nothing wrong, but: {refusal}"
+    assert not report.ok, f"verify passed, but reading failed: {refusal}"
     return "refused", complaint(refusal)
 
 
 def _agreed(disk: MemoryDisk, report: VerifyReport, found: Log) -> Feature:
-    """A log that could be read to its end."""
+    """Check a fully readable log against its `verify` report."""
     assert report.ok == (not found.recovery.damage), f"{report}\n{found.recovery}"
     if not report.ok:
         return "damaged", report.problems_total > 1
@@ -96,7 +96,7 @@ def _read_back(disk: MemoryDisk) -> Log:
     log = Log.open(disk, _DIRECTORY, _OPTIONS, log_id=None, writable=False)
     for record in log.scan():
         assert log.read(record.lsn) == record
-        assert _encoded(record) == _stored(disk, log, record), "what is read is what is there"
+        assert _encoded(record) == _stored(disk, log, record), "the record differs from the file"
     return log
 
 
@@ -121,7 +121,7 @@ def _stored(disk: MemoryDisk, log: Log, record: Record) -> bytes:
 
 
 def _find_all(log: Log) -> None:
-    """Whatever is asked for is found, or refused as out of range, or as damaged (a bad sidecar)."""
+    """Check that lookups succeed or raise only OutOfRange or CorruptRecord."""
     for find, most in (
         (log.at_offset, log.next_offset),
         (log.at_position, log.next_position),
@@ -135,7 +135,7 @@ def _find_all(log: Log) -> None:
 
 
 def _goes_on(disk: MemoryDisk, end_lsn: int) -> None:
-    """A log without damage takes more, also after a restart, and forgets nothing."""
+    """Check that an intact log accepts a record and still has it after reopening."""
     try:
         log = Log.open(disk, _DIRECTORY, _OPTIONS, log_id=None)
         draft = Draft(1, log.last_ts_ms, [b"one more"], offsets=1)
@@ -144,7 +144,7 @@ def _goes_on(disk: MemoryDisk, end_lsn: int) -> None:
         log.sync()
         log.close()
     except (ValueError, OverflowError, struct.error):
-        return  # a crafted header may say that offsets or times have reached their end
+        return  # A crafted header can put offsets or times at their maximum.
     again = Log.open(disk, _DIRECTORY, _OPTIONS, log_id=None)
     records = list(again.scan())
     assert records[-1].lsn == end_lsn
@@ -152,7 +152,7 @@ def _goes_on(disk: MemoryDisk, end_lsn: int) -> None:
 
 
 def _mend(data: bytes, random: Random) -> bytes:
-    """Right checksums, most of the time, over whatever the fields now say."""
+    """Recompute most checksums to match the mutated fields."""
     files = [file if random.random() < 0.1 else _repairs(file, random) for file in _unpacked(data)]
     return b"".join(file.packed() for file in files)
 
@@ -183,7 +183,7 @@ def _sealed_sidecar(data: bytes) -> bytes:
 
 
 def _sidecar(data: bytes) -> Feature:
-    """A sidecar alone: refused, or the same bytes again."""
+    """Check that an index file is rejected or round-trips."""
     try:
         index, end_lsn = SparseIndex.decode(data, 0, 128)
     except ValueError as error:

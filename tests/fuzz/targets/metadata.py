@@ -1,4 +1,4 @@
-"""The metadata: commands and messages of other nodes, and the files of its directory."""
+"""Fuzz targets for metadata commands, Raft messages and Raft files."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def _requests() -> list[bytes]:
 
 
 def _command(data: bytes) -> Feature:
-    """Refused, or the same request again; and the state machine takes any bytes without a mishap."""
+    """Check that a command is rejected or round-trips, and never crashes the state machine."""
     with _silence():
         result = _state().apply_blob(data, 100)
     assert result.status is not Status.INTERNAL, result.detail
@@ -79,7 +79,7 @@ def _command(data: bytes) -> Feature:
 
 
 def _state() -> ClusterState:
-    """One with a topic, a group, a node and a schedule in it."""
+    """Return a cluster state with a topic, a group, a node and a schedule."""
     state = ClusterState()
     for index, blob in enumerate(_requests()[:6], 1):
         state.apply_blob(blob, index)
@@ -88,7 +88,7 @@ def _state() -> ClusterState:
 
 @contextmanager
 def _silence() -> Iterator[None]:
-    """The state machine says much about what it skips."""
+    """Disable logging, because the state machine logs every command that it skips."""
     logging.disable(logging.CRITICAL)
     try:
         yield
@@ -97,7 +97,7 @@ def _silence() -> Iterator[None]:
 
 
 def _raft_message(data: bytes) -> Feature:
-    """What a peer sent, unpacked: well formed, or refused."""
+    """Check that a Raft message is valid or raises BadMessageError."""
     try:
         plain = msgpack.unpackb(data)
     except (ValueError, TypeError):
@@ -127,7 +127,7 @@ def raft_messages() -> Iterator[bytes]:
 
 
 def _journal(data: bytes) -> Feature:
-    """Refused, or dense entries; and the journal goes on from them, also after a restart."""
+    """Check that a journal is rejected, or has consecutive entries and accepts appends."""
     storage = MemoryStorage()
     storage.write_file_atomic("journal", data)
     try:
@@ -148,7 +148,7 @@ def _journal(data: bytes) -> Feature:
 
 
 def _sealed(data: bytes) -> Feature:
-    """Ballot and snapshot: refused by the one error they name, or read."""
+    """Check that a hard state or snapshot file is readable or raises StorageDamagedError."""
     storage = MemoryStorage()
     storage.write_file_atomic("file", data)
     try:
@@ -174,13 +174,13 @@ def _sealed_seeds() -> list[bytes]:
 
 
 def _mend_sealed(data: bytes, random: Random) -> bytes:
-    """Another value inside, under a right checksum."""
+    """Change a value in a sealed file and recompute its checksum."""
     magic = data[:8] if data[:8] in {BALLOT, SNAPSHOT} else BALLOT
     return seal(magic, 1, mend_message(data[24:], random))
 
 
 def _mend_journal(data: bytes, random: Random) -> bytes:
-    """Right checksums for the header, and for each record where it is."""
+    """Recompute the checksums of the journal's header and most of its records."""
     repairs = bytearray(data)
     if len(repairs) < 24:
         return data

@@ -1,4 +1,4 @@
-"""What peers say once they are introduced: calls and what they carry, Raft messages."""
+"""Fuzz targets for peer traffic after the handshake: RPCs and Raft messages."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from tests.fuzz.target import Feature, Target, complaint
 from tests.fuzz.targets.metadata import raft_messages
 from tests.fuzz.targets.wire import mend_message
 
-#: Nested lists and maps, and lengths that nobody sends.
+#: Deeply nested lists and maps, and huge declared lengths.
 DEEP: Final = (b"\x91" * 40, b"\x81\xa1a" * 40, b"\xdd\xff\xff\xff\xff", b"\xc6\x7f\xff\xff\xff")
 
 
 def _mend_call(data: bytes, random: Random) -> bytes:
-    """Another value in the call, or in the outcome that it carries."""
+    """Change a value in an RPC envelope or its response body."""
     try:
         kind, number, ok, body = msgpack.unpackb(data)
         if random.random() < 0.5 and kind == 1:
@@ -42,7 +42,7 @@ def _mend_call(data: bytes, random: Random) -> bytes:
 
 
 class _Line:
-    """Stands for all peers: keeps what would be sent."""
+    """A fake peer transport that collects outgoing messages."""
 
     def __init__(self) -> None:
         self.sent: list[bytes] = []
@@ -62,12 +62,12 @@ class _Line:
         return True
 
     def start_soon(self, function: Callable[..., Coroutine[Any, Any, Any]], *args: Any) -> None:
-        """Stands for a nursery: what is asked here is answered without a wait."""
+        """Run a coroutine inline, in place of a nursery. It must not suspend."""
         try:
             function(*args).send(None)
         except StopIteration:
             return
-        raise AssertionError("an answer that waits for something")
+        raise AssertionError("the RPC handler suspended")
 
 
 async def _echo(_peer: str, body: bytes) -> bytes:
@@ -75,7 +75,7 @@ async def _echo(_peer: str, body: bytes) -> bytes:
 
 
 def _call(data: bytes) -> Feature:
-    """A question has one answer, with its number; an answer nobody waits for changes nothing."""
+    """Check that a request gets one matching response, and a stray response is ignored."""
     line = _Line()
     calls = RpcEndpoint(cast("Peers", line), Random(1))
     calls.serve("echo", _echo)
@@ -94,7 +94,7 @@ def _call(data: bytes) -> Feature:
 
 
 def _outcome(data: bytes) -> Feature:
-    """What the outcome of a forwarded command reads like, if this is one."""
+    """Decode a response body as a forwarded command's result and check that it round-trips."""
     outcome, index = forwarding.unpack(msgpack.unpackb(data)[3])
     if isinstance(outcome, Result):
         assert forwarding.unpack(forwarding.pack(outcome, index)) == (outcome, index)
@@ -113,7 +113,7 @@ def _call_seeds() -> Iterator[bytes]:
 
 
 def _raft(data: bytes) -> Feature:
-    """A Raft message as the channel takes it and the replica checks it: whole and well typed, or bad."""
+    """Check that the Raft channel delivers a valid message or raises BadFrame."""
     line, heard = _Line(), list[Message]()
 
     def deliver(_peer: str, message: Message) -> None:
@@ -124,12 +124,12 @@ def _raft(data: bytes) -> Feature:
     try:
         line.handlers[Channel.RAFT]("n1", data)
     except BadFrame as error:
-        # What follows quotes the message.
+        # The rest of the error quotes the input.
         return str(error)[:34]
     return str(heard[0]["type"])
 
 
-#: Bodies of calls about copies: an input's first byte says which is expected.
+#: Replication and heartbeat messages. An input's first byte selects the expected type.
 _BODIES: tuple[msgspec.Struct, ...] = (
     r.BeginRequest([r.BeginItem(1, 0, 7)]),
     r.BeginResponse([r.BeginResult(r.Status.OK, 7, 1, 4096, 8192, [(6, 4096), (7, 8000)])]),
@@ -148,7 +148,7 @@ _BODIES: tuple[msgspec.Struct, ...] = (
 
 
 def _body(data: bytes) -> Feature:
-    """Refused by the one error that says so, or what it says can be said again."""
+    """Check that a replication or heartbeat message raises BadMessage or round-trips."""
     kind = type(_BODIES[data[0] % len(_BODIES)]) if data else r.FenceRequest
     try:
         message = r.decode(data[1:], kind)
@@ -169,7 +169,7 @@ def _body_seeds() -> Iterator[bytes]:
 
 
 def _asked(data: bytes) -> Feature:
-    """What one node asks another for a client, and what it answers: refused, or the same again."""
+    """Check that a forwarded client request or its response is rejected or round-trips."""
     decode = f.decode_response if data[:1] == b"\1" else f.decode_request
     try:
         message = decode("n1", data[1:])

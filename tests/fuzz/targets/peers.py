@@ -1,4 +1,4 @@
-"""The peer port: the handshake on both sides, and sealed frames."""
+"""Fuzz targets for the peer port: both sides of the handshake, and authenticated frames."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _KEY = b"\2" * 32
 
 
 def _frames(stream: bytes, step: int) -> tuple[list[bytes], Feature]:
-    """The whole frames in `stream`, which comes in pieces of `step` bytes; and how it ended."""
+    """Read `stream` in chunks of `step` bytes. Return its complete frames and any error."""
     reader, found = FrameReader(), list[bytes]()
     try:
         for at in range(0, len(stream), step):
@@ -59,17 +59,17 @@ def _frames(stream: bytes, step: int) -> tuple[list[bytes], Feature]:
 
 
 def _handshake(data: bytes) -> Feature:
-    """The first byte says which side hears the frames behind it; both take any bytes."""
+    """Feed frames to one side of the handshake, selected by the first byte."""
     stream = data[1:]
     frames, ended = _frames(stream, len(stream) or 1)
-    assert _frames(stream, 3) == (frames, ended), "how bytes arrive must not matter"
+    assert _frames(stream, 3) == (frames, ended), "the result depends on chunk boundaries"
     if data[:1] == b"\1":
         return "dialler", ended, _as_dialler(frames)
     return "acceptor", ended, _as_acceptor(frames)
 
 
 def _as_acceptor(frames: list[bytes]) -> Feature:
-    """Whoever is let in has proved it; whoever is not can read why."""
+    """Check that an accepted peer proved the secret, and a rejected one is told the reason."""
     answering = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1])
     try:
         challenge = answering.challenge(frames[0]) if frames else b""
@@ -89,19 +89,19 @@ def _as_acceptor(frames: list[bytes]) -> Feature:
 
 
 def _as_told(refused: Refused) -> Feature:
-    """The answer that goes with a refusal fits its frame, and a dialler can read it."""
+    """Check that a rejection fits in a frame and that the connecting side can decode it."""
     told = framed(refused.answer)[4:]
     hearing = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0])
     read = hearing.conclude if refused.proven else hearing.prove
     with pytest.raises(Refused) as heard:
         read(told)
-    # A verdict on anybody else's handshake is not believed.
+    # A verdict from a different handshake fails authentication.
     assert refused.proven or heard.value.refusal is refused.refusal
     return refused.refusal
 
 
 def _as_dialler(frames: list[bytes]) -> Feature:
-    """Frames are the acceptor's answers to a hello that is always the same."""
+    """Feed frames to the connecting side as the responses to a fixed hello."""
     dialling = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0])
     try:
         proof = dialling.prove(frames[0]) if frames else b""
@@ -133,7 +133,7 @@ def _handshake_seeds() -> Iterator[bytes]:
 
 
 def _with_proof(hello: bytes) -> bytes:
-    """A hello, and the proof that goes with it."""
+    """Return a hello frame followed by its valid proof."""
     try:
         challenge = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1]).challenge(hello[4:])
     except (BadFrame, Refused):
@@ -143,7 +143,7 @@ def _with_proof(hello: bytes) -> bytes:
 
 
 def _with_verdict(challenge: bytes, refusal: str, text: str) -> bytes:
-    """A challenge, and a verdict that is proven."""
+    """Return a challenge frame followed by an authenticated verdict."""
     hello = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0]).hello
     said = f"{refusal}:{text}" if refusal else ":"
     mac = _mac(_SECRET, "acceptor", _transcript(hello, challenge[4:]) + said.encode())
@@ -152,7 +152,7 @@ def _with_verdict(challenge: bytes, refusal: str, text: str) -> bytes:
 
 
 def _mend_handshake(data: bytes, random: Random) -> bytes:
-    """Another value in the first frame, and a right proof of it, or another value in the second."""
+    """Change the first frame and authenticate it again, or else change every frame."""
     frames, _ = _frames(data[1:], len(data) or 1)
     if not frames:
         return data
@@ -166,7 +166,7 @@ def _mend_handshake(data: bytes, random: Random) -> bytes:
 
 
 def _sealed(data: bytes) -> Feature:
-    """What opens is what was sealed, in its order; the first thing that is not ends it."""
+    """Check that frames are accepted unchanged and in order, up to the first invalid one."""
     reader, opener, sealer = FrameReader(), Opener(_KEY), Sealer(_KEY)
     reader.trust()
     found, ended = b"", None
@@ -190,7 +190,7 @@ def _sealed_seeds() -> Iterator[bytes]:
 
 
 def _mend_sealed(data: bytes, random: Random) -> bytes:
-    """Right lengths and codes for all frames but, now and then, one."""
+    """Recompute the length and MAC of most frames."""
     sealer, repairs, at = Sealer(_KEY), b"", 0
     while at + 21 < len(data):
         length = min(int.from_bytes(data[at : at + 4], "big"), len(data) - at - 4)

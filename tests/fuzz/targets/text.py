@@ -1,4 +1,4 @@
-"""What people write: cron expressions, schedules, durations and times, configuration, lines of JSON."""
+"""Fuzz targets for user input: cron, schedules, quantities, configuration and JSON lines."""
 
 from __future__ import annotations
 
@@ -51,7 +51,10 @@ def _text(data: bytes) -> str:
 
 
 def _cron(data: bytes) -> Feature:
-    """Refused, or five matches: in order, of whole seconds, the same when asked again from the third."""
+    """Check that a cron expression is rejected or gives sorted, repeatable, whole-second times.
+
+    Five matches are examined.
+    """
     try:
         pattern = CronPattern(_text(data))
     except RecurrenceError as error:
@@ -71,7 +74,7 @@ def _local(year: int) -> dt.datetime:
 
 
 def _schedule(data: bytes) -> Feature:
-    """A spec from a client: refused, or its occurrences can be made up and looked ahead to."""
+    """Check that a schedule is rejected, or its missed and future occurrences are valid."""
     try:
         spec = msgspec.msgpack.decode(data, type=m.ScheduleSpec)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -80,7 +83,7 @@ def _schedule(data: bytes) -> Feature:
         rule, catch_up = rule_of(spec.timetable, NOW_MS), catch_up_of(spec)
     except InvalidArgument as error:
         return complaint(error)
-    away = NOW_MS + 3_600_000  # the node was not there for an hour
+    away = NOW_MS + 3_600_000  # The node was down for an hour.
     found = wanted(rule, catch_up, done_ms=NOW_MS, now_ms=away, until_ms=away + LEAD_MS, limit=100)
     assert found.occurrences == sorted(set(found.occurrences))
     assert all(NOW_MS < o <= away + LEAD_MS for o in found.occurrences)
@@ -92,7 +95,7 @@ def _schedule(data: bytes) -> Feature:
 
 
 def _quantity(data: bytes) -> Feature:
-    """Durations, sizes, times, addresses, settings: refused by ValueError, or written back alike."""
+    """Check that the text parsers raise only ValueError, and durations and sizes round-trip."""
     text, features = _text(data), []
     for parse, show in (
         (parse_duration_ms, format_duration),
@@ -114,14 +117,14 @@ def _there_and_back(
     except ValueError as error:
         return complaint(error)
     if show is format_time:
-        show(value)  # beyond the calendar it is a number with a unit, for people only
+        show(value)  # Times outside the calendar are formatted for display only.
     elif show is not None:
         assert parse(show(value)) == value
     return True
 
 
 def _config(data: bytes) -> Feature:
-    """A node.toml: ConfigError, or a configuration that prints as itself."""
+    """Check that a node.toml raises ConfigError or round-trips."""
     try:
         config = load_config(["--config", "node.toml"], {}, lambda _: data)
     except ConfigError as error:
@@ -132,7 +135,7 @@ def _config(data: bytes) -> Feature:
 
 
 def _jsonl(data: bytes) -> Feature:
-    """Lines: however they arrive the same ones; each is refused by ValueError, or can be published."""
+    """Check that chunking does not affect lines, and each line is rejected or publishable."""
     lines = _split(data, len(data) or 1)
     assert lines == _split(data, 3)
     features = [_line(line) for _, line in lines]
@@ -160,7 +163,7 @@ def _line(line: bytes) -> Feature:
 
 
 def _token(data: bytes) -> Feature:
-    """A token that went through an application's hands: InvalidArgument, or the same token again."""
+    """Check that a replay token raises InvalidArgument or round-trips."""
     try:
         token = decode_token(data)
     except InvalidArgument as error:
@@ -171,7 +174,7 @@ def _token(data: bytes) -> Feature:
 
 
 def _views(data: bytes) -> Feature:
-    """Cursors and pending sets out of a store in doubt: CorruptStateError, or the same bytes again."""
+    """Check that stored cursors and pending sets decode or raise CorruptStateError."""
     features: list[Feature] = []
     for decode in (Cursor.from_bytes, PendingSet.from_bytes):
         try:
@@ -186,7 +189,7 @@ def _views(data: bytes) -> Feature:
 
 
 def _mend_line(data: bytes, random: Random) -> bytes:
-    """One value of one line becomes another."""
+    """Replace one JSON value in the first line."""
     try:
         fields = json.loads(data.split(b"\n")[0])
         fields[random.choice(list(fields))] = random.choice(_JSON_VALUES)

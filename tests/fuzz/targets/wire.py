@@ -1,4 +1,4 @@
-"""The client port: frames, the handshake, every message, in both directions."""
+"""Fuzz targets for the client protocol: frames, the handshake and all messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _WELCOME = m.Welcome(PROTOCOL_VERSION, "c" * 32, "node", 0, 30_000)
 
 
 def _frames(data: bytes) -> Feature:
-    """Whole or byte by byte, the same frames come out, and they are what went in."""
+    """Check that frames decode correctly whether they arrive whole or byte by byte."""
     whole, pieces = FrameDecoder(_LIMIT), FrameDecoder(_LIMIT)
     whole.feed(data)
     found, ended = _drained(whole)
@@ -52,7 +52,7 @@ def _drained(decoder: FrameDecoder) -> tuple[list[bytes], Feature]:
 
 
 def _session(data: bytes) -> Feature:
-    """The first byte says which side listens, and whether it has shaken hands."""
+    """Feed bytes to a session. The first byte selects its role and handshake state."""
     kind, stream = data[:1] or b"\0", data[1:]
     role = Role.SERVER if kind[0] & 1 else Role.CLIENT
     runs = []
@@ -61,7 +61,7 @@ def _session(data: bytes) -> Feature:
         if role is Role.CLIENT and not kind[0] & 2:
             session.send(_HELLO)
         runs.append(_heard(session, stream, step))
-    assert runs[0] == runs[1], "how bytes arrive must not matter"
+    assert runs[0] == runs[1], "the result depends on chunk boundaries"
     messages, ended = runs[0]
     return role, kind[0] & 2, messages[-1][:2] if messages else None, ended
 
@@ -82,7 +82,7 @@ def _heard(session: Session, stream: bytes, step: int) -> tuple[list[bytes], Fea
 
 
 def opened(role: Role) -> Session:
-    """A session that has shaken hands."""
+    """Return a session that has completed the handshake."""
     session = Session(role)
     if role is Role.CLIENT:
         session.send(_HELLO)
@@ -97,7 +97,7 @@ def opened(role: Role) -> Session:
 
 
 def _message(role: Role, data: bytes) -> Feature:
-    """One message in a frame of its own: refused, or what it says can be said again."""
+    """Check that a single framed message is rejected or round-trips."""
     if not 0 < len(data) <= MAX_FRAME_BYTES:
         return None
     session = opened(role)
@@ -118,7 +118,7 @@ def _fields(message: m.Message) -> Iterator[object]:
 
 
 def mend_message(data: bytes, random: Random) -> bytes:
-    """Instead of a byte, a value inside changes."""
+    """Change one value inside a msgpack message, keeping the encoding valid."""
     try:
         plain = msgpack.unpackb(data, strict_map_key=False)
     except (ValueError, TypeError):
@@ -127,14 +127,14 @@ def mend_message(data: bytes, random: Random) -> bytes:
 
 
 def mend_frames(data: bytes, random: Random) -> bytes:
-    """Cuts the bytes into frames whose lengths are right, and changes a message now and then."""
+    """Split the bytes into frames with correct lengths, and mutate their messages."""
     places = sorted(random.sample(range(len(data) + 1), min(len(data) + 1, random.randint(2, 4))))
     parts = [data[a:b] for a, b in pairwise(places)]
     return b"".join(frame(mend_message(part, random)) for part in parts if part)
 
 
 def _mend_session(data: bytes, random: Random) -> bytes:
-    """Keeps the frames as far as they are whole, and changes one message."""
+    """Keep the complete frames and change one message."""
     decoder, first = FrameDecoder(MAX_FRAME_BYTES), data[:1]
     decoder.feed(data[1:])
     bodies, _ = _drained(decoder)
@@ -152,7 +152,7 @@ def _session_seeds() -> Iterator[bytes]:
     hello, welcome = frame(m.encode(_HELLO)), frame(m.encode(_WELCOME))
     yield b"\1" + hello + frame(m.encode(m.Ping(1)))
     yield b"\0" + welcome + frame(m.encode(m.Pong(1, 2)))
-    # Behind the greeting, and without Closing: what follows it is not read.
+    # Skip the handshake message, and Closing, after which nothing is read.
     said = [message for message in FROM_CLIENT[1:] if not isinstance(message, m.Closing)]
     told = [message for message in FROM_SERVER[1:] if not isinstance(message, m.Closing)]
     yield b"\3" + b"".join(frame(m.encode(message)) for message in said)

@@ -1,6 +1,6 @@
-"""One checker for every history: which of the promises of design §4 it judges, and which it finds broken.
+"""Check a history against the guarantees in docs/guarantees.md.
 
-It shares no code with the node; only the dump of the logs, made beforehand, decodes records.
+The checker shares no code with the node. Log records are decoded beforehand, by the dump.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _CHECKS = (
 
 
 def check(lines: Iterable[Line]) -> Verdict:
-    """Judge a history. Raises BadHistory when it cannot be read."""
+    """Check a history. Raise BadHistory if it cannot be parsed."""
     case = _case(read_tables(lines))
     verdict = Verdict()
     for one in _CHECKS:

@@ -1,8 +1,8 @@
-"""How far a log was at a moment, as well as the history can tell: at least here, at most there.
+"""Lower and upper bounds on the committed end of a log at a given time.
 
-A request is answered from a committed prefix of the log. That prefix holds every record whose effect
-somebody had seen before the request was made, and no record that was only asked for, or that is dated,
-after the answer. Places in a log are line numbers of its dump.
+A response reflects a committed prefix of the log. That prefix includes every record whose effect a
+client saw before the request, and no record requested or timestamped after the response. Records
+are identified by their line numbers in the dump.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from tests.proof.checker.tables import OK, Tables
 
 @dataclass(frozen=True, slots=True)
 class Bracket:
-    """For one log."""
+    """The bounds on one log's committed end over time."""
 
-    #: From `seen_t[i]` on, the log is known to reach line `seen_line[i]`. Both grow.
+    #: From time `seen_t[i]`, the log is known to include line `seen_line[i]`. Both ascend.
     seen_t: Int64s
     seen_line: Int64s
-    #: What is asked for after `later_t[i]` lies at line `later_line[i]` or behind. Both grow.
+    #: Records requested after `later_t[i]` are at line `later_line[i]` or later. Both ascend.
     later_t: Int64s
     later_line: Int64s
-    #: The records and their times. Both grow.
+    #: The line and timestamp of each record. Both ascend.
     record_line: Int64s
     record_ts: Int64s
     slack_ms: int
 
     def reach(self, t_call: int, t_ret: int, wall_ret: int) -> tuple[int, int]:
-        """The last lines that the answer was surely, and possibly, made from."""
+        """Return the last log line that a response must reflect, and the last that it may."""
         at = int(np.searchsorted(self.seen_t, t_call, side="left")) - 1
         low = int(self.seen_line[at]) if at >= 0 else -1
         asked = int(np.searchsorted(self.later_t, t_ret, side="right"))
@@ -45,7 +45,7 @@ class Bracket:
 
 
 def bracket(tables: Tables, log: PartitionLog, parts: Seen) -> Bracket:
-    """What the history says about one log."""
+    """Derive the bounds on a log's committed end from the clients' observations."""
     seen_t, seen_line = _seen(log, parts)
     order = np.argsort(seen_t, kind="stable")
     later_t, later_line = _asked_for(log, parts.published)
@@ -68,7 +68,7 @@ def bracket(tables: Tables, log: PartitionLog, parts: Seen) -> Bracket:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What clients did with one log."""
+    """The publishes, deliveries and acks that clients recorded for one log."""
 
     published: Rows
     delivered: Rows

@@ -1,4 +1,4 @@
-"""Tables of whole numbers, grown row by row, then read as numpy columns: 8 bytes a cell."""
+"""Integer tables that are built by row and read as numpy columns, at 8 bytes per cell."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ import numpy.typing as npt
 Int64s: TypeAlias = npt.NDArray[np.int64]
 Mask: TypeAlias = npt.NDArray[np.bool_]
 
-#: In the place of a number that is not known, or was not given.
+#: Marks an unknown or missing value.
 NONE: Final = -(2**63)
-#: After everything.
+#: Greater than every time and line number.
 NEVER: Final = 2**63 - 1
 
 
 class Table:
-    """Columns of one length."""
+    """An append-only table of named integer columns."""
 
     def __init__(self, *names: str) -> None:
         self._columns = {name: array("q") for name in names}
         self._numpy: dict[str, Int64s] = {}
 
     def add(self, rows: int, **values: int | Sequence[int]) -> None:
-        """Append `rows` rows; a single value is that of all of them."""
+        """Append `rows` rows. A scalar value is repeated in each row."""
         for name, column in self._columns.items():
             value = values[name]
             if isinstance(value, int):
@@ -39,21 +39,19 @@ class Table:
         return len(next(iter(self._columns.values())))
 
     def __getitem__(self, name: str) -> Int64s:
-        """A column. The table grows no more."""
+        """Return a column. No rows can be added afterwards."""
         if name not in self._numpy:
             self._numpy[name] = np.frombuffer(self._columns[name], dtype=np.int64)
         return self._numpy[name]
 
     def where(self, mask: Mask | Int64s) -> Rows:
-        """Some of the rows."""
+        """Select rows by mask or by indices."""
         return Rows({name: self[name][mask] for name in self._columns})
 
     def none(self) -> Rows:
-        """No rows, with these columns."""
         return self.where(np.zeros(0, dtype=np.int64))
 
     def all(self) -> Rows:
-        """All of the rows."""
         return Rows({name: self[name] for name in self._columns})
 
 
@@ -70,18 +68,18 @@ class Rows:
         return self._columns[name]
 
     def where(self, mask: Mask | Int64s) -> Rows:
-        """Some of these rows, or all of them in another order."""
+        """Select or reorder rows by mask or by indices."""
         return Rows({name: column[mask] for name, column in self._columns.items()})
 
     def joined(self, others: Iterable[Rows]) -> Rows:
-        """These rows, and others of the same columns behind them."""
+        """Return these rows followed by `others`, which must have the same columns."""
         parts = [self, *others]
         return Rows(
             {name: np.concatenate([part[name] for part in parts]) for name in self._columns}
         )
 
     def by(self, name: str) -> dict[int, Rows]:
-        """The rows of each value of a column, in their order."""
+        """Group the rows by a column's value, keeping their order."""
         column = self._columns[name]
         order = np.argsort(column, kind="stable")
         values, starts = np.unique(column[order], return_index=True)
@@ -90,12 +88,12 @@ class Rows:
 
 
 def numbers(values: Iterable[int | None]) -> list[int]:
-    """A column in which some are not given."""
+    """Return the values with None replaced by NONE."""
     return [NONE if value is None else value for value in values]
 
 
 def mixed(*columns: Int64s) -> Int64s:
-    """One number for each row that stands for all of its columns: equal rows give equal numbers."""
+    """Hash each row's columns into a single integer."""
     total = np.zeros(len(columns[0]), dtype=np.uint64)
     for column in columns:
         total = (total ^ column.view(np.uint64)) * np.uint64(0x9E3779B97F4A7C15)
@@ -104,7 +102,7 @@ def mixed(*columns: Int64s) -> Int64s:
 
 
 def positions_of(starts: Int64s, stops: Int64s) -> tuple[Int64s, Int64s]:
-    """All numbers of half-open runs, and of which run each is."""
+    """Expand half-open ranges. Return their values and the index of each value's range."""
     lengths = stops - starts
     which = np.repeat(np.arange(len(starts)), lengths)
     firsts = np.cumsum(lengths) - lengths

@@ -1,4 +1,4 @@
-"""How many events were pending, over the life of a log."""
+"""The number of pending events over the history of a log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.proof.checker.logs import PartitionLog
 
 
 class Curve:
-    """How many events were pending after each record of a log."""
+    """The number of pending events after each record of a log."""
 
     def __init__(self, log: PartitionLog) -> None:
         parts = log.parts
@@ -25,7 +25,7 @@ class Curve:
         order = np.argsort(lines, kind="stable")
         ordered = lines[order]
         totals = np.cumsum(steps[order])
-        # After the last row of each record.
+        # Keep only the total after each record's last row.
         last = (
             np.append(ordered[1:] != ordered[:-1], True) if len(ordered) else np.zeros(0, np.bool_)
         )
@@ -33,7 +33,7 @@ class Curve:
         self._totals: Int64s = totals[last]
 
     def between(self, least: int, most: int) -> tuple[int, int]:
-        """The fewest and the most, from after line `least` to after line `most`."""
+        """Return the minimum and maximum pending count between lines `least` and `most`."""
         first = int(np.searchsorted(self._lines, least, side="right"))
         last = int(np.searchsorted(self._lines, most, side="right"))
         start = int(self._totals[first - 1]) if first else 0

@@ -1,4 +1,4 @@
-"""I5: inside the window, one id stores one event, and whoever publishes it again is told so."""
+"""I5: within the dedup window, an id stores one event and repeats are reported as duplicates."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_dedup(case: Case, verdict: Verdict) -> None:
-    """What is stored, what was answered, and what was refused."""
+    """Check deduplication in stored events, publish responses and conflict errors."""
     _check_stored(case, verdict)
     table = case.tables.published
     answered = table.where((table["outcome"] == OK) & (table["log"] != NONE))
@@ -51,7 +51,7 @@ def _windows(case: Case, rows: Rows) -> np.ndarray[tuple[int, ...], np.dtype[np.
 
 
 def _check_answers(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """No answer names an offset that the id no longer stood for; per offset, one that was first."""
+    """Check that responses give an id's current offset, and report it as new at most once."""
     verdict.judge("I5", "answers", len(rows))
     order = np.lexsort((rows["t_ret"], rows["id"], rows["log"]))
     rows = rows.where(order)
@@ -67,8 +67,8 @@ def _check_answers(case: Case, rows: Rows, verdict: Verdict) -> None:
         rows,
         wrong,
         lambda i: (
-            f"{case.at(rows, i)}: one id was answered with offset {rows['offset'][i - 1]} and"
-            f" with {rows['offset'][i]}"
+            f"{case.at(rows, i)}: publishes of one id returned offsets "
+            f"{rows['offset'][i - 1]} and {rows['offset'][i]}"
         ),
         lambda i: [(int(rows["line"][i - 1]), int(rows["row"][i - 1]))],
     )
@@ -80,28 +80,28 @@ def _check_answers(case: Case, rows: Rows, verdict: Verdict) -> None:
         "I5",
         fresh,
         np.concatenate([[False], twice]) if len(fresh) else twice,
-        lambda i: f"{case.at(fresh, i)} offset {fresh['offset'][i]} was twice said to be new",
+        lambda i: f"{case.at(fresh, i)} offset {fresh['offset'][i]} was reported as new twice",
         lambda i: [(int(fresh["line"][i - 1]), int(fresh["row"][i - 1]))],
     )
 
 
 def _may_change(case: Case, rows: Rows, i: int) -> bool:
-    """Whether the id of a row may stand for another offset than in the row before."""
+    """Return whether the id in row `i` may have a different offset than in the previous row."""
     number, offset = int(rows["log"][i]), int(rows["offset"][i])
     log = case.logs.get(number)
     if log is None or offset < log.first_offset:
-        # When the first one was stored is known only if that row says that it was new.
+        # The first event's publish time is known only if its response reported it as new.
         spent_ms = int(rows["wall_ret"][i] - rows["wall_call"][i - 1]) + case.tables.slack_ms()
         window_ms = case.tables.window_ms(case.tables.log_topic(number))
         return bool(rows["duplicate"][i - 1]) or spent_ms >= window_ms
-    # That each was stored, and not too soon after the other, is looked at in the log itself.
+    # `_check_stored` verifies that the two events were stored far enough apart.
     times = (int(rows[name][i]) for name in ("t_call", "t_ret", "wall_ret"))
     least, most = case.brackets[number].reach(*times)
     return offset - log.events.base in log.records_of(int(rows["id"][i]), least, most)
 
 
 def _check_silence(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """A duplicate that differs from what is stored should have been a conflict."""
+    """Report duplicates that differ from the stored event, which should have been conflicts."""
     for log, some in case.by_log(rows):
         _check_silence_of(log, some.where(log.events.holds(some["offset"])), verdict)
 
@@ -116,13 +116,13 @@ def _check_silence_of(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
         "I5",
         rows,
         differs,
-        lambda i: f"{log.name} offset {rows['offset'][i]} is called a duplicate of other content",
+        lambda i: f"{log.name} offset {rows['offset'][i]}: a conflict was reported as a duplicate",
         lambda i: [events.place(int(at[i]))],
     )
 
 
 def _check_refusals(case: Case, verdict: Verdict) -> None:
-    """A conflict needs an event of that id that is different."""
+    """Check that each conflict error follows a different event with the same id."""
     table = case.tables.published
     refused = table.where((table["outcome"] == FAIL) & (table["conflict"] != 0))
     others = table.where(table["outcome"] != FAIL)
@@ -140,5 +140,5 @@ def _check_refusals(case: Case, verdict: Verdict) -> None:
         differs |= candidates["due"] != refused["due"][i]
         unfounded[i] = not (differs & (candidates["t_call"] < refused["t_ret"][i])).any()
     verdict.violate_rows(
-        "I5", refused, unfounded, lambda _: "a conflict, and nobody published that id differently"
+        "I5", refused, unfounded, lambda _: "conflict error without a conflicting publish"
     )

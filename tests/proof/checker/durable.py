@@ -1,4 +1,4 @@
-"""I1: what was acknowledged is in the log for good."""
+"""I1: acknowledged operations stay in the log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_durable(case: Case, verdict: Verdict) -> None:
-    """Every ok publish, cancel and reschedule."""
+    """Check that every successful publish, cancel and reschedule is in the log."""
     table = case.tables.published
     acked = table.where((table["outcome"] == OK) & (table["log"] != NONE))
     for log, rows in case.by_log(acked):
@@ -24,7 +24,7 @@ def check_durable(case: Case, verdict: Verdict) -> None:
 
 
 def _check_publishes(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
-    # Below the first offset, retention has had its way with what was not carried.
+    # Below the first offset, retention has deleted all events that were not carried forward.
     rows = rows.where((rows["offset"] >= log.first_offset) | log.events.holds(rows["offset"]))
     verdict.judge("I1", "acked publishes", len(rows))
     held = log.events.holds(rows["offset"])
@@ -32,12 +32,12 @@ def _check_publishes(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
         "I1",
         rows,
         ~held,
-        lambda i: f"{log.name} offset {rows['offset'][i]} was acked and is not in the log",
+        lambda i: f"{log.name} offset {rows['offset'][i]} was acked but is not in the log",
     )
     rows = rows.where(held)
     at = log.events.at(rows["offset"])
     wrong_id = log.events.id[at] != rows["id"]
-    # A duplicate with other content is the business of I5.
+    # I5 covers duplicates with different content.
     first = rows["duplicate"] == 0
     wrong_bytes = first & (log.events.content[at] != rows["content"])
     wrong_due = first & (rows["due"] != NONE) & (log.events.due[at] != rows["due"])
@@ -45,13 +45,13 @@ def _check_publishes(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
         "I1",
         rows,
         wrong_id | wrong_bytes | wrong_due,
-        lambda i: f"{log.name} offset {rows['offset'][i]} holds another event than was acked there",
+        lambda i: f"{log.name} offset {rows['offset'][i]} differs from the acknowledged event",
         lambda i: [log.events.place(int(at[i]))],
     )
 
 
 def _check_changes(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """A cancelled event is cancelled, a moved one was moved to that time, in one of the partitions."""
+    """Check that some partition recorded each acknowledged cancel or reschedule."""
     cut = {case.tables.log_topic(log.number) for log in case.logs.values() if log.first_offset}
     moves = {
         log.number: set(
@@ -74,7 +74,7 @@ def _check_changes(case: Case, rows: Rows, verdict: Verdict) -> None:
             topic = case.tables.topics.all[int(rows["topic"][i])]
             verdict.violate(
                 "I1",
-                f"{topic}: a {what} was acked, and no log has it",
+                f"{topic}: an acknowledged {what} is missing from the logs",
                 (int(rows["line"][i]), None),
             )
 
@@ -85,6 +85,6 @@ def _was_cancelled(one: Named) -> bool:
 
 def _was_moved(one: Named, due: int, moves: set[tuple[int, int]]) -> bool:
     offsets = {at + one.log.events.base for at in one.records}
-    if due == NONE:  # to whenever it was done
+    if due == NONE:  # Rescheduled to "now", so any due time matches.
         return any(offset in offsets for offset, _ in moves)
     return any((offset, due) in moves for offset in offsets)

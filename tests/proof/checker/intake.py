@@ -1,4 +1,4 @@
-"""Lines into tables: calls are joined with their returns, columns are taken as they are."""
+"""Load history lines into tables, joining each call with its result."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.proof.checker.intake_replicas import take_copy, take_trace
 from tests.proof.checker.tables import ANSWERS, OK, Operation, Sight, Tables
 from tests.proof.history import Line
 
-#: Calls that are many: their rows are kept, not their lines.
+#: Frequent calls, which are kept only as table rows to save memory.
 _ROWS_ONLY: Final = frozenset({"publish", "ack", "nack", "extend", "get", "cancel", "reschedule"})
 
 
 def read_tables(lines: Iterable[Line]) -> Tables:
-    """Everything that a history tells."""
+    """Load a whole history into tables."""
     tables = Tables()
     open_calls: dict[int, tuple[int, Line]] = {}
     for number, line in enumerate(lines, 1):

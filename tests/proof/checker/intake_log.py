@@ -1,4 +1,4 @@
-"""The lines of a dumped log into tables."""
+"""Load the lines of a dumped log into tables."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tests.proof.checker.columns import NONE, numbers
 from tests.proof.checker.tables import Sight, Tables
 
 REASONS: Final = {"acked": 0, "dead_lettered": 1, "expired": 2, "purged": 3}
-#: The id of an event that a recurring schedule made: name, generation, occurrence.
+#: The id of an event from a recurring schedule: name/generation/occurrence.
 OCCURRENCE: Final = re.compile(r"[^/]+/\d+/\d+")
-#: Settled, as a GROUPS record says, which does not say why.
+#: The settle reason for positions from a GROUPS record, which stores no reason.
 STATED: Final = 4
 
 
 def take_log(tables: Tables, sight: Sight) -> None:
-    """One record, or a log's begin or end."""
+    """Load one log record, or a log's begin or end marker."""
     log = tables.log(sight.seen["topic"], sight.seen["partition"])
     what = sight.seen["what"]
     if what == "begin":
@@ -38,7 +38,7 @@ def _publish(tables: Tables, sight: Sight, log: int) -> None:
 
 
 def _occurrences(tables: Tables, sight: Sight, log: int) -> None:
-    """The events of recurring schedules among those that are stored."""
+    """Load the events of a PUBLISH record that came from recurring schedules."""
     seen = sight.seen
     for row, message_id in enumerate(seen["id"]):
         if OCCURRENCE.fullmatch(message_id):

@@ -1,4 +1,4 @@
-"""The lines about copies of a log, and about what their nodes said, into tables."""
+"""Load replica dumps and replica state traces into tables."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.proof.checker.tables import Sight, Tables
 
 
 def take_copy(tables: Tables, sight: Sight) -> None:
-    """Some records of one copy; the last line of a copy says where it begins and ends."""
+    """Load a chunk of a replica's records. The last chunk also has its start and end LSN."""
     seen = sight.seen
     log, node = tables.log(seen["topic"], seen["partition"]), tables.procs.number(seen["node"])
     tables.copied.add(
@@ -24,7 +24,7 @@ def take_copy(tables: Tables, sight: Sight) -> None:
 
 
 def take_trace(tables: Tables, sight: Sight) -> None:
-    """What a node says of its copy of a partition."""
+    """Load a sample of a replica's epoch, role and high watermark."""
     seen = sight.seen
     tables.traced.add(
         1,

@@ -1,4 +1,4 @@
-"""I16: whatever was asked returns, and after healing a publish soon succeeds. I17: stepped clocks."""
+"""I16: every call returns, and publishing resumes soon after faults end. I17: clock steps."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _MS: Final = 1_000_000
 
 
 def check_liveness(case: Case, verdict: Verdict) -> None:
-    """Calls that never returned, and the first publish after each healing."""
+    """Check that every call returned and that a publish succeeded after each recovery."""
     table = case.tables.published
     verdict.judge("I16", "calls returned", len(table) + len(case.tables.acked))
     for one in case.tables.stuck:
@@ -25,7 +25,7 @@ def check_liveness(case: Case, verdict: Verdict) -> None:
         until = sight.t_ns + sight.seen["bound_ms"] * _MS
         tried = (table["t_call"] >= sight.t_ns) & (table["t_call"] < until)
         done = (table["outcome"] == OK) & (table["t_ret"] >= sight.t_ns) & (table["t_ret"] <= until)
-        # A history that ends before the time is up, or in which nobody tried, shows nothing.
+        # Skip the check if the history ends before the deadline or has no publish attempt.
         if done.any() or (tried.any() and until <= case.tables.end_t_ns):
             verdict.judge("I16", "healings", 1)
             if not done.any():
@@ -37,7 +37,7 @@ def check_liveness(case: Case, verdict: Verdict) -> None:
 
 
 def check_clock(case: Case, verdict: Verdict) -> None:
-    """After a step back nothing fires twice, and no log goes back in time."""
+    """Check that a backward clock step neither repeats a firing nor makes log time decrease."""
     since_ms = case.first_step_back_ms()
     if since_ms == NEVER:
         return
@@ -56,14 +56,12 @@ def _check_log_time(log: PartitionLog, since_ms: int, verdict: Verdict) -> None:
         "I17",
         fired,
         again & later,
-        lambda i: f"{log.name} offset {fired['offset'][i]} fired again after a step back",
+        lambda i: f"{log.name} offset {fired['offset'][i]} fired again after a backward clock step",
     )
     back = fired["ts"] < np.maximum.accumulate(fired["ts"]) if len(fired) else again
     verdict.violate_rows(
         "I17",
         fired,
         back,
-        lambda i: (
-            f"{log.name} position {fired['position'][i]} fired at a time before the one before"
-        ),
+        lambda i: f"{log.name} position {fired['position'][i]}: the fire time decreased",
     )

@@ -1,4 +1,4 @@
-"""A partition as its log tells it: what happened to each offset, each position, and each group."""
+"""Reconstruct the history of each offset, position and group from a partition's log."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.proof.checker.intake_log import STATED
 from tests.proof.checker.tables import Tables
 from tests.proof.checker.verdict import Place
 
-#: In the place of a group's first position: the group is no more.
+#: The start position that marks a group as deleted.
 _ENDED: Final = -1
 
 
 @dataclass(frozen=True, slots=True)
 class Settled:
-    """For each position from `start` on: time, line and reason of its SETTLE record (NEVER: none)."""
+    """The time, line and reason of the SETTLE record of each position from `start`, or NEVER."""
 
     ts: Int64s
     line: Int64s
@@ -27,7 +27,7 @@ class Settled:
     start: int
 
     def fill(self, runs: Rows, reasons: Int64s) -> None:
-        """These runs were settled; the first time counts."""
+        """Mark ranges of positions as settled. The first record for a position wins."""
         positions, which = positions_of(runs["start"], runs["stop"])
         keep = (positions >= self.start) & (positions < self.start + len(self.ts))
         at, which = positions[keep][::-1] - self.start, which[keep][::-1]
@@ -37,40 +37,40 @@ class Settled:
 
 @dataclass(frozen=True, slots=True)
 class Life:
-    """A group from one GROUP record to the next."""
+    """One incarnation of a group, from one GROUP record to the next."""
 
-    #: Everything below counts as settled.
+    #: All earlier positions count as settled.
     start: int
-    #: Time and line of its GROUP record, and of the one that ended it.
+    #: The time and line of the GROUP records that begin and end this incarnation.
     ts: int
     line: int
     until_ts: int
     until_line: int
     settled: Settled
-    #: For each position, the line at which it and all before it were settled. Grows.
+    #: For each position, the line at which the cursor passed it. Ascending.
     passed_line: Int64s
 
     def low(self, line: int) -> int:
-        """The cursor after all records up to a line."""
+        """Return the cursor after applying all records up to `line`."""
         return self.start + int(np.searchsorted(self.passed_line, line, side="right"))
 
 
 class Events:
-    """Columns by offset. What did not happen has line NEVER; lines grow along the log."""
+    """A log's events as columns indexed by offset. A step that did not happen has line NEVER."""
 
     def __init__(self, stored: Rows, carried: Rows, base: int, stop: int) -> None:
         size = max(0, stop - base)
         self.base = base
         self.stop = stop
-        #: Of its PUBLISH; 0 if that was before the log begins now.
+        #: The line of the PUBLISH record, or 0 if retention deleted that record.
         self.line = np.full(size, NEVER)
-        #: The line and row that tell of it.
+        #: The history line and row that describe the event.
         self.told = np.full(size, NEVER)
         self.row = np.zeros(size, dtype=np.int64)
         self.id = np.full(size, NONE)
         self.content = np.full(size, NONE)
         self.ts = np.full(size, NONE)
-        #: As published.
+        #: The due time as published.
         self.due = np.full(size, NONE)
         self.relative = np.zeros(size, dtype=np.int64)
         self.expires = np.full(size, NONE)
@@ -79,10 +79,10 @@ class Events:
         self.fired_ts = np.full(size, NEVER)
         self.fired_due = np.full(size, NONE)
         self.cancelled_line = np.full(size, NEVER)
-        #: After the last move, and when that was.
+        #: The due time after the last reschedule, and the time of that reschedule.
         self.due_now = np.full(size, NONE)
         self.moved_ts = np.full(size, NONE)
-        # Backwards: of several rows about an offset, the first counts.
+        # Assign in reverse, so that the first row for an offset wins.
         for rows, now in ((carried, "due_now"), (stored, "due")):
             order = np.arange(len(rows))[::-1]
             at = rows["offset"][order] - base
@@ -92,20 +92,20 @@ class Events:
             self.due_now[at] = rows[now][order]
         self.line[carried["offset"] - base] = 0
         self.line[stored["offset"] - base] = stored["line"]
-        # What was not pending when it was carried has fired; perhaps before the log begins now.
+        # A carried event that is not pending has fired, possibly in a deleted segment.
         self.fired_line[carried["offset"][carried["pending"] == 0] - base] = 0
 
     def rows(self) -> Rows:
-        """Every event that the log holds, in offset order."""
+        """Return every event in the log, in offset order."""
         at = np.flatnonzero(self.line != NEVER)
         return Rows({"line": self.told[at], "row": self.row[at], "offset": at + self.base})
 
     def place(self, at: int) -> Place:
-        """The line that tells of one."""
+        """Return the history line and row that describe the event at index `at`."""
         return int(self.told[at]), int(self.row[at])
 
     def holds(self, offsets: Int64s) -> np.ndarray[tuple[int, ...], np.dtype[np.bool_]]:
-        """Which of these offsets are in the log."""
+        """Return a mask of the offsets that are in the log."""
         inside = (offsets >= self.base) & (offsets < self.stop)
         at = np.where(inside, offsets - self.base, 0)
         if not len(self.line):
@@ -114,12 +114,12 @@ class Events:
         return found
 
     def at(self, offsets: Int64s) -> Int64s:
-        """Indices of offsets that are held."""
+        """Convert offsets in the log to column indices."""
         return offsets - self.base
 
 
 class PartitionLog:
-    """See above."""
+    """The events, positions and group incarnations of one dumped log."""
 
     def __init__(
         self, number: int, name: str, parts: LogRows, begin: tuple[int, int], end: tuple[int, int]
@@ -140,12 +140,12 @@ class PartitionLog:
 
     @cached_property
     def _by_id(self) -> tuple[Int64s, Int64s]:
-        """The ids in order, and which event has each; of one id, the oldest first."""
+        """The sorted ids and their event indices, oldest first within an id."""
         order = np.argsort(self.events.id, kind="stable")
         return self.events.id[order], order
 
     def records_of(self, message_id: int, least: int = NONE, most: int = NEVER) -> list[int]:
-        """The events (indices) that an id stood for at some place of the log from `least` to `most`."""
+        """Return the indices of events that had this id between lines `least` and `most`."""
         ids, order = self._by_id
         first, last = np.searchsorted(ids, message_id), np.searchsorted(ids, message_id, "right")
         found = [i for i in order[first:last].tolist() if self.events.line[i] <= most]
@@ -153,7 +153,7 @@ class PartitionLog:
         return found[len(superseded) :]
 
     def at_position(self, positions: Int64s) -> Int64s:
-        """The offsets at positions; NONE where the log does not say."""
+        """Return the offset at each position, or NONE where it is unknown."""
         inside = (positions >= self.first_position) & (positions < self.end_position)
         at = np.where(inside, positions - self.first_position, 0)
         if not len(self.offset_at):
@@ -168,7 +168,7 @@ class PartitionLog:
         )
         self.offset_at[fired["position"][inside] - self.first_position] = fired["offset"][inside]
         rows = fired.where(known)
-        # Of an event that fired twice, the first time counts; that it did is somebody else's matter.
+        # If an event fired twice, keep the first firing. I13 and I17 report the second.
         rows = rows.where(np.arange(len(rows))[::-1])
         at = events.at(rows["offset"])
         events.position[at] = rows["position"]
@@ -181,7 +181,7 @@ class PartitionLog:
         some = cancelled.where(events.holds(cancelled["offset"]))
         events.cancelled_line[events.at(some["offset"])] = some["line"]
         others = moved.where(events.holds(moved["offset"]))
-        events.due_now[events.at(others["offset"])] = others["due"]  # the last one stays
+        events.due_now[events.at(others["offset"])] = others["due"]  # The last one wins.
         events.moved_ts[events.at(others["offset"])] = others["ts"]
 
     def _groups(self) -> list[int]:
@@ -197,7 +197,7 @@ class PartitionLog:
             for start, line, ts in zip(begun["position"], begun["line"], begun["ts"], strict=True)
         ]
         if len(stated) and (not births or births[0][1] > stated["line"][0]):
-            # It began before the log does now: a GROUPS record says how it stood.
+            # Retention deleted the GROUP record, so start from the state in the GROUPS record.
             births.insert(0, (int(stated["low"][0]), 0, int(stated["since"][0])))
             stated = stated.where(stated["line"] == stated["line"][0])
         else:
@@ -242,7 +242,7 @@ class LogRows:
 
 
 def read_logs(tables: Tables) -> dict[int, PartitionLog]:
-    """Every log that was dumped to its end, by its number."""
+    """Return every completely dumped log, by log number."""
     names = ("stored", "fired", "cancelled", "moved", "settled", "begun", "carried", "stated")
     split = {name: getattr(tables, name).all().by("log") for name in names}
     empty = {name: getattr(tables, name).none() for name in names}

@@ -1,6 +1,6 @@
-"""What only the nodes themselves can tell: I9 (epochs), I14 (damage) and I15 (fail-stop).
+"""Single-node checks: I9 (epochs), I14 (corruption) and I15 (fail-stop).
 
-What takes several copies of a log is in replicas.py.
+Checks that compare replicas are in replicas.py.
 """
 
 from __future__ import annotations
@@ -14,14 +14,13 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_nodes(case: Case, verdict: Verdict) -> None:
-    """As far as logs and sights go."""
     _check_epochs(case, verdict)
     _check_damage(case, verdict)
     _check_fail_stop(case, verdict)
 
 
 def _check_epochs(case: Case, verdict: Verdict) -> None:
-    """I9: a new leader has a new, higher epoch."""
+    """I9: each new leader has a higher epoch."""
     for rows in case.tables.epochs.all().by("log").values():
         verdict.judge("I9", "epochs", len(rows))
         _check_growing(case, rows, verdict)
@@ -38,7 +37,7 @@ def _check_growing(case: Case, rows: Rows, verdict: Verdict) -> None:
 
 
 def _check_damage(case: Case, verdict: Verdict) -> None:
-    """I14: no log is damaged that nobody damaged."""
+    """I14: no log is corrupt unless the test corrupted it."""
     if case.tables.seen("damage"):
         return
     verdict.judge("I14", "logs verified", len(case.tables.ends))

@@ -1,4 +1,4 @@
-"""I6: offsets and positions are dense, appends are linear, first deliveries come in position order."""
+"""I6: offsets and positions have no gaps, and appends and first deliveries are in order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_order(case: Case, verdict: Verdict) -> None:
-    """In the logs, in the answers to publishers, and in what each group was sent."""
     for log in case.logs.values():
         _check_dense(log, verdict)
     table = case.tables.published
@@ -43,30 +42,28 @@ def _check_dense(log: PartitionLog, verdict: Verdict) -> None:
         "I6",
         fired.where(np.arange(1, len(fired))),
         same & back,
-        lambda i: (
-            f"{log.name} position {fired['position'][i + 1]} fired before what was due earlier"
-        ),
+        lambda i: f"{log.name} position {fired['position'][i + 1]} fired out of due-time order",
     )
 
 
 def _check_row(log: PartitionLog, rows: Rows, name: str, first: int, verdict: Verdict) -> None:
-    """From the first on, without gaps and repetitions; of what is shifted, the first is named."""
+    """Check that a column counts up from `first`. Report the start of each wrong stretch."""
     wrong = rows[name] != first + np.arange(len(rows))
     verdict.violate_rows(
         "I6",
         rows,
         wrong & ~_shifted(wrong),
-        lambda i: f"{log.name}: {name} {rows[name][i]} does not follow the one before",
+        lambda i: f"{log.name}: {name} {rows[name][i]} is not consecutive",
     )
 
 
 def _shifted(mask: Mask) -> Mask:
-    """The mask of the row before."""
+    """Shift a mask by one row, so that each row has the previous row's value."""
     return np.concatenate([[False], mask[:-1]]) if len(mask) else mask
 
 
 def _check_appends(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """What was answered before another publish was made lies before it."""
+    """Check that a publish has a higher offset than all publishes that finished before it."""
     by_answer = rows.where(np.argsort(rows["t_ret"], kind="stable"))
     highest = np.maximum.accumulate(by_answer["offset"])
     before = np.searchsorted(by_answer["t_ret"], rows["t_call"], side="left") - 1
@@ -78,14 +75,14 @@ def _check_appends(case: Case, rows: Rows, verdict: Verdict) -> None:
         rows,
         wrong,
         lambda i: (
-            f"{case.at(rows, i)} offset {rows['offset'][i]} is not behind offset"
-            f" {highest[before[i]]}, which had been answered before it was asked for"
+            f"{case.at(rows, i)} offset {rows['offset'][i]} is not above offset "
+            f"{highest[before[i]]}, which was acknowledged before this publish began"
         ),
     )
 
 
 def _check_places(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """A position is one offset's, for every group and for ever, and what the log says."""
+    """Check that every delivery of a position has the same offset, and that the log agrees."""
     log = case.logs.get(int(rows["log"][0]))
     verdict.judge("I6", "positions delivered", len(rows))
     if log is None:
@@ -102,17 +99,17 @@ def _check_places(case: Case, rows: Rows, verdict: Verdict) -> None:
         ordered,
         wrong,
         lambda i: (
-            f"{case.at(ordered, i)} position {ordered['position'][i]} was given out as offset"
-            f" {ordered['offset'][i]}, and is another's"
+            f"{case.at(ordered, i)} position {ordered['position'][i]} was delivered with the "
+            f"wrong offset {ordered['offset'][i]}"
         ),
     )
 
 
 def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """Of two positions that a group got for the first time, the lower one was sent no later.
+    """Check that a group's first deliveries are sent in position order.
 
-    Unless something happened since the lower one fired that may have swallowed it: its first delivery
-    may have been on its way to a member that was cut off, or handed back unread.
+    A position is excused if a disturbance after it fired may have hidden its real first delivery,
+    which could have been in flight to a disconnected member or returned unread.
     """
     first = _first_times(rows)
     overtaken = np.zeros(len(first), dtype=np.bool_)
@@ -137,7 +134,7 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
 
 
 def _disturbed(disturbances: list[tuple[int, int]], since_ms: Int64s, until_t: Int64s) -> Mask:
-    """Between which of these times, wall clock and monotonic, there was a disturbance."""
+    """Mark the intervals from `since_ms` (wall) to `until_t` (monotonic) with a disturbance."""
     if not disturbances:
         return np.zeros(len(since_ms), dtype=np.bool_)
     times = np.array(sorted(disturbances), dtype=np.int64)
@@ -148,14 +145,14 @@ def _disturbed(disturbances: list[tuple[int, int]], since_ms: Int64s, until_t: I
 
 
 def _first_times(rows: Rows) -> Rows:
-    """The first delivery of each position, in the order of the history."""
+    """Return the first delivery of each position, in history order."""
     _, first = np.unique(rows["position"], return_index=True)
     some = rows.where(np.sort(first))
     return some.where(some["attempt"] == 1)
 
 
 def _overtaken(rows: Rows, slack_ms: int) -> Int64s:
-    """Indices of those that were sent later than a higher position, whatever the clock did."""
+    """Return the indices of deliveries sent after a higher position, allowing for clock skew."""
     order = np.lexsort((rows["position"], rows["sent_ms"]))
     sent, positions = rows["sent_ms"][order], rows["position"][order]
     if not len(order):
@@ -173,13 +170,13 @@ def _members(rows: Rows) -> Iterator[tuple[Rows, Int64s]]:
 
 
 def _overtaken_in(own: tuple[Rows, Int64s]) -> Int64s:
-    """Indices of those that one member got after a higher position."""
+    """Return the indices of deliveries that a member received after a higher position."""
     rows, at = own
     return at[rows["position"] < np.maximum.accumulate(rows["position"])]
 
 
 def _disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
-    """When deliveries may have been lost on their way, or leases have changed hands."""
+    """Return the times at which deliveries may have been lost or leases reassigned."""
     topic = case.tables.topics.all[case.tables.log_topic(log)]
     place = {"topic": topic, "group": case.tables.groups.all[group]}
     times = [
@@ -198,7 +195,7 @@ def _disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
 
 
 def _new_leaders(case: Case, log: int) -> list[tuple[int, int]]:
-    """When a log got a new leader, by its clock: a cluster may move the lead without any fault."""
+    """Return the times of a log's leader changes, which can happen without any fault."""
     begin_t, begin_ms = case.tables.begin
     epochs = case.tables.epochs.where(case.tables.epochs["log"] == log)
     slack_ms = case.tables.slack_ms()
@@ -209,7 +206,7 @@ def _new_leaders(case: Case, log: int) -> list[tuple[int, int]]:
 
 
 def _fired_ms(log: PartitionLog | None, positions: Int64s) -> Int64s:
-    """When each fired; 0 where no log says it."""
+    """Return the fire time of each position, or 0 where it is unknown."""
     times = np.zeros(len(positions), dtype=np.int64)
     if log is not None:
         offsets = log.at_position(positions)

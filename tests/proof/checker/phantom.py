@@ -1,4 +1,4 @@
-"""I2: nothing is stored or delivered that nobody published; bytes are equal."""
+"""I2: only published events are stored or delivered, and their content is unchanged."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_phantoms(case: Case, verdict: Verdict) -> None:
-    """The logs against the publishes; deliveries and replays against the logs, or the publishes."""
+    """Compare the logs with the publishes, and deliveries and replays with the logs."""
     table = case.tables.published
     published = table.where(table["outcome"] != FAIL)
     for rows, what in (
@@ -35,7 +35,7 @@ def check_phantoms(case: Case, verdict: Verdict) -> None:
 def _check_stored(case: Case, stored: Rows, published: Rows, verdict: Verdict, what: str) -> None:
     topics = topics_of(stored["log"])
     letters = stored["letter"] != 0
-    # By content, for letters and what schedules make have ids of their own.
+    # Match dead letters and schedule occurrences by content, because the node generates their ids.
     put = [hash(one.args["content"]) for one in case.tables.asked("put_schedule")]
     contents = np.concatenate([published["content"], np.array(put, dtype=np.int64)])
     known = np.isin(stored["content"], contents) & letters
@@ -50,7 +50,7 @@ def _check_stored(case: Case, stored: Rows, published: Rows, verdict: Verdict, w
         "I2",
         stored,
         ~known,
-        lambda i: f"{case.at(stored, i)} offset {stored['offset'][i]} was published by nobody",
+        lambda i: f"{case.at(stored, i)} offset {stored['offset'][i]} was never published",
     )
 
 
@@ -66,26 +66,26 @@ def _check_logged(log: PartitionLog, rows: Rows, verdict: Verdict, what: str) ->
         "I2",
         rows,
         ~held & ~gone,
-        lambda i: f"{log.name} offset {rows['offset'][i]} was given out and is not in the log",
+        lambda i: f"{log.name} offset {rows['offset'][i]} reached a client but is not in the log",
     )
     rows = rows.where(held)
     at = log.events.at(rows["offset"])
     differs = (log.events.id[at] != rows["id"]) | (log.events.content[at] != rows["content"])
     if what == "deliveries":
-        # A delivery says when the event was due as it fired; a replay may say it as published.
+        # A delivery has the due time at firing, whereas a replay may have the original one.
         due = log.events.fired_due[at]
         differs |= (due != NONE) & (due != rows["due"])
     verdict.violate_rows(
         "I2",
         rows,
         differs,
-        lambda i: f"{log.name} offset {rows['offset'][i]} is another event than was stored",
+        lambda i: f"{log.name} offset {rows['offset'][i]} differs from the stored event",
         lambda i: [log.events.place(int(at[i]))],
     )
 
 
 def _check_unlogged(case: Case, rows: Rows, published: Rows, verdict: Verdict, what: str) -> None:
-    """There is no log to compare with: some publish must have had this id and these bytes."""
+    """Check that each event matches a publish by id and content, when no log was dumped."""
     topics = topics_of(rows["log"])
     verdict.judge("I2", what, len(rows))
     same = np.isin(mixed(topics, rows["id"], rows["content"]), _keys(published))
@@ -93,5 +93,5 @@ def _check_unlogged(case: Case, rows: Rows, published: Rows, verdict: Verdict, w
         "I2",
         rows,
         ~same,
-        lambda i: f"{case.at(rows, i)} offset {rows['offset'][i]} was published by nobody",
+        lambda i: f"{case.at(rows, i)} offset {rows['offset'][i]} was never published",
     )

@@ -1,4 +1,4 @@
-"""I7: a cursor never goes back and never passes what is unsettled. I8: an ack is for good."""
+"""I7: a cursor never moves back or passes an unsettled position. I8: acks are durable."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_progress(case: Case, verdict: Verdict) -> None:
-    """Every cursor that was read, and every position that a log says was acked."""
+    """Check every cursor that a client read and every position logged as acked."""
     reads = [one for one in case.tables.asked("group") if one.ok]
     for one in reads:
         for partition, low in zip(one.ret["partition"], one.ret["low"], strict=True):
@@ -28,7 +28,7 @@ def check_progress(case: Case, verdict: Verdict) -> None:
 
 
 def _check_read(case: Case, one: Operation, partition: int, low: int, verdict: Verdict) -> None:
-    """A cursor is what the log makes of it, somewhere between what is known and what is possible."""
+    """Check that a returned cursor matches the log at some point during the request."""
     number = case.tables.log(one.args["topic"], partition)
     log = case.logs.get(number)
     if log is None or log.first_offset or log.first_position:
@@ -43,21 +43,21 @@ def _check_read(case: Case, one: Operation, partition: int, low: int, verdict: V
     if not any(lowest <= low <= highest for lowest, highest in wanted):
         verdict.violate(
             "I7",
-            f"{log.name}: the cursor of {one.args['group']} was read as {low}, and the log says it was"
-            f" {' or '.join(f'{a} to {b}' for a, b in wanted)}",
+            f"{log.name}: the cursor of {one.args['group']} was read as {low}, but the log "
+            f"has {' or '.join(f'{a} to {b}' for a, b in wanted)}",
             (one.line, None),
         )
 
 
 def _check_monotone(case: Case, reads: list[Operation], verdict: Verdict) -> None:
-    """Of two reads one after the other, the later is no lower, unless the group was reset."""
+    """Check that successive cursor reads never decrease, unless the group was reset."""
     resets = [
         one
         for f in ("reset_group", "delete_group")
         for one in case.tables.asked(f)
         if not one.args.get("dry_run")
     ]
-    #: Per place: what finished reads said, as (returned, low, line), lows growing.
+    #: The highest read per (topic, group, partition), as (return time, cursor, line).
     last: dict[tuple[str, str, int], tuple[int, int, int]] = {}
     for one in sorted(reads, key=lambda read: read.t_ret):
         for partition, low in zip(one.ret["partition"], one.ret["low"], strict=True):
@@ -84,25 +84,25 @@ def _check_monotone(case: Case, reads: list[Operation], verdict: Verdict) -> Non
 def _check_backed(
     case: Case, log: PartitionLog, group: int, life: Life, *, backed: Int64s, verdict: Verdict
 ) -> None:
-    """No position counts as acked that nobody asked to ack."""
+    """Check that every position logged as acked was acked by a client."""
     acked = np.flatnonzero(life.settled.reason == REASONS["acked"])
     positions = acked + life.start
     verdict.judge("I7", "settled positions", len(positions))
     size = len(positions)
     keys = mixed(np.full(size, log.number), np.full(size, group), positions)
     name = case.tables.groups.all[group]
-    if name.startswith("chronos."):  # the node's own: it settles dead letters for redrive and purge
+    if name.startswith("chronos."):  # Internal groups settle dead letters on redrive and purge.
         return
     for i in np.flatnonzero(~np.isin(keys, backed)).tolist():
         verdict.violate(
             "I7",
-            f"{log.name} position {positions[i]} is settled for {name}, and nobody acked it",
+            f"{log.name} position {positions[i]} is settled for {name}, but no client acked it",
             (int(life.settled.line[acked[i]]), None),
         )
 
 
 def check_settled(case: Case, verdict: Verdict) -> None:
-    """Every confirmed ack, and every delivery that came after one."""
+    """Check that confirmed acks are logged and that settled events are not delivered again."""
     acked = case.tables.acked.where(case.tables.acked["outcome"] == OK)
     for log, rows in case.by_log(acked):
         for group, own in rows.by("group").items():
@@ -118,7 +118,7 @@ def check_settled(case: Case, verdict: Verdict) -> None:
 
 
 def _check_durable(log: PartitionLog, rows: Rows, life: Life, verdict: Verdict) -> None:
-    # What was sent before a group began again does not count.
+    # Ignore acks sent before the group was reset or recreated.
     own = rows.where((rows["wall_call"] > life.ts) & (rows["position"] >= life.start))
     own = own.where(own["position"] >= log.first_position)
     verdict.judge("I8", "confirmed acks", len(own))
@@ -130,12 +130,12 @@ def _check_durable(log: PartitionLog, rows: Rows, life: Life, verdict: Verdict) 
         "I8",
         own,
         lost,
-        lambda i: f"{log.name} position {own['position'][i]} was acked, and the log has no SETTLE",
+        lambda i: f"{log.name} position {own['position'][i]} was acked but has no SETTLE record",
     )
 
 
 def _check_silent(case: Case, log: PartitionLog, rows: Rows, life: Life, verdict: Verdict) -> None:
-    """Nothing is sent after the record that settles it."""
+    """Check that no event is sent after its SETTLE record."""
     slack = case.tables.slack_ms()
     own = rows.where(
         (rows["sent_ms"] > life.ts + slack)
@@ -151,15 +151,18 @@ def _check_silent(case: Case, log: PartitionLog, rows: Rows, life: Life, verdict
         own,
         late,
         lambda i: (
-            f"{log.name} position {own['position'][i]} was sent at {own['sent_ms'][i]}, and was"
-            f" settled at {settled[i]}"
+            f"{log.name} position {own['position'][i]} was sent at {own['sent_ms'][i]}, "
+            f"after being settled at {settled[i]}"
         ),
         lambda i: [(int(life.settled.line[own["position"][i] - life.start]), None)],
     )
 
 
 def _check_silent_to_clients(case: Case, acked: Rows, delivered: Rows, verdict: Verdict) -> None:
-    """Without a log: nothing is sent after its ack was confirmed. For groups that are never reset."""
+    """Check that no event is sent after its confirmed ack, when no log was dumped.
+
+    Histories that reset a group are skipped.
+    """
     reset = {(one.args["topic"], one.args["group"]) for one in case.tables.asked("reset_group")}
     rows = delivered.where(~np.isin(delivered["log"], np.array([*case.logs], dtype=np.int64)))
     if not len(rows) or reset:
@@ -183,14 +186,14 @@ def _check_silent_to_clients(case: Case, acked: Rows, delivered: Rows, verdict: 
 
 
 def _check_letters(case: Case, verdict: Verdict) -> None:
-    """What is settled as dead-lettered has its letter."""
+    """Check that every position settled as dead-lettered has a stored dead letter."""
     letters: set[tuple[int, str, int]] = case.tables.letters
     for log in case.logs.values():
         for group, lives in log.lives.items():
             name = case.tables.groups.all[group]
             for life in lives:
                 dead = np.flatnonzero(life.settled.reason == REASONS["dead_lettered"])
-                # What fired before the log begins now has lost its offset with its FIRE record.
+                # The offset is unknown if retention deleted the FIRE record.
                 dead = dead[dead + life.start >= log.first_position]
                 offsets = log.at_position(dead + life.start)
                 verdict.judge("I8", "dead letters", len(dead))
@@ -198,6 +201,6 @@ def _check_letters(case: Case, verdict: Verdict) -> None:
                     if (log.number, name, offset) not in letters:
                         verdict.violate(
                             "I8",
-                            f"{log.name} offset {offset} was given up for {name}, and has no letter",
+                            f"{log.name} offset {offset}: the dead letter for {name} is missing",
                             (int(life.settled.line[at]), None),
                         )

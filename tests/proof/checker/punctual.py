@@ -1,4 +1,4 @@
-"""I3: never early. I4: what is due is delivered, and while all is well, soon."""
+"""I3: no event is early. I4: due events are delivered, and promptly while there are no faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_never_early(case: Case, verdict: Verdict) -> None:
-    """Every firing and every delivery, by the leader's clock and by the receiver's."""
+    """Check that no firing or delivery is early by the leader's or the receiver's clock."""
     fired = case.tables.fired.all()
     verdict.judge("I3", "firings", len(fired))
     early = fired["ts"] < fired["due"]
@@ -29,7 +29,7 @@ def check_never_early(case: Case, verdict: Verdict) -> None:
     rows = case.tables.delivered.all()
     verdict.judge("I3", "deliveries", len(rows))
     sent_early = rows["sent_ms"] < rows["due"]
-    # Sender and receiver share a machine, and its clock; where that was stepped it says less.
+    # The sender and receiver share a clock, apart from recorded steps and skew.
     received_early = rows["wall"] + case.tables.slack_ms() < rows["due"]
     verdict.violate_rows(
         "I3",
@@ -45,9 +45,10 @@ def check_never_early(case: Case, verdict: Verdict) -> None:
 
 
 def _check_expiry(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
-    """Nothing is sent once it has expired.
+    """Check that no event is sent after it expires.
 
-    What was published after a clock had been set back may have expired by the time of the log before it came.
+    Events already expired in log time when stored are skipped: a backward clock step can cause
+    that.
     """
     rows = rows.where(log.events.holds(rows["offset"]))
     at = log.events.at(rows["offset"])
@@ -65,7 +66,7 @@ def _check_expiry(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
 
 
 def check_delivered(case: Case, verdict: Verdict) -> None:
-    """By the end everything, and within each healthy time everything within its bound."""
+    """Check that all due events are delivered, and within the bound during healthy periods."""
     delivered = case.tables.delivered
     for end in case.tables.seen("drained"):
         for log in case.logs_of(end.seen["topic"]):
@@ -82,7 +83,7 @@ def check_delivered(case: Case, verdict: Verdict) -> None:
 
 
 def _check_fired(log: PartitionLog, end: Sight, verdict: Verdict) -> None:
-    """What was due has fired, or was cancelled."""
+    """Check that every due event fired or was cancelled."""
     events, rows = log.events, log.events.rows()
     at = events.at(rows["offset"])
     due = events.due_now[at] <= end.wall_ms
@@ -92,13 +93,13 @@ def _check_fired(log: PartitionLog, end: Sight, verdict: Verdict) -> None:
         "I4",
         rows,
         due & open_,
-        lambda i: f"{log.name} offset {rows['offset'][i]} was due and never fired",
+        lambda i: f"{log.name} offset {rows['offset'][i]} was due but never fired",
         lambda _: [(end.line, None)],
     )
 
 
 def _check_drained(case: Case, log: PartitionLog, name: str, end: Sight, verdict: Verdict) -> None:
-    """What has fired since the group began was delivered to it, or settled without it."""
+    """Check that every event since the group's start was delivered or otherwise settled."""
     group = case.tables.groups.number(name)
     lives = log.lives.get(group)
     if not lives:
@@ -107,7 +108,7 @@ def _check_drained(case: Case, log: PartitionLog, name: str, end: Sight, verdict
     table = case.tables.delivered
     own = table.where((table["log"] == log.number) & (table["group"] == group))
     positions = np.arange(max(life.start, log.first_position), log.end_position)
-    # Dead-lettered, purged or expired; or before the log begins now, which does not say why.
+    # Dead-lettered, purged, expired, or settled in a deleted segment for an unknown reason.
     otherwise = life.settled.reason[positions - life.start] > REASONS["acked"]
     missing = ~np.isin(positions, own["position"]) & ~otherwise
     verdict.judge("I4", "positions drained", len(positions))
@@ -121,9 +122,9 @@ def _check_drained(case: Case, log: PartitionLog, name: str, end: Sight, verdict
 def _check_given_up(
     log: PartitionLog, life: Life, name: str, verdict: Verdict, *, slack_ms: int
 ) -> None:
-    """What was settled as expired had expired, by the leader's clock.
+    """Check that events settled as expired had expired by the leader's clock.
 
-    Where that was set back before the record could be written, the record's time says less.
+    `slack_ms` allows for a backward clock step before the record was written.
     """
     given_up = np.flatnonzero(life.settled.reason == REASONS["expired"])
     offsets = log.at_position(given_up + life.start)
@@ -134,14 +135,14 @@ def _check_given_up(
         if expires == NONE or life.settled.ts[at] + slack_ms < expires:
             verdict.violate(
                 "I4",
-                f"{log.name} offset {offset} was given up for {name} before it expired",
+                f"{log.name} offset {offset} was settled as expired for {name} too early",
                 (int(life.settled.line[at]), None),
                 log.events.place(offset - log.events.base),
             )
 
 
 def _healthy_times(case: Case) -> dict[tuple[str, str], list[tuple[Sight, Sight]]]:
-    """Each "healthy" on, with its off, by topic and group."""
+    """Return the start and end of each healthy period, by topic and group."""
     begun: dict[tuple[str, str], Sight] = {}
     times: dict[tuple[str, str], list[tuple[Sight, Sight]]] = {}
     for sight in case.tables.seen("healthy"):
@@ -162,25 +163,25 @@ def _check_bound(
     ready = np.maximum(np.maximum(events.due_now[at], events.ts[at]), events.moved_ts[at])
     meant = (ready >= begin.wall_ms) & (ready < end.wall_ms - bound)
     meant &= events.cancelled_line[at] == NEVER
-    # What fired before the log begins now has no position any more.
+    # The position is unknown if retention deleted the FIRE record.
     meant &= events.fired_line[at] != 0
     meant &= (events.expires[at] == NONE) | (events.expires[at] > ready + bound)
-    late = meant & (first_sent[at] > ready + bound)  # also what never was sent
+    late = meant & (first_sent[at] > ready + bound)  # Includes events that were never sent.
     verdict.judge("I4", "events bounded", int(meant.sum()))
     verdict.violate_rows(
         "I4",
         rows,
         late,
         lambda i: (
-            f"{log.name} offset {rows['offset'][i]} was due at {ready[i]} and not sent within"
-            f" {bound} ms, though all was well"
+            f"{log.name} offset {rows['offset'][i]} was due at {ready[i]} but not sent "
+            f"within {bound} ms during a healthy period"
         ),
         lambda _: [(begin.line, None), (end.line, None)],
     )
 
 
 def _first_sent(deliveries: Rows, positions: Int64s) -> Int64s:
-    """When each position was sent first; NEVER if it was not."""
+    """Return the time each position was first sent, or NEVER."""
     order = np.lexsort((deliveries["sent_ms"], deliveries["position"]))
     known, sent = deliveries["position"][order], deliveries["sent_ms"][order]
     if not len(known):

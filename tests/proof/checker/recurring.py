@@ -1,4 +1,4 @@
-"""Recurring schedules: each of their events is one that somebody stated (I2), and none is left out (I4)."""
+"""Recurring schedules: each occurrence matches a schedule (I2), and none is skipped (I4)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.proof.checker.verdict import Verdict, place
 
 
 def check_recurring(case: Case, verdict: Verdict) -> None:
-    """The events that the logs have of schedules, against what was put."""
+    """Compare the stored occurrences with the schedules that clients created."""
     occurred = case.tables.occurred.all()
     intervals = _intervals(case)
     verdict.judge("I2", "occurrences", len(occurred))
@@ -21,7 +21,7 @@ def check_recurring(case: Case, verdict: Verdict) -> None:
         "I2",
         occurred,
         wrong,
-        lambda i: f"{case.at(occurred, i)} offset {occurred['offset'][i]} is of no schedule",
+        lambda i: f"{case.at(occurred, i)} offset {occurred['offset'][i]} matches no schedule",
     )
     cut = {case.tables.log_topic(log.number) for log in case.logs.values() if log.first_offset}
     rows = occurred.where(~np.isin(case.topics(occurred), list(cut)) & ~wrong)
@@ -32,7 +32,7 @@ def check_recurring(case: Case, verdict: Verdict) -> None:
 
 
 def _intervals(case: Case) -> dict[tuple[int, int], int]:
-    """Of each schedule that may have been put: its name and content, and the interval."""
+    """Return the interval of each schedule that may exist, by name and content."""
     return {
         (hash(one.args["name"]), hash(one.args["content"])): one.args["every_ms"]
         for one in case.tables.asked("put_schedule")
@@ -45,10 +45,10 @@ def _keys(rows: Rows) -> list[tuple[int, int]]:
 
 
 def _not_withdrawn(case: Case, series: Rows) -> Mask:
-    """All up to the last that was not cancelled.
+    """Mark the occurrences up to the last one that was not cancelled.
 
-    When a schedule is replaced or paused, what is still to come is: some of it has its event already, and what
-    lies in a partition that has had no leader for a while has none.
+    Replacing or pausing a schedule cancels its future occurrences. Those may have gaps, because
+    nothing is published to a partition while it has no leader.
     """
     kept = np.zeros(len(series), dtype=np.bool_)
     for i, (number, offset) in enumerate(
@@ -60,14 +60,14 @@ def _not_withdrawn(case: Case, series: Rows) -> Mask:
 
 
 def _check_complete(series: Rows, every_ms: int, verdict: Verdict) -> None:
-    """From the first occurrence of a series to its last, every interval has its event."""
+    """Check that a series has no gap between its first and last occurrence."""
     occurrences = series["occurrence"]
     verdict.judge("I4", "intervals of schedules", max(0, len(series) - 1))
     for i in np.flatnonzero(np.diff(occurrences) > every_ms).tolist():
         verdict.violate(
             "I4",
-            f"of a schedule with an event each {every_ms} ms there is {occurrences[i]}, and next"
-            f" {occurrences[i + 1]}",
+            f"a schedule with an interval of {every_ms} ms skips from {occurrences[i]} to "
+            f"{occurrences[i + 1]}",
             place(series, i),
             place(series, i + 1),
         )

@@ -1,4 +1,4 @@
-"""I12: a replay gives exactly the committed events of its range, in order, none twice."""
+"""I12: a replay returns exactly the committed events in its range, once each and in order."""
 
 from __future__ import annotations
 
@@ -16,28 +16,27 @@ from tests.proof.checker.verdict import Verdict
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """A replay and those that went on behind it."""
+    """A replay call and the calls that resumed it."""
 
     calls: list[Operation]
     items: Rows
 
     @property
     def line(self) -> int:
-        """Where it began."""
+        """The history line of the first call."""
         return self.calls[0].line
 
     @property
     def whole(self) -> bool:
-        """Whether it came to its end."""
+        """Whether the replay ran to completion."""
         return self.calls[-1].ok
 
 
 def check_replays(case: Case, verdict: Verdict) -> None:
-    """Each chain of replays, partition by partition."""
     for chain in _chains(case):
         args = chain.calls[0].args
         if args["follow"] or args["key"] is not None:
-            continue  # not bounded by what was committed when it began; not what the log is ordered by
+            continue  # Following replays have no fixed end, and the dump has no keys.
         verdict.judge("I12", "replays" if chain.whole else "replays cut short", 1)
         verdict.judge("I12", "events", len(chain.items))
         _check_twice(case, chain, verdict)
@@ -69,13 +68,13 @@ def _check_twice(case: Case, chain: Chain, verdict: Verdict) -> None:
         "I12",
         rows,
         np.concatenate([[False], same]) if len(rows) else same,
-        lambda i: f"{case.at(rows, i)} offset {rows['offset'][i]} came twice in one replay",
+        lambda i: f"{case.at(rows, i)} offset {rows['offset'][i]} appears twice in one replay",
         lambda _: [(chain.line, None)],
     )
 
 
 def _check_merged(chain: Chain, verdict: Verdict) -> None:
-    """Over all partitions the order is that of the time it goes by."""
+    """Check that a replay by time is sorted across partitions."""
     times = {"published": "published_ms", "fired": "fired_ms", "scheduled": "due"}
     name = times.get(chain.calls[0].args["by"])
     if name is not None and len(chain.items):
@@ -84,7 +83,7 @@ def _check_merged(chain: Chain, verdict: Verdict) -> None:
             "I12",
             chain.items,
             column < np.maximum.accumulate(column),
-            lambda _: f"an event came after one of a later time ({name})",
+            lambda _: f"a replay is not sorted by {name}",
             lambda _: [(chain.line, None)],
         )
 
@@ -100,22 +99,22 @@ def _check_one(case: Case, chain: Chain, log: PartitionLog, own: Rows, verdict: 
     offsets = np.arange(log.events.base, log.events.stop)
     _check_order(chain, log, own, verdict)
     got = np.isin(offsets, own["offset"])
-    # Of what was before the log's beginning, the log does not say what a replay of then had to give.
+    # Offsets in deleted segments cannot be checked.
     must, may = must & (offsets >= log.first_offset), may | (offsets < log.first_offset)
     for offset in offsets[got & ~may].tolist():
         verdict.violate(
             "I12",
-            f"{log.name} offset {offset} is not in the range of the replay, or was not committed",
+            f"{log.name} offset {offset} was replayed but is out of range or uncommitted",
             (chain.line, None),
         )
     for offset in offsets[must & ~got & _reached(chain, log, own)].tolist():
         verdict.violate(
-            "I12", f"{log.name} offset {offset} is missing in a replay", (chain.line, None)
+            "I12", f"{log.name} offset {offset} is missing from a replay", (chain.line, None)
         )
 
 
 def _expected(log: PartitionLog, first: Operation, least: int, most: int) -> tuple[Mask, Mask]:
-    """Which offsets must come, and which may, wherever between the two lines the cut was."""
+    """Mark the offsets that a replay must and may return, given the bounds on the log's end."""
     args, events = first.args, log.events
     by = args["by"]
     begun = events.fired_line if by == "fired" else events.line
@@ -131,7 +130,7 @@ def _expected(log: PartitionLog, first: Operation, least: int, most: int) -> tup
 def _in_range(
     log: PartitionLog, args: dict[str, int | None], least: int, most: int
 ) -> tuple[Mask, Mask]:
-    """Which offsets are in the range for sure, and perhaps."""
+    """Mark the offsets that are certainly, and possibly, in the replay's range."""
     events = log.events
     columns: dict[str, Int64s] = {
         "offset": np.arange(events.base, events.stop),
@@ -154,7 +153,7 @@ def _in_range(
 
 
 def _dues(log: PartitionLog, least: int, most: int) -> Iterator[tuple[Int64s, Mask]]:
-    """Due times that offsets may have had between the two lines, and of which offsets."""
+    """Yield the possible due times between two lines, each with a mask of affected offsets."""
     events, moved = log.events, log.parts.moved
     before = events.due.copy()
     past = moved.where((moved["line"] <= least) & events.holds(moved["offset"]))
@@ -181,13 +180,13 @@ def _check_order(chain: Chain, log: PartitionLog, own: Rows, verdict: Verdict) -
         "I12",
         own,
         np.concatenate([[False], back]),
-        lambda i: f"{log.name} offset {own['offset'][i]} came out of order ({by})",
+        lambda i: f"{log.name} offset {own['offset'][i]} was replayed out of order (by {by})",
         lambda _: [(chain.line, None)],
     )
 
 
 def _reached(chain: Chain, log: PartitionLog, own: Rows) -> Mask:
-    """Of a replay that was cut short, only what lies before its last event can be missing."""
+    """Mark the offsets that a replay got past, which is all of them if it completed."""
     events = log.events
     if chain.whole:
         return np.ones(len(events.line), dtype=np.bool_)

@@ -1,7 +1,8 @@
-"""What only several copies of a log, and what their nodes said meanwhile, can show.
+"""Checks that compare replica logs and traces of replica state.
 
-I9: in one epoch one node leads; so records of one epoch at one place are equal, committed or not. I10: copies
-agree below what is committed, and nothing below it is ever cut off. I11: the high watermark only grows.
+- I9: an epoch has one leader, so records with the same epoch and LSN are equal, committed or not.
+- I10: replicas agree on committed records, which are never truncated.
+- I11: the high watermark never decreases.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from tests.proof.checker.verdict import Verdict, place
 
 
 def check_replicas(case: Case, verdict: Verdict) -> None:
-    """Every copy that was dumped, and every trace."""
     copied, traced = case.tables.copied.all(), case.tables.traced.all()
     traces = traced.by("log")
     for number, rows in traced.by("log").items():
@@ -30,7 +30,7 @@ def check_replicas(case: Case, verdict: Verdict) -> None:
 
 
 def _check_one_leader(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """I9: who led in an epoch, over all times that somebody looked."""
+    """I9: all traces of an epoch show the same leader."""
     leading = rows.where(rows["leads"] != 0)
     verdict.judge("I9", "leaders seen", len(leading))
     for own in leading.by("epoch").values():
@@ -48,12 +48,13 @@ def _check_one_leader(case: Case, rows: Rows, verdict: Verdict) -> None:
 
 
 def _check_growing(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """I11: of one life of a node, and of the leaders one after the other.
+    """I11: the high watermark never decreases within an incarnation or across leaders.
 
-    By epoch, not by time: an old leader that was cut off does not know yet that it is none any more.
+    Leaders are ordered by epoch rather than time, because an isolated leader may not know that it
+    was replaced.
     """
     for one in rows.by("life").values():
-        _check_monotone(case, one, verdict, "went back")
+        _check_monotone(case, one, verdict, "decreased")
     leading = rows.where(rows["leads"] != 0)
     by_epoch = leading.where(np.argsort(leading["epoch"], kind="stable"))
     _check_monotone(case, by_epoch, verdict, "is below an earlier leader's")
@@ -77,7 +78,7 @@ def _check_monotone(case: Case, rows: Rows, verdict: Verdict, text: str) -> None
 
 
 def _check_kept(case: Case, number: int, rows: Rows, verdict: Verdict) -> None:
-    """I10: what was ever said to be committed is in the log that is left."""
+    """I10: the final log reaches every high watermark that was ever reported."""
     end = next((s for s in case.tables.copy_ends.get(number, {}).values() if s.seen["leads"]), None)
     if end is None:
         return
@@ -87,16 +88,16 @@ def _check_kept(case: Case, number: int, rows: Rows, verdict: Verdict) -> None:
         rows,
         rows["hw"] > end.seen["end"],
         lambda i: (
-            f"{case.at(rows, i)}: {_names(case, rows, i)} had committed up to {rows['hw'][i]}, and the log"
-            f" ends at {end.seen['end']}"
+            f"{case.at(rows, i)}: {_names(case, rows, i)} had committed up to "
+            f"{rows['hw'][i]}, but the log ends at {end.seen['end']}"
         ),
         lambda _: [(end.line, None)],
     )
 
 
 def _check_epochs(case: Case, rows: Rows, verdict: Verdict) -> None:
-    """I9: two records of one epoch at one place are one record."""
-    verdict.judge("I9", "records of copies", len(rows))
+    """I9: records with the same epoch and LSN are identical."""
+    verdict.judge("I9", "replica records", len(rows))
     order = np.lexsort((rows["epoch"], rows["lsn"]))
     some = rows.where(order)
     same = (some["lsn"][1:] == some["lsn"][:-1]) & (some["epoch"][1:] == some["epoch"][:-1])
@@ -106,8 +107,8 @@ def _check_epochs(case: Case, rows: Rows, verdict: Verdict) -> None:
         some,
         wrong,
         lambda i: (
-            f"{case.at(some, i)} at {some['lsn'][i]}: {_names(case, some, i - 1)} and"
-            f" {_names(case, some, i)} each have another record of epoch {some['epoch'][i]}"
+            f"{case.at(some, i)} at {some['lsn'][i]}: {_names(case, some, i - 1)} and "
+            f"{_names(case, some, i)} have different records of epoch {some['epoch'][i]}"
         ),
         lambda i: [place(some, i - 1)],
     )
@@ -116,7 +117,7 @@ def _check_epochs(case: Case, rows: Rows, verdict: Verdict) -> None:
 def _check_prefixes(
     case: Case, number: int, rows: Rows, traced: Rows | None, verdict: Verdict
 ) -> None:
-    """I10: below what a node knew to be committed, its records are the leader's."""
+    """I10: a replica matches the leader below its own high watermark."""
     ends = case.tables.copy_ends.get(number, {})
     leads = next((node for node, sight in ends.items() if sight.seen["leads"]), None)
     if leads is None:
@@ -127,12 +128,12 @@ def _check_prefixes(
         mine = traced.where(traced["node"] == node) if traced is not None else own.where(_no(own))
         known = int(mine["hw"].max()) if len(mine) else NONE
         committed = own.where((own["lsn"] < known) & (own["lsn"] >= begin))
-        verdict.judge("I10", "records of copies", len(committed))
+        verdict.judge("I10", "replica records", len(committed))
         _compare(case, committed, reference, verdict)
 
 
 def _check_level(case: Case, sight: Sight, verdict: Verdict) -> None:
-    """Everybody had caught up: the copies are equal from where both begin, to the end."""
+    """Check that caught-up replicas match the leader from their common start to the end."""
     for log in case.logs_of(sight.seen["topic"]):
         rows = case.tables.copied.where(case.tables.copied["log"] == log.number)
         ends = case.tables.copy_ends.get(log.number, {})
@@ -143,13 +144,13 @@ def _check_level(case: Case, sight: Sight, verdict: Verdict) -> None:
         for node, end in ends.items():
             begin = max(end.seen["begin"], ends[leads].seen["begin"])
             own = rows.where((rows["node"] == node) & (rows["lsn"] >= begin))
-            verdict.judge("I10", "level copies", 1)
+            verdict.judge("I10", "caught-up replicas", 1)
             _compare(case, own, reference, verdict)
             if end.seen["end"] != ends[leads].seen["end"]:
                 verdict.violate(
                     "I10",
-                    f"{log.name}: the copy of {case.tables.procs.all[node]} ends at"
-                    f" {end.seen['end']}, the leader's at {ends[leads].seen['end']}",
+                    f"{log.name}: the replica on {case.tables.procs.all[node]} ends at "
+                    f"{end.seen['end']}, the leader's at {ends[leads].seen['end']}",
                     (end.line, None),
                     (ends[leads].line, None),
                 )
@@ -162,8 +163,8 @@ def _compare(case: Case, rows: Rows, reference: Rows, verdict: Verdict) -> None:
         rows,
         wrong,
         lambda i: (
-            f"{case.at(rows, i)} at {rows['lsn'][i]}: the record of {_names(case, rows, i)} is not the"
-            " leader's"
+            f"{case.at(rows, i)} at {rows['lsn'][i]}: the record on {_names(case, rows, i)} "
+            "differs from the leader's"
         ),
     )
 

@@ -1,4 +1,4 @@
-"""What is kept of a history: one table for each thing that invariants are about."""
+"""The in-memory form of a history: one table per kind of operation or record."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FAIL: Final = 1
 UNKNOWN: Final = 2
 OUTCOMES: Final = {"ok": OK, "fail": FAIL, "unknown": UNKNOWN}
 
-#: Answers to a cancel or reschedule, and to a get.
+#: Results of cancel, reschedule and get.
 DONE: Final = 0
 FIRED: Final = 1
 CANCELLED: Final = 2
@@ -30,20 +30,20 @@ ANSWERS: Final = {
 }
 
 _ASKED: Final = ("line", "row", "t_call", "t_ret", "wall_call", "wall_ret", "outcome")
-#: What a publisher says of an event.
+#: The event fields that a publisher supplies.
 _EVENT: Final = ("id", "due", "content", "relative", "expires")
 _PARTITION_BITS: Final = 20
 
 
 class Names:
-    """Numbers for names."""
+    """A mapping from names to consecutive integers."""
 
     def __init__(self) -> None:
         self.all: list[str] = []
         self._numbers: dict[str, int] = {}
 
     def number(self, name: str) -> int:
-        """The number of a name; a new one gets the next."""
+        """Return the number of a name, assigning the next one if the name is new."""
         if name not in self._numbers:
             self._numbers[name] = len(self.all)
             self.all.append(name)
@@ -52,47 +52,44 @@ class Names:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """A call, and its return if there was one."""
+    """A client call and its result, if any."""
 
     line: int
     call: Line
-    #: None: it never returned.
+    #: None if the call never returned.
     answer: Line | None
 
     @property
     def args(self) -> dict[str, Any]:
-        """What was asked."""
         return self.call.args or {}
 
     @property
     def ret(self) -> dict[str, Any]:
-        """What was answered."""
         return (self.answer.ret or {}) if self.answer else {}
 
     @property
     def outcome(self) -> int:
-        """OK, FAIL or UNKNOWN."""
+        """The outcome of the call: OK, FAIL or UNKNOWN."""
         return OUTCOMES[self.answer.outcome or "unknown"] if self.answer else UNKNOWN
 
     @property
     def ok(self) -> bool:
-        """Whether it succeeded."""
         return self.outcome == OK
 
     @property
     def t_ret(self) -> int:
-        """When it returned."""
+        """The monotonic time at which the call returned, or NEVER."""
         return self.answer.t_ns if self.answer else NEVER
 
     @property
     def wall_ret(self) -> int:
-        """By the wall clock."""
+        """The wall time at which the call returned, or NEVER."""
         return self.answer.wall_ms if self.answer else NEVER
 
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """A line about something seen."""
+    """An observation: a history line that is neither a call nor a result."""
 
     line: int
     t_ns: int
@@ -104,23 +101,23 @@ class Sight:
 
 @dataclass(slots=True)
 class Tables:
-    """Everything."""
+    """All tables and settings loaded from one history."""
 
     topics: Names = field(default_factory=Names)
     groups: Names = field(default_factory=Names)
     procs: Names = field(default_factory=Names)
-    #: Last wall clock and monotonic time of the history.
+    #: The wall time and monotonic time of the last line.
     end_wall_ms: int = 0
     end_t_ns: int = 0
-    #: Monotonic time and wall clock of its first line.
+    #: The monotonic time and wall time of the first line.
     begin: tuple[int, int] = (0, 0)
     lines: int = 0
-    #: Partitions and settings of topics; the node's own settings.
+    #: Partition counts and settings by topic, and the node's default settings.
     partitions: dict[int, int] = field(default_factory=dict)
     settings: dict[int, dict[str, int]] = field(default_factory=dict)
     defaults: dict[str, int] = field(default_factory=dict)
 
-    # What clients did and saw.
+    # Client operations and deliveries.
     published: Table = field(
         default_factory=lambda: Table(
             *_ASKED,
@@ -149,23 +146,23 @@ class Tables:
             *("published_ms", "position", "fired_ms"),
         )
     )
-    #: All calls of the kinds that are few, by what was asked.
+    #: Infrequent calls, by operation name.
     operations: dict[str, list[Operation]] = field(default_factory=dict)
     #: Calls that never returned.
     stuck: list[Operation] = field(default_factory=list)
     sights: list[Sight] = field(default_factory=list)
 
-    # What the logs say; `seq` is the line, which grows along each log.
+    # Log records. `line` increases along each log.
     stored: Table = field(
         default_factory=lambda: Table("line", "row", "log", "offset", "ts", "letter", *_EVENT)
     )
-    #: Stored again at the end of a log that was cut at its beginning; `ts` is that of the publish.
+    #: Events that retention carried to the end of the log. `ts` is the original publish time.
     carried: Table = field(
         default_factory=lambda: Table(
             "line", "row", "log", "offset", "ts", "letter", "due_now", "pending", *_EVENT
         )
     )
-    #: Groups as they stand: their cursor, and a row for each settled run above it; the first is empty.
+    #: Group snapshots: the cursor with an empty range, then one row per settled range above it.
     stated: Table = field(
         default_factory=lambda: Table(
             "line", "row", "log", "group", "low", "start", "stop", "since", "ts"
@@ -185,58 +182,58 @@ class Tables:
         default_factory=lambda: Table("line", "row", "log", "group", "position", "ts")
     )
     epochs: Table = field(default_factory=lambda: Table("line", "row", "log", "epoch", "ts"))
-    #: The records of every copy of a log, and where each copy ends, by log and node.
+    #: The records of every replica, and each replica's end, by log and node.
     copied: Table = field(
         default_factory=lambda: Table("line", "row", "log", "node", "lsn", "epoch", "sum")
     )
     copy_ends: dict[int, dict[int, Sight]] = field(default_factory=dict)
-    #: What nodes said of their copies; `life` is one process of a node.
+    #: Samples of replica state. `life` identifies the node's incarnation.
     traced: Table = field(
         default_factory=lambda: Table("line", "row", "log", "node", "life", "epoch", "leads", "hw")
     )
-    #: The rows of `stored` that a recurring schedule made; `series` is one name and generation.
+    #: The rows of `stored` from recurring schedules. `series` identifies a name and generation.
     occurred: Table = field(
         default_factory=lambda: Table(
             *("line", "row", "log", "offset", "name", "series", "occurrence", "due", "content"),
         )
     )
-    #: Dead letters there are: log, group and offset of the original.
+    #: The original log, group and offset of each stored dead letter.
     letters: set[tuple[int, str, int]] = field(default_factory=set)
-    #: Begin and end of each log, by its number.
+    #: The begin and end markers, by log number.
     begins: dict[int, Sight] = field(default_factory=dict)
     ends: dict[int, Sight] = field(default_factory=dict)
 
     def log(self, topic: str, partition: int) -> int:
-        """The number of a partition's log."""
+        """Return the number that identifies a partition's log."""
         return self.topics.number(topic) << _PARTITION_BITS | partition
 
     def log_name(self, log: int) -> str:
-        """The inverse, for people."""
+        """Return the "topic/partition" name for a log number."""
         topic, partition = log >> _PARTITION_BITS, log & ((1 << _PARTITION_BITS) - 1)
         return f"{self.topics.all[topic]}/{partition}"
 
     def log_topic(self, log: int) -> int:
-        """The topic's number."""
         return log >> _PARTITION_BITS
 
     def window_ms(self, topic: int) -> int:
-        """How long an id of this topic is remembered; for ever, if the history does not say."""
+        """Return a topic's dedup window, or NEVER if the history does not give one."""
         return self.settings.get(topic, {}).get(
             "dedup_window_ms", self.defaults.get("dedup_window_ms", NEVER)
         )
 
     def asked(self, f: str) -> list[Operation]:
-        """The calls of a kind."""
+        """Return the calls of operation `f`."""
         return self.operations.get(f, [])
 
     def seen(self, f: str) -> list[Sight]:
-        """The sights of a kind."""
+        """Return the observations of kind `f`."""
         return [sight for sight in self.sights if sight.f == f]
 
     def slack_ms(self) -> int:
-        """How far wall-clock times of this history may be apart.
+        """Return the largest possible disagreement between wall times in this history.
 
-        Of one node: as far as its clock was stepped. Of several: as two of their clocks were.
+        This is the sum of the clock steps for a standalone node, and the largest skew for a
+        cluster.
         """
         sights = self.seen("clock")
         apart = [abs(int(sight.seen["offset_ms"])) for sight in sights if "offset_ms" in sight.seen]
@@ -245,5 +242,5 @@ class Tables:
 
 
 def topics_of(logs: Int64s) -> Int64s:
-    """The numbers of the topics of logs."""
+    """Convert log numbers to topic numbers."""
     return logs >> _PARTITION_BITS

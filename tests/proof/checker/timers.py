@@ -1,4 +1,4 @@
-"""I13: an event is pending from its publish until it fires or is cancelled, and every answer says so."""
+"""I13: an event is pending until it fires or is cancelled, and all responses reflect that."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.proof.checker.verdict import Verdict
 
 
 def check_timers(case: Case, verdict: Verdict) -> None:
-    """The logs, and every count, listing, get, cancel and reschedule."""
+    """Check event states in the logs and in count, list, get, cancel and reschedule results."""
     stepped_back = case.first_step_back_ms()
     for log in case.logs.values():
         _check_log(log, stepped_back, verdict)
@@ -29,10 +29,10 @@ def check_timers(case: Case, verdict: Verdict) -> None:
 
 
 def _check_log(log: PartitionLog, stepped_back_ms: int, verdict: Verdict) -> None:
-    """An event fires once or is cancelled once, at the time that was last said."""
+    """Check that an event is cancelled once or fires once, with its latest due time."""
     fired, cancelled, moved = log.parts.fired, log.parts.cancelled, log.parts.moved
     verdict.judge("I13", "firings, cancels and moves", len(fired) + len(cancelled) + len(moved))
-    # A second firing after the clock was stepped back is the business of I17.
+    # I17 covers a second firing after a backward clock step.
     again = _again(fired) & (fired["ts"] < stepped_back_ms)
     verdict.violate_rows(
         "I13", fired, again, lambda i: f"{log.name} offset {fired['offset'][i]} fired a second time"
@@ -42,7 +42,7 @@ def _check_log(log: PartitionLog, stepped_back_ms: int, verdict: Verdict) -> Non
         "I13",
         cancelled,
         over | _again(cancelled),
-        lambda i: f"{log.name} offset {cancelled['offset'][i]} was over when it was cancelled",
+        lambda i: f"{log.name} offset {cancelled['offset'][i]} was cancelled while not pending",
     )
     late = moved.where(log.events.holds(moved["offset"]))
     at = log.events.at(late["offset"])
@@ -53,7 +53,7 @@ def _check_log(log: PartitionLog, stepped_back_ms: int, verdict: Verdict) -> Non
         "I13",
         late,
         gone,
-        lambda i: f"{log.name} offset {late['offset'][i]} was over when it was moved",
+        lambda i: f"{log.name} offset {late['offset'][i]} was rescheduled while not pending",
     )
     known = fired.where(log.events.holds(fired["offset"]))
     wanted = log.events.due_now[log.events.at(known["offset"])]
@@ -62,8 +62,8 @@ def _check_log(log: PartitionLog, stepped_back_ms: int, verdict: Verdict) -> Non
         known,
         wanted != known["due"],
         lambda i: (
-            f"{log.name} offset {known['offset'][i]} fired as due at {known['due'][i]}, and was"
-            f" due at {wanted[i]}"
+            f"{log.name} offset {known['offset'][i]} fired with due time {known['due'][i]}, "
+            f"expected {wanted[i]}"
         ),
     )
 
@@ -97,8 +97,7 @@ def _check_count(case: Case, one: Operation, verdict: Verdict) -> None:
     if not lowest <= count <= highest:
         verdict.violate(
             "I13",
-            f"{one.args['topic']}: {count} events were counted as pending, and there were"
-            f" {lowest} to {highest}",
+            f"{one.args['topic']}: the pending count was {count}, expected {lowest} to {highest}",
             (one.line, None),
         )
 
@@ -116,22 +115,22 @@ def _check_listing(case: Case, one: Operation, verdict: Verdict) -> None:
         must, may = _listed(log, one, least, most)
         every = np.arange(log.events.base, log.events.stop)
         got = np.isin(every, own)
-        # Of what was before the log's beginning, the log does not say whether it was pending then.
+        # Offsets in deleted segments cannot be checked.
         must, may = must & (every >= log.first_offset), may | (every < log.first_offset)
         for offset in every[got & ~may].tolist():
             verdict.violate(
-                "I13", f"{log.name} offset {offset} was listed, and not pending", (one.line, None)
+                "I13", f"{log.name} offset {offset} was listed but not pending", (one.line, None)
             )
         for offset in every[must & ~got].tolist():
             verdict.violate(
-                "I13", f"{log.name} offset {offset} was pending, and not listed", (one.line, None)
+                "I13", f"{log.name} offset {offset} was pending but not listed", (one.line, None)
             )
         if len(own) != len(np.unique(own)):
             verdict.violate("I13", f"{log.name}: an event was listed twice", (one.line, None))
 
 
 def _listed(log: PartitionLog, one: Operation, least: int, most: int) -> tuple[Mask, Mask]:
-    """Which offsets were pending and in the range all the time, and which at some time."""
+    """Mark the offsets pending and in range throughout a request, and at any point in it."""
     events, args = log.events, one.args
     over = np.minimum(events.fired_line, events.cancelled_line)
     must, may = (events.line <= least) & (over > most), (events.line <= most) & (over > least)
@@ -145,12 +144,12 @@ def _listed(log: PartitionLog, one: Operation, least: int, most: int) -> tuple[M
 
 
 def _check_answers(case: Case, topic: int, rows: Rows, verdict: Verdict, what: str) -> None:
-    """Each answer was true of the event in some partition, at some moment of the request."""
+    """Check that each reported event state held in some partition during the request."""
     logs = [log for log in case.logs.values() if case.tables.log_topic(log.number) == topic]
     if not logs or any(log.first_offset for log in logs):
         return
     verdict.judge("I13", what, len(rows))
-    # The window is measured on log time, which a step of the clock moves away from the wall's.
+    # The window uses log time, which differs from wall time after a clock step.
     window_ms = case.tables.window_ms(topic) - case.tables.slack_ms()
     names = {DONE: "moved", FIRED: "fired", CANCELLED: "cancelled", PENDING: "pending"}
     for i in range(len(rows)):
@@ -162,14 +161,14 @@ def _check_answers(case: Case, topic: int, rows: Rows, verdict: Verdict, what: s
         if not true:
             verdict.violate(
                 "I13",
-                f"{case.tables.topics.all[topic]}: an event was said to be"
-                f" {names.get(answer, 'not there')}, and never was while the answer was made",
+                f"{case.tables.topics.all[topic]}: an event was reported as "
+                f"{names.get(answer, 'not there')}, which was never true during the request",
                 (int(rows["line"][i]), None),
             )
 
 
 def _is_missing(one: Named, forgotten_ms: int) -> bool:
-    """Whether an id may have been unknown: not stored yet, or outside the window and not pending."""
+    """Return whether an id may be unknown: not yet stored, or finished and outside the window."""
     events = one.log.events
     stored = [at for at in one.records if events.line[at] <= one.least]
     return all(
@@ -185,5 +184,5 @@ def _was(one: Named, at: int, answer: int) -> bool:
         return bool(events.fired_line[at] <= one.most)
     if answer == CANCELLED:
         return bool(events.cancelled_line[at] <= one.most)
-    # Pending, or moved, which only pending events are.
+    # The result was "pending" or "rescheduled". Both require a pending event.
     return bool(min(events.fired_line[at], events.cancelled_line[at]) > one.least)

@@ -1,4 +1,4 @@
-"""What the checker says: how much of each invariant was judged, and what broke it."""
+"""The checker's result: the coverage and violations of each invariant."""
 
 from __future__ import annotations
 
@@ -11,36 +11,36 @@ import numpy as np
 
 from tests.proof.checker.columns import Mask, Rows
 
-#: Design §4, in a few words each.
+#: Summaries of the guarantees in docs/guarantees.md.
 INVARIANTS: Final = {
-    "I1": "durable: what was acked is in the log",
-    "I2": "no phantom: nothing that nobody published, no other bytes",
+    "I1": "acknowledged operations are in the log",
+    "I2": "only published events appear, unchanged",
     "I3": "never early",
-    "I4": "what is due is delivered",
+    "I4": "due events are delivered",
     "I5": "one id stores one event",
     "I6": "offsets, positions and first deliveries in order",
-    "I7": "cursors never go back, nor pass what is unsettled",
+    "I7": "cursors never move back or pass an unsettled position",
     "I8": "acks are durable, and nothing acked is sent again",
-    "I9": "epochs of a log grow, and each has one leader",
-    "I10": "copies agree below what is committed, and none of it is cut off",
-    "I11": "the high watermark only grows",
-    "I12": "replays give exactly the committed events of their range",
-    "I13": "pending = published - fired - cancelled, and so is every answer",
-    "I14": "damage is never taken for data, nor for the end",
+    "I9": "epochs increase, and each has one leader",
+    "I10": "replicas agree on committed records and never truncate them",
+    "I11": "the high watermark never decreases",
+    "I12": "replays return exactly the committed events in their range",
+    "I13": "pending = published - fired - cancelled, in every response",
+    "I14": "corruption is never mistaken for data or the end of the log",
     "I15": "after a failed write or sync nothing is acked",
-    "I16": "nothing is stuck; publishing works soon after healing",
+    "I16": "every call returns, and publishing resumes soon after faults end",
     "I17": "a stepped clock fires nothing twice or early",
 }
-#: Violations of one invariant that are kept with their proof; all are counted.
+#: The number of violations per invariant that are kept in detail. All are counted.
 KEPT: Final = 20
 
-#: A line of the history, and the row of its columns (None: all of it).
+#: A history line and a row within it. None means the whole line.
 Place = tuple[int, int | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One broken promise, and the lines that prove it."""
+    """A violated invariant and the history lines that show it."""
 
     invariant: str
     text: str
@@ -49,19 +49,19 @@ class Violation:
 
 @dataclass(slots=True)
 class Verdict:
-    """See above."""
+    """The number of items checked and the violations found, by invariant."""
 
-    #: What was judged, by invariant: "1,234 deliveries".
+    #: Counts of checked items, by invariant and kind of item.
     judged: dict[str, Counter[str]] = field(default_factory=dict)
     broken: Counter[str] = field(default_factory=Counter)
     violations: list[Violation] = field(default_factory=list)
 
     def judge(self, invariant: str, what: str, count: int) -> None:
-        """So many were looked at."""
+        """Add `count` items of kind `what` to an invariant's coverage."""
         self.judged.setdefault(invariant, Counter())[what] += int(count)
 
     def violate(self, invariant: str, text: str, *proof: Place) -> None:
-        """A promise was broken."""
+        """Record a violation and the history lines that show it."""
         self.broken[invariant] += 1
         if self.broken[invariant] <= KEPT:
             self.violations.append(Violation(invariant, text, proof))
@@ -74,7 +74,7 @@ class Verdict:
         text: Callable[[int], str],
         also: Callable[[int], Iterable[Place]] = lambda _: (),
     ) -> None:
-        """Every row that is wrong, `text` being asked of its index."""
+        """Record a violation for each row in the mask `wrong`, with the message `text(index)`."""
         found = np.flatnonzero(wrong)
         for i in found[:KEPT].tolist():
             self.violate(invariant, text(i), place(rows, i), *also(i))
@@ -83,10 +83,10 @@ class Verdict:
 
     @property
     def kept(self) -> bool:
-        """Whether no promise was broken."""
+        """Whether there are no violations."""
         return not self.broken.total()
 
 
 def place(rows: Rows, i: int) -> Place:
-    """Where a row comes from."""
+    """Return the history line and row that table row `i` came from."""
     return int(rows["line"][i]), int(rows["row"][i])
