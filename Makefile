@@ -5,8 +5,12 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 PEER_SERVERS := redis-server postgresql beanstalkd
+PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 
-.PHONY: help demo cluster test test-fast check format bench bench-peers prove campaign torture mixed cluster-load upgrade-test mutants lock clean
+# Many container images set this. Each process that a test starts would then recompile the source.
+unexport PYTHONDONTWRITEBYTECODE
+
+.PHONY: help demo cluster test test-fast soak check format bench bench-peers prove campaign torture mixed cluster-load upgrade-test mutants lock clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -24,11 +28,14 @@ demo: $(READY) ## run a node, fire events, kill -9 it and check the guarantees
 cluster: $(READY) ## run three local nodes, kill -9 one and check for loss; Ctrl-C stops them
 	$(BIN)/chronos demo --cluster
 
-test: $(READY) ## run the test suite on all cores
-	$(BIN)/pytest -q --numprocesses auto --dist worksteal
+test: $(READY) ## run all tests except the soak tests (about 5 minutes on two cores)
+	$(PYTEST) -m "not soak"
 
 test-fast: $(READY) ## run the tests that take under a second each
-	$(BIN)/pytest -q -m "not slow"
+	$(BIN)/pytest -q -m "not slow and not soak"
+
+soak: $(READY) ## run the long tests and extra seeds that `make test` skips
+	$(PYTEST) -m soak
 
 check: $(READY) ## check formatting, lint, types and import layers
 	$(BIN)/ruff format --check .
@@ -54,10 +61,10 @@ bench-peers: $(READY) ## compare with Redis, PostgreSQL, NATS and beanstalkd, in
 mutants: $(READY) ## inject bugs one at a time and check that the tests catch each
 	$(BIN)/python -m tests.mutants -j 2
 
-prove: $(READY) ## run the fault-injection suites (about 9 minutes): make prove MINUTES=3 SEED=7
+prove: soak ## run the soak tests, then 9 minutes of fault injection: make prove MINUTES=3 SEED=7
 	$(BIN)/python -m tests.prove --minutes $(or $(MINUTES),9) --seed $(or $(SEED),1)
 
-campaign: $(READY) ## repeat `make prove` with successive seeds: make campaign HOURS=8
+campaign: $(READY) ## repeat the fault injection with successive seeds: make campaign HOURS=8
 	$(BIN)/python -m tests.prove --hours $(or $(HOURS),8) --seed $(or $(SEED),1)
 
 torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 and restart

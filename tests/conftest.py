@@ -5,15 +5,31 @@ from __future__ import annotations
 import signal
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from trio.testing import MockClock
 
+from chronosdb.node.runtime import gc_tuning
 
-def pytest_configure() -> None:
-    """Disable Hypothesis deadlines, and restore SIGINT in case a CI runner ignores it."""
-    settings.register_profile("busy machine", deadline=None)
-    settings.load_profile("busy machine")
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Make Hypothesis independent of chance and host speed, and set up the test process."""
+    settings.register_profile(
+        "repeatable",
+        # `derandomize` would override an explicit seed, and Hypothesis enables it when CI is set.
+        derandomize=config.getoption("--hypothesis-seed") is None,
+        database=None,
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    settings.load_profile("repeatable")
+    # Some CI runners start their jobs with SIGINT ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    gc_tuning.collect_rarely()
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from rescanning the imported modules and collected tests."""
+    gc_tuning.freeze_heap()
 
 
 @pytest.fixture
