@@ -21,7 +21,7 @@ def described(leaders: Sequence[str], version: int = 0, topic: str = "t") -> m.T
 def test_unknown_partition_routes_to_any_node() -> None:
     known = LeaderCache()
     assert known.of(Partition("t", 0)) == ""
-    known.learn(described(["a", "b"]))
+    known.update(described(["a", "b"]))
     assert [known.of(Partition("t", number)) for number in range(3)] == ["a", "b", ""]
     assert known.all("t") == ("a", "b")
     known.forget("t")
@@ -31,18 +31,18 @@ def test_unknown_partition_routes_to_any_node() -> None:
 def test_older_metadata_version_is_ignored() -> None:
     """An equal version is accepted, because a node may not report versions."""
     known = LeaderCache()
-    assert known.learn(described(["a"], version=5))
-    assert not known.learn(described(["b"], version=4))
+    assert known.update(described(["a"], version=5))
+    assert not known.update(described(["b"], version=4))
     assert known.of(Partition("t", 0)) == "a"
-    assert known.learn(described(["c"], version=5))
-    assert not known.learn(described(["c"], version=6)), "the leaders did not change"
+    assert known.update(described(["c"], version=5))
+    assert not known.update(described(["c"], version=6)), "the leaders did not change"
 
 
 def test_cache_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leaders_module, "MAX_KNOWN", 2)
     known = LeaderCache()
     for topic in ("t", "u", "v"):
-        known.learn(described(["a"], topic=topic))
+        known.update(described(["a"], topic=topic))
     assert [bool(known.all(topic)) for topic in ("t", "u", "v")] == [False, True, True]
 
 
@@ -52,16 +52,16 @@ def names(known_addresses: KnownAddresses) -> list[str]:
 
 def test_discovered_addresses_follow_configured_ones() -> None:
     known_addresses = KnownAddresses(parse_addresses("a,b"))
-    known_addresses.learn(["b:9000", "c:9000", "no address"])
+    known_addresses.update(["b:9000", "c:9000", "no address"])
     assert names(known_addresses) == ["a", "b", "c"]
 
 
 def test_only_discovered_addresses_are_dropped() -> None:
     known_addresses = KnownAddresses(parse_addresses("a,b"))
-    known_addresses.learn(["c:9000", "d:9000"])
-    known_addresses.learn(["d:9000"])
+    known_addresses.update(["c:9000", "d:9000"])
+    known_addresses.update(["d:9000"])
     assert names(known_addresses) == ["a", "b", "d"]
-    known_addresses.learn([])
+    known_addresses.update([])
     assert names(known_addresses) == ["a", "b", "d"], "an empty list must be ignored"
 
 
@@ -70,13 +70,13 @@ def test_failed_address_is_tried_last() -> None:
     known_addresses.failed(Address("a", 9000))
     known_addresses.failed(Address("x", 9000))
     assert names(known_addresses) == ["b", "c", "a"]
-    known_addresses.learn(["d:9000"])
+    known_addresses.update(["d:9000"])
     assert names(known_addresses) == ["b", "c", "a", "d"]
 
 
 def test_known_addresses_are_bounded() -> None:
     known_addresses = KnownAddresses(parse_addresses("a"))
-    known_addresses.learn([f"n{i}:9000" for i in range(1000)])
+    known_addresses.update([f"n{i}:9000" for i in range(1000)])
     assert len(names(known_addresses)) == 1 + MAX_ADDRESSES
 
 

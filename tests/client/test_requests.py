@@ -244,7 +244,7 @@ async def test_requests_in_flight_are_bounded() -> None:
         with patch("chronosdb.client.network.connection.MAX_IN_FLIGHT", 20):
             connection = await db._cluster.node("")
             for _ in range(20):
-                connection.ask(m.Ping)
+                connection.send_request(m.Ping)
             with pytest.raises(Overloaded, match=r"in flight \(limit 20\)"):
                 await db.ping()
         assert len(node.got(m.Ping)) == 20

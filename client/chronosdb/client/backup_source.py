@@ -60,18 +60,20 @@ class BackupSource:
         """
         data = b""
 
-        def ask(request: int) -> m.Message:
+        def make_request(request: int) -> m.Message:
             return m.ReadLog(request, log, start, max_bytes, len(data))
 
         while True:
-            page = await self._call(log, ask, m.LogPage)
+            page = await self._call(log, make_request, m.LogPage)
             data += _nonempty(page.data)
             if len(data) >= page.total:
                 return data
 
-    async def _call(self, log: m.LogName, ask: RequestFactory, expected: type[R]) -> R:
+    async def _call(self, log: m.LogName, make_request: RequestFactory, expected: type[R]) -> R:
         try:
-            return await self._cluster.call(ask, expected, Partition(log.topic, log.partition))
+            return await self._cluster.call(
+                make_request, expected, Partition(log.topic, log.partition)
+            )
         except ChronosError as error:
             error.message = f"cannot back up {log.topic}/{log.partition}: {error.message}"
             raise

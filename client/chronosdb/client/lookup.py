@@ -20,21 +20,21 @@ async def find_event(
     cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
 ) -> StoredEvent | None:
     """Find an event in its key's partition or, without `key`, in any partition."""
-    home = partition_for(key, message_id, partitions)
-    found = await _find_in(cluster, topic, partitions, message_id, (home,))
+    routed = partition_for(key, message_id, partitions)
+    found = await _find_in(cluster, topic, partitions, message_id, (routed,))
     if found is not None or key is not None:
         return found
-    others = (partition for partition in range(partitions) if partition != home)
+    others = (partition for partition in range(partitions) if partition != routed)
     return await _find_in(cluster, topic, partitions, message_id, others)
 
 
 async def _find_in(
     cluster: Cluster, topic: str, partitions: int, message_id: bytes, numbers: Iterable[int]
 ) -> StoredEvent | None:
-    asked = [Partition(topic, number) for number in numbers]
-    asks = ((partition, _get(partition, partitions, message_id), 1) for partition in asked)
-    replies = await cluster.call_all(asks, m.GetReply, IN_FLIGHT)
-    for partition, reply in zip(asked, replies, strict=True):
+    candidates = [Partition(topic, number) for number in numbers]
+    requests = ((partition, _get(partition, partitions, message_id), 1) for partition in candidates)
+    replies = await cluster.call_all(requests, m.GetReply, IN_FLIGHT)
+    for partition, reply in zip(candidates, replies, strict=True):
         if reply.state:
             return stored_event(partition.number, reply)
     return None

@@ -74,11 +74,11 @@ async def list_pending(
 
 async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: int) -> int:
     """Count the matching pending events in all partitions."""
-    asks = (
+    requests = (
         (Partition(selection.topic, index), _count(selection, index), 1)
         for index in selection.partitions(partitions)
     )
-    return sum(reply.count for reply in await cluster.call_all(asks, m.Counted, IN_FLIGHT))
+    return sum(reply.count for reply in await cluster.call_all(requests, m.Counted, IN_FLIGHT))
 
 
 async def cancel_where(
@@ -114,13 +114,13 @@ async def change_event(
 
     Without `key`, all partitions are searched.
     """
-    home = partition_for(key, message_id, partitions)
-    others = [] if key is not None else [p for p in range(partitions) if p != home]
+    routed = partition_for(key, message_id, partitions)
+    others = [] if key is not None else [p for p in range(partitions) if p != routed]
     outcome: Outcome = "not_found"
-    for index in (home, *others):
+    for index in (routed, *others):
         partition = Partition(topic, index)
-        ask = _change(partition, partitions, message_id, due_ms)
-        reply = await cluster.call(ask, m.Changed, partition)
+        make_request = _change(partition, partitions, message_id, due_ms)
+        reply = await cluster.call(make_request, m.Changed, partition)
         outcome = _outcome(reply)
         if outcome != "not_found":
             break
@@ -148,14 +148,14 @@ class _Cursor:
         """Return the next event, or None at the end."""
         while not self._rows and self._more:
             partition = Partition(self._selection.topic, self._partition)
-            page = await self._cluster.call(self._ask, m.PendingPage, partition)
+            page = await self._cluster.call(self._list_request, m.PendingPage, partition)
             self._rows = _events(self._partition, page)[::-1]
             self._after = page.next
             self._limit = min(2 * self._limit, self._limit_max)
             self._more = page.next is not None
         return self._rows.pop() if self._rows else None
 
-    def _ask(self, request: int) -> m.ListPending:
+    def _list_request(self, request: int) -> m.ListPending:
         w = self._selection
         return m.ListPending(
             request,

@@ -33,17 +33,17 @@ class Topics:
     async def describe(self, name: str) -> m.TopicInfo:
         """Fetch a topic's current description, or raise NotFound."""
 
-        def ask(request: int) -> m.Message:
+        def make_request(request: int) -> m.Message:
             return m.DescribeTopic(request, name)
 
         try:
-            reply = await self._cluster.call(ask, m.TopicReply)
+            reply = await self._cluster.call(make_request, m.TopicReply)
         except NotFound:
             if not self._cluster.clustered:
                 raise
             # That node may be lagging. If the topic exists, its leader knows it.
-            reply = await self._cluster.call(ask, m.TopicReply, Partition(name, 0))
-        self._cluster.learn(reply)
+            reply = await self._cluster.call(make_request, m.TopicReply, Partition(name, 0))
+        self._cluster.update(reply)
         return reply.topic
 
     async def routed(self, name: str, request: Callable[[int], Awaitable[T]]) -> T:

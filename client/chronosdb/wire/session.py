@@ -38,7 +38,7 @@ class State(Enum):
 
 
 #: The handshake message of each side. Closing and Failed are also allowed while OPENING.
-_GREETING: Final[dict[Role, type[m.Message]]] = {Role.CLIENT: m.Hello, Role.SERVER: m.Welcome}
+_HANDSHAKE: Final[dict[Role, type[m.Message]]] = {Role.CLIENT: m.Hello, Role.SERVER: m.Welcome}
 _PEER: Final = {Role.CLIENT: Role.SERVER, Role.SERVER: Role.CLIENT}
 _ALWAYS: Final = (m.Closing, m.Failed)
 #: The only messages that need a state check in an OPEN session.
@@ -55,7 +55,7 @@ class Session:
         self.role = role
         self.state = State.OPENING
         self._frames = FrameDecoder(MAX_HANDSHAKE_FRAME_BYTES)
-        self._greeted: set[Role] = set()
+        self._handshake_sent: set[Role] = set()
         self._decode: Callable[[bytes], m.ClientMessage | m.ServerMessage] = (
             m.decode_from_client if role is Role.SERVER else m.decode_from_server
         )
@@ -121,25 +121,25 @@ class Session:
             if sender is self.role and isinstance(message, m.Closing):
                 return  # Closing may still report a protocol violation.
             raise ProtocolError("the connection is closed")
-        greeting = isinstance(message, (m.Hello, m.Welcome))
-        if self.state is State.OPENING and not greeting and not isinstance(message, _ALWAYS):
+        is_handshake = isinstance(message, (m.Hello, m.Welcome))
+        if self.state is State.OPENING and not is_handshake and not isinstance(message, _ALWAYS):
             raise ProtocolError(
                 f"{type(message).__name__} is not allowed before the handshake is done"
             )
-        if greeting:
-            self._greet(sender, message)
+        if is_handshake:
+            self._check_handshake(sender, message)
         elif isinstance(message, m.Closing):
             self.state = State.CLOSED
 
-    def _greet(self, sender: Role, message: m.Message) -> None:
-        if self.state is not State.OPENING or sender in self._greeted:
+    def _check_handshake(self, sender: Role, message: m.Message) -> None:
+        if self.state is not State.OPENING or sender in self._handshake_sent:
             raise ProtocolError(f"invalid handshake: a second {type(message).__name__}")
-        if sender is Role.SERVER and Role.CLIENT not in self._greeted:
+        if sender is Role.SERVER and Role.CLIENT not in self._handshake_sent:
             raise ProtocolError("invalid handshake: Welcome before Hello")
-        if not isinstance(message, _GREETING[sender]):
+        if not isinstance(message, _HANDSHAKE[sender]):
             raise ProtocolError(f"a {sender.value} may not send {type(message).__name__}")
-        self._greeted.add(sender)
-        if len(self._greeted) == len(Role):
+        self._handshake_sent.add(sender)
+        if len(self._handshake_sent) == len(Role):
             self.state = State.OPEN
             self._frames.limit = MAX_FRAME_BYTES
 

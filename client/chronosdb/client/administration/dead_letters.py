@@ -120,13 +120,13 @@ class Pages:
         if not self._places:
             raise StopAsyncIteration
         partition, position = self._places[0]
-        ask = _list(self._name, partition, position)
+        make_request = _list(self._name, partition, position)
         where = Partition(self._name, partition)
-        page = await self._cluster.call(ask, m.DeadLettersPage, where)
+        page = await self._cluster.call(make_request, m.DeadLettersPage, where)
         found = self._matching(partition, page)
         if found and self._create_group and page.since_ms is None:
             await self._cluster.call(settle_letters(where, (), "redriven"), m.Done, where)
-            page = await self._cluster.call(ask, m.DeadLettersPage, where)
+            page = await self._cluster.call(make_request, m.DeadLettersPage, where)
             found = self._matching(partition, page)
         self._places.popleft()
         if page.next is not None:
@@ -360,11 +360,11 @@ class DeadLetters:
             (Partition(topic, number), memoryview(encode_batch(some)))
             for number, some in rows.items()
         ]
-        asks = (
+        requests = (
             (where, publish_request(where, partitions, batch), len(batch))
             for where, batch in batches
         )
-        await self._cluster.call_all(asks, m.Published, IN_FLIGHT_BYTES)
+        await self._cluster.call_all(requests, m.Published, IN_FLIGHT_BYTES)
 
     async def _settle(self, topic: str, letters: Sequence[Found], outcome: str) -> None:
         positions: defaultdict[int, list[int]] = defaultdict(list)
@@ -372,8 +372,8 @@ class DeadLetters:
             positions[found.partition].append(found.position)
         for number, some in positions.items():
             partition = Partition(dead_letter_topic(topic), number)
-            ask = settle_letters(partition, runs_of(some), outcome)
-            await self._cluster.call(ask, m.Done, partition)
+            make_request = settle_letters(partition, runs_of(some), outcome)
+            await self._cluster.call(make_request, m.Done, partition)
 
 
 def _filter(ids: Iterable[str] | None, group: str | None, before_ms: int | None = None) -> Filter:

@@ -221,8 +221,8 @@ class Schedules:
         )
         return reply.occurrences
 
-    async def _schedule(self, ask: Callable[[int], m.Message]) -> Schedule:
-        return _schedule((await self._cluster.call(ask, m.ScheduleReply)).schedule)
+    async def _schedule(self, make_request: Callable[[int], m.Message]) -> Schedule:
+        return _schedule((await self._cluster.call(make_request, m.ScheduleReply)).schedule)
 
 
 def _timetable(

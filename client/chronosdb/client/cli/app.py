@@ -100,8 +100,8 @@ def chronos(context: click.Context) -> None:
 
 def _invoke(argv: Sequence[str], overrides: dict[str, Any]) -> None:
     """Dispatch like `chronos.main`, but without click's own error handling and exit codes."""
-    if asked := os.environ.get(COMPLETION_VARIABLE):
-        shell_complete(chronos, {}, "chronos", COMPLETION_VARIABLE, asked)
+    if completion_request := os.environ.get(COMPLETION_VARIABLE):
+        shell_complete(chronos, {}, "chronos", COMPLETION_VARIABLE, completion_request)
         return
     with chronos.make_context("chronos", list(argv), obj=overrides) as context:
         chronos.invoke(context)

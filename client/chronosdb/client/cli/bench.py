@@ -208,7 +208,7 @@ def _report(app: App, topic: str, load: Load, rounds: list[Round]) -> None:
     over_all = spreads(figures)
     repeated = sum(one.repeated for one in rounds)
     if app.json:
-        facts: dict[str, Any] = {
+        details: dict[str, Any] = {
             "topic": topic,
             "events": load.events,
             "size": len(load.payload),
@@ -219,7 +219,7 @@ def _report(app: App, topic: str, load: Load, rounds: list[Round]) -> None:
             "repeated": repeated,
             "early": 0,
         }
-        app.output.json(facts)
+        app.output.json(details)
         return
     due = f"due {format_duration(load.delay_ms)} later" if load.delay_ms else "due immediately"
     size = format_bytes(len(load.payload))

@@ -341,9 +341,9 @@ def _is_replicated(partition: PartitionState, copies: int) -> bool:
     return in_sync == len(partition.copies) == copies
 
 
-def _report(app: App, left: int, **facts: object) -> None:
+def _report(app: App, left: int, **details: object) -> None:
     if app.json:
-        app.output.json({**facts, "left": left})
+        app.output.json({**details, "left": left})
     elif left:
         app.output.text([f"{moves(left)}; follow the progress with `chronos cluster status`"])
     else:
@@ -356,10 +356,10 @@ def _is_standalone(state: ClusterState) -> bool:
 
 def _show_standalone(app: App, node: NodeStats, state: ClusterState) -> None:
     if app.json:
-        facts = struct_json(node)
-        del facts["topics"], facts["lateness_bounds_ms"]
-        facts["problems"] = problems_json(state)
-        app.output.json({**facts, "topics": len(node.topics), "partitions": partitions(node)})
+        details = struct_json(node)
+        del details["topics"], details["lateness_bounds_ms"]
+        details["problems"] = problems_json(state)
+        app.output.json({**details, "topics": len(node.topics), "partitions": partitions(node)})
         return
     rows = [
         ("node", node.node_id),
@@ -376,7 +376,7 @@ def _show_standalone(app: App, node: NodeStats, state: ClusterState) -> None:
         ("logs", format_bytes(node.log_bytes)),
         ("disk free", format_bytes(node.free_bytes)),
     ]
-    app.output.facts(rows)
+    app.output.key_values(rows)
 
 
 def partitions(node: NodeStats) -> int:

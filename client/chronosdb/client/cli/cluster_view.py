@@ -19,7 +19,7 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
         return
     voters = ", ".join(node.name for node in cluster.nodes if node.votes)
     leader = f"led by {cluster.leader}" if cluster.leader else "without a leader"
-    app.output.facts(
+    app.output.key_values(
         [
             ("cluster", f"{cluster.cluster_id}, as reported by {cluster.answered_by}"),
             ("metadata", f"{leader}; voters {voters}"),
@@ -74,14 +74,14 @@ def require_healthy(cluster: ClusterState, ignore: Collection[str]) -> None:
 
 
 def _as_json(cluster: ClusterState, topic: list[PartitionState] | None) -> dict[str, Any]:
-    facts = {**struct_json(cluster), "nodes": [struct_json(node) for node in cluster.nodes]}
-    facts["problems"] = problems_json(cluster)
+    details = {**struct_json(cluster), "nodes": [struct_json(node) for node in cluster.nodes]}
+    details["problems"] = problems_json(cluster)
     if topic is not None:
-        facts["topic"] = [
+        details["topic"] = [
             {**struct_json(one), "copies": [struct_json(replica) for replica in one.copies]}
             for one in topic
         ]
-    return facts
+    return details
 
 
 def _health(cluster: ClusterState) -> str:

@@ -163,8 +163,8 @@ def _line(app: App, letter: DeadLetter) -> None:
         app.output.json(_as_json(letter))
         return
     times = counted(letter.attempts, "attempt")
-    when, who = format_time(letter.failed_ts), f"{letter.message_id}  group={letter.group}"
-    app.output.text([f"{when}  {who}  {times}: {letter.reason}"])
+    when, subject = format_time(letter.failed_ts), f"{letter.message_id}  group={letter.group}"
+    app.output.text([f"{when}  {subject}  {times}: {letter.reason}"])
 
 
 def _as_json(letter: DeadLetter) -> dict[str, Any]:

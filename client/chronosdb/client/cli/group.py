@@ -46,7 +46,7 @@ def show(app: App, topic: str, name: str) -> None:
     if app.json:
         app.output.json(_as_json(info))
         return
-    facts = [
+    details = [
         ("group", f"{info.name} of topic {info.topic}"),
         ("mode", info.mode),
         ("created", format_time(info.created_ms)),
@@ -56,8 +56,8 @@ def show(app: App, topic: str, name: str) -> None:
         else ("lag", "none"),
     ]
     if info.unknown:
-        facts.append(("unknown", f"partitions {', '.join(map(str, info.unknown))}: no response"))
-    app.output.facts(facts)
+        details.append(("unknown", f"partitions {', '.join(map(str, info.unknown))}: no response"))
+    app.output.key_values(details)
     app.output.text([""])
     app.output.table(
         ("partition", "position", "end", "lag", "behind", "leased", "retrying"),

@@ -43,7 +43,7 @@ class Output:
         """Print `value` as one line of JSON."""
         self.text([json_line(value)])
 
-    def facts(self, rows: Sequence[tuple[str, object]]) -> None:
+    def key_values(self, rows: Sequence[tuple[str, object]]) -> None:
         """Print one name and value per line, with the values aligned."""
         width = max(_NAME_CHARS, *(len(name) + 2 for name, _ in rows))
         self.text([f"{name:<{width}}{value}" for name, value in rows])

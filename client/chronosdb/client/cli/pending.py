@@ -120,7 +120,7 @@ def cancel(
                 "An ID cannot be combined with --start, --end, --all or --dry-run."
             )
         result = app.run(lambda db: db.cancel(topic, message_id, key=_key(key)))
-        _report(app, topic, result, asked="cancelled")
+        _report(app, topic, result, action="cancelled")
         return
     if start_ms is None and end_ms is None and key is None and not everything:
         raise click.UsageError("No events selected: pass an ID, --start, --end, --key or --all.")
@@ -172,7 +172,7 @@ def move(
     result = app.run(
         lambda db: db.reschedule(topic, message_id, at=at_ms, after=after, key=_key(key))
     )
-    _report(app, topic, result, asked="rescheduled")
+    _report(app, topic, result, action="rescheduled")
 
 
 def _show(app: App, topic: str, event: StoredEvent) -> None:
@@ -184,20 +184,20 @@ def _show(app: App, topic: str, event: StoredEvent) -> None:
     app.output.text([f"{format_time(event.schedule_ts)}  {event.message_id}{key}  {payload}"])
 
 
-def _report(app: App, topic: str, result: ChangeResult, *, asked: str) -> None:
-    """Print the outcome, and exit with an error code if it differs from `asked`."""
-    facts: dict[str, Any] = {
+def _report(app: App, topic: str, result: ChangeResult, *, action: str) -> None:
+    """Print the outcome, and exit with an error code if it differs from `action`."""
+    details: dict[str, Any] = {
         "topic": topic,
         "message_id": result.message_id,
         "outcome": result.outcome,
     }
     if app.json:
-        app.output.json(facts)
+        app.output.json(details)
     elif result.outcome == "not_found":
         raise Failure(f'topic "{topic}" has no event "{result.message_id}"', Exit.NOT_FOUND)
     else:
         app.output.text([f"{result.message_id}: {result.outcome.replace('_', ' ')}"])
-    if result.outcome != asked:
+    if result.outcome != action:
         raise click.exceptions.Exit(
             Exit.NOT_FOUND if result.outcome == "not_found" else Exit.CONFLICT
         )

@@ -268,7 +268,7 @@ def _show(app: App, one: Schedule) -> None:
         *(("meta", f"{name}={value}") for name, value in json_meta(one.meta).items()),
         ("payload", bytes_text(one.payload)),
     ]
-    app.output.facts(rows)
+    app.output.key_values(rows)
 
 
 def _rule(one: Schedule) -> str:

@@ -138,8 +138,8 @@ def _row(topic: TopicTrend) -> Sequence[str]:
 def _due_within(topic: TopicTrend, minutes: int) -> str:
     """Format the number of events due within `minutes`, with "≥" if it is a lower bound."""
     count, now = topic.due_within(minutes), topic.now
-    unsure = len(now.upcoming) < minutes and count < now.pending
-    return f"{'≥ ' if unsure else ''}{count:,}"
+    incomplete = len(now.upcoming) < minutes and count < now.pending
+    return f"{'≥ ' if incomplete else ''}{count:,}"
 
 
 def _rate(per_second: float | None) -> str:

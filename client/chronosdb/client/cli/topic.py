@@ -151,7 +151,7 @@ def _show(app: App, info: TopicInfo) -> None:
         *sorted(info.settings.items()),
         *((f"leader of {n}", leader) for n, leader in enumerate(info.leaders) if leader),
     ]
-    app.output.facts(rows)
+    app.output.key_values(rows)
 
 
 def _as_json(info: TopicInfo) -> dict[str, Any]:

@@ -54,7 +54,7 @@ class Attachment:
     def subscribe(self, options: SubscriptionOptions, credits_: int, sink: Sink) -> ResponseFuture:
         """Join the group and route deliveries to `sink`."""
         self.connection.bind(self._subscription, sink)
-        return self.connection.ask(
+        return self.connection.send_request(
             lambda request: m.Subscribe(
                 request,
                 self._subscription,
@@ -70,17 +70,21 @@ class Attachment:
     def unsubscribe(self) -> ResponseFuture:
         """Leave the group. Late deliveries are dropped, and the node redelivers them."""
         self.connection.unbind(self._subscription)
-        return self.connection.ask(lambda request: m.Unsubscribe(request, self._subscription))
+        return self.connection.send_request(
+            lambda request: m.Unsubscribe(request, self._subscription)
+        )
 
     def grant(self, count: int) -> None:
         """Let the node send `count` more events."""
         if not self._granting:
-            self.connection.tell(self._make_credit)
+            self.connection.send_one_way(self._make_credit)
         self._granting += count
 
     def recall(self, count: int) -> ResponseFuture:
         """Ask the node to return up to `count` credits that it has not spent."""
-        return self.connection.ask(lambda request: m.Recall(request, self._subscription, count))
+        return self.connection.send_request(
+            lambda request: m.Recall(request, self._subscription, count)
+        )
 
     def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
         """Acknowledge `runs`. The ack is complete when all returned futures succeed."""
@@ -98,7 +102,7 @@ class Attachment:
         self, partition: int, position: int, attempt: int, delay_ms: int | None, reason: str
     ) -> ResponseFuture:
         """Request redelivery of one event."""
-        return self.connection.ask(
+        return self.connection.send_request(
             lambda request: m.Nack(
                 request, self._subscription, partition, position, attempt, delay_ms, reason
             )
@@ -108,7 +112,7 @@ class Attachment:
         self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int
     ) -> ResponseFuture:
         """Extend the leases of deliveries that share an attempt number."""
-        return self.connection.ask(
+        return self.connection.send_request(
             lambda request: m.Extend(
                 request, self._subscription, partition, encode_runs(runs), attempt, extend_ms
             )
@@ -128,7 +132,7 @@ class Attachment:
             runs = encode_runs(merged(queued))
             return m.Ack(request, self._subscription, source.partition, runs, source.since_ms)
 
-        reply = self.connection.ask_deferred(make)
+        reply = self.connection.send_deferred(make)
         if not reply.resolved:  # A request that failed immediately is never encoded.
             self._queued_acks[source] = queued, reply
         return queued, reply

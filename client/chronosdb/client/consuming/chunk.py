@@ -13,7 +13,7 @@ from chronosdb.wire import messages as m
 #: Delivery states: unsettled, acked or nacked, and lease lost.
 OPEN: Final = 0
 SETTLED: Final = 1
-LAPSED: Final = 2
+EXPIRED: Final = 2
 
 
 class Chunk:
@@ -58,11 +58,11 @@ class Chunk:
         """Return whether any event from index `start` on is unsettled."""
         return self.marks.find(OPEN, start) >= 0
 
-    def lapse(self, start: int) -> int:
+    def expire(self, start: int) -> int:
         """Mark the open events from index `start` on as LAPSED, and return their number."""
-        lapsed = self.marks.count(OPEN, start)
-        self.marks[start:] = self.marks[start:].replace(bytes((OPEN,)), bytes((LAPSED,)))
-        return lapsed
+        expired = self.marks.count(OPEN, start)
+        self.marks[start:] = self.marks[start:].replace(bytes((OPEN,)), bytes((EXPIRED,)))
+        return expired
 
     def leases(self, start: int) -> dict[int, list[Run]]:
         """Return the positions from index `start` on, grouped by attempt number."""

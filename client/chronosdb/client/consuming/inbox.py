@@ -40,7 +40,7 @@ class Inbox:
         dropped = [chunk for chunk in self._chunks if chunk.attachment.account is account]
         self._chunks = deque(c for c in self._chunks if c.attachment.account is not account)
         for chunk in dropped:
-            chunk.lapse(chunk.handed)
+            chunk.expire(chunk.handed)
             self.leases.check(chunk)
         self.credits.detach(account)
 
@@ -135,7 +135,7 @@ class Inbox:
                 self._chunks.remove(chunk)
                 self.credits.hand_out(account, chunk.batch.count - chunk.handed)
             if buffered or waited_for:
-                self.credits.settle(account, chunk.lapse(0))
+                self.credits.settle(account, chunk.expire(0))
                 self.leases.check(chunk)
 
     def check(self) -> None:

@@ -39,7 +39,7 @@ class Renewal:
     partition: int
     attempt: int
     lease_s: float
-    asked_s: float
+    requested_s: float
     runs: list[Run] = field(default_factory=list)
     #: The number of events handed out from each chunk when the renewal was requested.
     handed: dict[Chunk, int] = field(default_factory=dict)
@@ -94,7 +94,7 @@ class Leases:
         """Record a renewal that the node confirmed."""
         for chunk, handed in renewal.handed.items():
             if lease := self._by_chunk.get(chunk):
-                lease.since_s, lease.begun = renewal.asked_s, handed
+                lease.since_s, lease.begun = renewal.requested_s, handed
                 lease.until_s = max(lease.until_s, now_s + chunk.lease_s)
 
     def expired(self, now_s: float) -> list[Chunk]:

@@ -90,7 +90,7 @@ class Subscription:
         self._settle(slices)
         for part in slices:
             with suppress(LeaseLost):
-                self._ask_nacks(part, None, reason)
+                self._send_nacks(part, None, reason)
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Move a delivery's deadline; see `Delivery.extend`."""
@@ -103,7 +103,7 @@ class Subscription:
     async def _ack_once(self, runs: dict[Source, list[Run]]) -> None:
         # Send to available leaders first, so a leaderless partition does not delay them. This
         # usually needs no await, which lets more acks share a frame.
-        asked: list[tuple[int, Attachment, ResponseFuture]] = []
+        in_flight: list[tuple[int, Attachment, ResponseFuture]] = []
         later: list[Source] = []
         for source, source_runs in runs.items():
             number = source.partition
@@ -111,14 +111,16 @@ class Subscription:
             if attachment is None:
                 later.append(source)
             else:
-                asked += [
+                in_flight += [
                     (number, attachment, reply) for reply in attachment.ack(source, source_runs)
                 ]
         for source in later:
             number = source.partition
             attachment = await self._membership.attachment(number)
-            asked += [(number, attachment, reply) for reply in attachment.ack(source, runs[source])]
-        for number, attachment, reply in asked:
+            in_flight += [
+                (number, attachment, reply) for reply in attachment.ack(source, runs[source])
+            ]
+        for number, attachment, reply in in_flight:
             await self._membership.settled(number, attachment, reply)
 
     async def _nack_once(
@@ -128,7 +130,7 @@ class Subscription:
         replies: list[ResponseFuture] = []
         for part in slices:
             try:
-                replies += self._ask_nacks(part, delay_ms, reason)
+                replies += self._send_nacks(part, delay_ms, reason)
             except LeaseLost as error:
                 lost.append(error)
         for reply in replies:
@@ -138,7 +140,7 @@ class Subscription:
                 lost.append(error)
         return lost
 
-    def _ask_nacks(self, part: Slice, delay_ms: int | None, reason: str) -> list[ResponseFuture]:
+    def _send_nacks(self, part: Slice, delay_ms: int | None, reason: str) -> list[ResponseFuture]:
         attachment, chunk = self._membership.require_live(part.chunk.attachment), part.chunk
         return [
             attachment.nack(

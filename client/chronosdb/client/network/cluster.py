@@ -40,7 +40,7 @@ LEADER_POLL_S: Final = 0.25
 SLOW_RESPONSE_S: Final = 1.0
 
 #: A request in flight: its connection and response future.
-Asked: TypeAlias = tuple[Connection, ResponseFuture]
+SentRequest: TypeAlias = tuple[Connection, ResponseFuture]
 
 
 class Cluster:
@@ -67,7 +67,7 @@ class Cluster:
     # ---- requests ----------------------------------------------------------------------------
 
     async def call(
-        self, ask: RequestFactory, expected: type[R], partition: Partition | None = None
+        self, make_request: RequestFactory, expected: type[R], partition: Partition | None = None
     ) -> R:
         """Send a request to the leader of `partition`, or to any node, with retries.
 
@@ -75,10 +75,12 @@ class Cluster:
             ChronosError: see `Retry.run`.
         """
         if partition is not None:
-            return await self.finish(partition, ask, None, expected)
-        return await self._on_any_node(lambda connection: connection.ask(ask).wait(expected))
+            return await self.finish(partition, make_request, None, expected)
+        return await self._on_any_node(
+            lambda connection: connection.send_request(make_request).wait(expected)
+        )
 
-    async def call_upgraded(self, level: int, ask: RequestFactory, expected: type[R]) -> R:
+    async def call_upgraded(self, level: int, make_request: RequestFactory, expected: type[R]) -> R:
         """Send a request to a node that supports feature `level`; older ones would disconnect.
 
         Raises:
@@ -88,13 +90,15 @@ class Cluster:
         async def once(connection: Connection) -> R:
             if connection.welcome.feature_level < level:
                 connection = await self._find_upgraded(level, connection)
-            return await connection.ask(ask).wait(expected)
+            return await connection.send_request(make_request).wait(expected)
 
         return await self._on_any_node(once)
 
     async def _find_upgraded(self, level: int, older: Connection) -> Connection:
         if self.clustered:
-            reply = await older.ask(lambda r: m.DescribeCluster(r, None)).wait(m.ClusterReply)
+            reply = await older.send_request(lambda r: m.DescribeCluster(r, None)).wait(
+                m.ClusterReply
+            )
             for node in reply.cluster.nodes:
                 with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
                     connection = await self.node(node.address)
@@ -105,7 +109,7 @@ class Cluster:
             " upgrade ChronosDB on the nodes"
         )
 
-    async def delete(self, ask: RequestFactory) -> None:
+    async def delete(self, make_request: RequestFactory) -> None:
         """Send a delete request to any node.
 
         Raises:
@@ -117,7 +121,7 @@ class Cluster:
         async def once(connection: Connection) -> None:
             nonlocal maybe_deleted
             try:
-                await connection.ask(ask).wait(m.Done)
+                await connection.send_request(make_request).wait(m.Done)
             except NotFound:
                 if not maybe_deleted:
                     raise
@@ -129,22 +133,25 @@ class Cluster:
 
     async def _on_any_node(self, once: Callable[[Connection], Awaitable[R]]) -> R:
         """Run `once` on any node with retries. If the node keeps failing, avoid it next time."""
-        asked: Connection | None = None
+        sent_request: Connection | None = None
 
         async def attempt() -> R:
-            nonlocal asked
-            asked = await self._nodes.any()
-            return await once(asked)
+            nonlocal sent_request
+            sent_request = await self._nodes.any()
+            return await once(sent_request)
 
         try:
             return await self.retry.run(attempt)
         except ChronosError as error:
-            if error.retryable and asked is not None:
-                self._nodes.avoid(asked)
+            if error.retryable and sent_request is not None:
+                self._nodes.avoid(sent_request)
             raise
 
     async def call_all(
-        self, asks: Iterable[tuple[Partition, RequestFactory, int]], expected: type[R], budget: int
+        self,
+        requests: Iterable[tuple[Partition, RequestFactory, int]],
+        expected: type[R],
+        budget: int,
     ) -> list[R]:
         """Pipeline (partition, request, size) items to leaders; return the responses in order.
 
@@ -155,32 +162,35 @@ class Cluster:
             ChronosError: the first failure. Later requests may have succeeded.
         """
         responses: list[R] = []
-        in_flight: deque[tuple[Partition, RequestFactory, Asked | None, int]] = deque()
+        in_flight: deque[tuple[Partition, RequestFactory, SentRequest | None, int]] = deque()
         size, abandoned = 0, False
 
-        def unless_abandoned(ask: RequestFactory, request: int) -> m.Message:
+        def unless_abandoned(make_request: RequestFactory, request: int) -> m.Message:
             # Drop abandoned requests, which would otherwise pile up on a slow connection.
             if abandoned:
                 raise ConnectionLost("the request was abandoned by its caller")
-            return ask(request)
+            return make_request(request)
 
         async def finish_oldest() -> int:
-            partition, ask, asked, nbytes = in_flight.popleft()
-            responses.append(await self.finish(partition, ask, asked, expected))
+            partition, make_request, sent_request, nbytes = in_flight.popleft()
+            responses.append(await self.finish(partition, make_request, sent_request, expected))
             return nbytes
 
         try:
-            for partition, ask, nbytes in asks:
+            for partition, make_request, nbytes in requests:
                 while in_flight and size + nbytes > budget:
                     size -= await finish_oldest()
                 if self._nodes.clustered:
                     connection = self.open(partition) or await self._try_connection(partition)
                 else:
                     connection = self._nodes.some
-                asked = None
+                sent_request = None
                 if connection is not None:
-                    asked = connection, connection.ask_deferred(partial(unless_abandoned, ask))
-                in_flight.append((partition, ask, asked, nbytes))
+                    sent_request = (
+                        connection,
+                        connection.send_deferred(partial(unless_abandoned, make_request)),
+                    )
+                in_flight.append((partition, make_request, sent_request, nbytes))
                 size += nbytes
             while in_flight:
                 await finish_oldest()
@@ -209,9 +219,9 @@ class Cluster:
 
     # ---- leaders -----------------------------------------------------------------------------
 
-    def learn(self, reply: m.TopicReply) -> None:
+    def update(self, reply: m.TopicReply) -> None:
         """Update the cached leaders and node addresses from a topic description."""
-        self._refresher.learn(reply)
+        self._refresher.update(reply)
 
     async def refresh(self, topic: str) -> None:
         """Try to refresh a topic's leaders; see `MetadataRefresher.refresh`."""
@@ -238,7 +248,11 @@ class Cluster:
     # ---- attempts ----------------------------------------------------------------------------
 
     async def response(
-        self, partition: Partition, asked: Connection, reply: ResponseFuture, expected: type[R]
+        self,
+        partition: Partition,
+        sent_request: Connection,
+        reply: ResponseFuture,
+        expected: type[R],
     ) -> R:
         """Wait for a response, watching for a leader change if it is slow.
 
@@ -255,9 +269,9 @@ class Cluster:
             wait_s = LEADER_POLL_S
             await self.refresh(partition.topic)
             leader = self.leaders.of(partition)
-            if leader not in {"", asked.welcome.address} and not reply.resolved:
+            if leader not in {"", sent_request.welcome.address} and not reply.resolved:
                 raise NotLeader(
-                    f"no response from {asked.welcome.address}, which no longer leads partition"
+                    f"no response from {sent_request.welcome.address}, which no longer leads partition"
                     f" {partition.number}; the outcome is unknown"
                 )
 
@@ -277,28 +291,36 @@ class Cluster:
         return None
 
     async def finish(
-        self, partition: Partition, ask: RequestFactory, first: Asked | None, expected: type[R]
+        self,
+        partition: Partition,
+        make_request: RequestFactory,
+        first: SentRequest | None,
+        expected: type[R],
     ) -> R:
         """Complete a request with retries. `first` is an attempt already in flight, if any."""
         attempts = iter((first,))
 
         async def attempt() -> R:
-            asked = next(attempts, None)
+            sent_request = next(attempts, None)
             if self._nodes.clustered:
                 try:
-                    return await self._attempt(partition, ask, asked, expected)
+                    return await self._attempt(partition, make_request, sent_request, expected)
                 except NotFound as error:
                     error.retryable = await self.exists_elsewhere(partition, error)
                     raise
-            _, reply = asked or _asked(await self._nodes.any(), ask)
+            _, reply = sent_request or _send_on(await self._nodes.any(), make_request)
             return await reply.wait(expected)
 
         return await self.retry.run(attempt, partial(self.pause, partition))
 
     async def _attempt(
-        self, partition: Partition, ask: RequestFactory, asked: Asked | None, expected: type[R]
+        self,
+        partition: Partition,
+        make_request: RequestFactory,
+        sent_request: SentRequest | None,
+        expected: type[R],
     ) -> R:
-        connection, reply = asked or _asked(await self.connection(partition), ask)
+        connection, reply = sent_request or _send_on(await self.connection(partition), make_request)
         try:
             return await self.response(partition, connection, reply, expected)
         except (NotLeader, ConnectionLost) as error:
@@ -306,7 +328,7 @@ class Cluster:
             if not alternative or not error.retryable:
                 raise
             first = error
-        connection, reply = _asked(await self._nodes.node(alternative), ask)
+        connection, reply = _send_on(await self._nodes.node(alternative), make_request)
         try:
             return await self.response(partition, connection, reply, expected)
         except Overloaded:
@@ -315,16 +337,16 @@ class Cluster:
             # Overloaded promises that nothing was stored, but the first attempt may have been.
             raise first from None
 
-    def _alternative(self, partition: Partition, asked: str, error: ChronosError) -> str:
-        """Return another node to try immediately after `asked` failed, or "" if none is known."""
+    def _alternative(self, partition: Partition, sent_request: str, error: ChronosError) -> str:
+        """Return another node to try immediately after `sent_request` failed, or "" if none is known."""
         hint = error.details.get("leader")
         if isinstance(hint, str) and hint:
             # Follow the leader hint, but refresh too, because the hint may be stale.
             self._refresher.notify(partition.topic)
             return hint
         leader = self.leaders.of(partition)
-        return "" if leader == asked else leader
+        return "" if leader == sent_request else leader
 
 
-def _asked(connection: Connection, ask: RequestFactory) -> Asked:
-    return connection, connection.ask(ask)
+def _send_on(connection: Connection, make_request: RequestFactory) -> SentRequest:
+    return connection, connection.send_request(make_request)

@@ -1,6 +1,6 @@
 """One open connection: a reader, a writer and a keep-alive around `wire.Session`.
 
-State changes are synchronous: `ask` queues a request, and the reader resolves its future. Only
+State changes are synchronous: `make_request` queues a request, and the reader resolves its future. Only
 `run` performs I/O. When the connection is lost, all requests in flight fail.
 """
 
@@ -102,7 +102,7 @@ class Connection:
 
     # ---- synchronous state changes -----------------------------------------------------------
 
-    def ask(self, ask: RequestFactory) -> ResponseFuture:
+    def send_request(self, make_request: RequestFactory) -> ResponseFuture:
         """Queue a request and return its future, which also reports a failure to queue it.
 
         Raises:
@@ -111,20 +111,20 @@ class Connection:
         reply, accepted = self._register()
         if accepted:
             try:
-                self._outbox.push(self._encode(ask(reply.request)))
+                self._outbox.push(self._encode(make_request(reply.request)))
             except BaseException:
                 del self._pending[reply.request]
                 raise
         return reply
 
-    def ask_deferred(self, ask: RequestFactory) -> ResponseFuture:
+    def send_deferred(self, make_request: RequestFactory) -> ResponseFuture:
         """Queue a request that is built just before it is written. Errors go to the future."""
         reply, accepted = self._register()
         if accepted:
-            self._outbox.push(partial(self._encode_late, reply, ask))
+            self._outbox.push(partial(self._encode_late, reply, make_request))
         return reply
 
-    def tell(self, make: Callable[[], m.Message]) -> None:
+    def send_one_way(self, make: Callable[[], m.Message]) -> None:
         """Queue a one-way message, built just before it is written.
 
         Does nothing once the connection is lost.
@@ -178,9 +178,9 @@ class Connection:
             )
         return data
 
-    def _encode_late(self, reply: ResponseFuture, ask: RequestFactory) -> bytes:
+    def _encode_late(self, reply: ResponseFuture, make_request: RequestFactory) -> bytes:
         try:
-            return self._encode(ask(reply.request))
+            return self._encode(make_request(reply.request))
         except ChronosError as error:
             self._resolve(reply.request, to_failed(error))
             return b""
@@ -257,15 +257,15 @@ class Connection:
 
     async def _keep_alive(self) -> None:
         while True:
-            asked_s = anyio.current_time()
+            requested_s = anyio.current_time()
             quiet_s = min(self._received_s, self._sent_s) + self._quiet_s
-            if asked_s < quiet_s:
+            if requested_s < quiet_s:
                 await anyio.sleep_until(quiet_s)
                 continue
-            self._probe = self.ask(m.Ping)
+            self._probe = self.send_request(m.Ping)
             for _ in range(WAITS):
                 await anyio.sleep((self._dead_s - self._quiet_s) / WAITS)
-                if self._received_s >= asked_s:
+                if self._received_s >= requested_s:
                     break
             else:
                 discard_unsent_on_close(self._stream)
@@ -286,7 +286,7 @@ class Connection:
             case m.LeadersChanged():
                 self.on_leaders_changed(message.topic)
             case m.Ping():
-                self.tell(partial(m.Pong, message.request, self._now_ms()))
+                self.send_one_way(partial(m.Pong, message.request, self._now_ms()))
             case m.Closing():
                 raise ConnectionLost(f"the node is closing the connection: {message.reason}")
             case m.Failed(request=request) if request == _NO_REQUEST:

@@ -21,7 +21,7 @@ class KnownAddresses:
         """Return all addresses, with those that failed most recently last."""
         return tuple(self._order)
 
-    def learn(self, nodes: Iterable[str]) -> None:
+    def update(self, nodes: Iterable[str]) -> None:
         """Replace the discovered node addresses. An empty list is ignored."""
         discovered = tuple(found for text in nodes if (found := address_of(text)) is not None)
         if not discovered or discovered == self._discovered:

@@ -48,7 +48,7 @@ class LeaderCache:
         known = self._known(topic)
         return () if known is None else known.leaders
 
-    def learn(self, reply: m.TopicReply) -> bool:
+    def update(self, reply: m.TopicReply) -> bool:
         """Cache a topic description unless it is outdated; return whether leaders changed."""
         topic, version = reply.topic, reply.version
         known = self._known(topic.name)

@@ -47,7 +47,7 @@ class MetadataRefresher:
         #: Invariant: each entry has one running task.
         self._refreshes: dict[str, _Refresh] = {}
         #: By topic, the address of the node that was asked last.
-        self._asked_last: dict[str, str] = {}
+        self._last_queried: dict[str, str] = {}
         #: Consecutive refreshes with connections to only a minority, which may be partitioned off.
         self._minority_refreshes = 0
 
@@ -61,10 +61,10 @@ class MetadataRefresher:
         if self._leaders.all(topic) and not self._nodes.closed:
             self._start(topic, connection)
 
-    def learn(self, reply: m.TopicReply) -> None:
+    def update(self, reply: m.TopicReply) -> None:
         """Update the cached leaders and node addresses from a topic description."""
-        self._nodes.learn(reply.nodes)
-        if self._leaders.learn(reply):
+        self._nodes.update(reply.nodes)
+        if self._leaders.update(reply):
             self._nodes.changed.fire()  # Wake tasks that are connecting to a former leader.
 
     def _start(self, topic: str, notifier: Connection | None) -> _Refresh:
@@ -81,14 +81,14 @@ class MetadataRefresher:
         while again:
             notifier, state.notifier = state.notifier, None
             state.not_found = 0
-            if not await self._ask(topic, notifier, state) and state.not_found:
+            if not await self._query_nodes(topic, notifier, state) and state.not_found:
                 self._leaders.forget(topic)
             state.done.set()
             await anyio.sleep(MIN_INTERVAL_S)
             again = state.notifier is not None
         del self._refreshes[topic]
 
-    async def _ask(self, topic: str, notifier: Connection | None, state: _Refresh) -> bool:
+    async def _query_nodes(self, topic: str, notifier: Connection | None, state: _Refresh) -> bool:
         """Ask nodes for the topic in turn, and return whether one described it."""
         with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
             await self._nodes.any()
@@ -102,9 +102,9 @@ class MetadataRefresher:
             if described or state.not_found == NOT_FOUND_QUORUM:
                 return described
         for connection in candidates:
-            self._asked_last[topic] = connection.welcome.address
-            if len(self._asked_last) > MAX_KNOWN:
-                del self._asked_last[next(iter(self._asked_last))]
+            self._last_queried[topic] = connection.welcome.address
+            if len(self._last_queried) > MAX_KNOWN:
+                del self._last_queried[next(iter(self._last_queried))]
             if await self._described(topic, connection, state):
                 return True
             if state.not_found == NOT_FOUND_QUORUM:
@@ -128,7 +128,7 @@ class MetadataRefresher:
         The node asked last time comes last, because a partitioned former leader responds quickly
         but with stale metadata.
         """
-        last = self._asked_last.get(topic)
+        last = self._last_queried.get(topic)
         found = sorted(
             self._nodes.open(), key=lambda one: (one.welcome.address == last, -one.received_s)
         )
@@ -143,8 +143,8 @@ class MetadataRefresher:
     async def _described(self, topic: str, connection: Connection, state: _Refresh) -> bool:
         with anyio.move_on_after(RESPONSE_TIMEOUT_S):
             try:
-                reply = connection.ask(lambda request: m.DescribeTopic(request, topic))
-                self.learn(await reply.wait(m.TopicReply))
+                reply = connection.send_request(lambda request: m.DescribeTopic(request, topic))
+                self.update(await reply.wait(m.TopicReply))
             except NotFound:
                 state.not_found += 1
             except ChronosError:

@@ -70,11 +70,11 @@ class ConnectionPool:
                 tasks.start_soon(entry.close)
             await self._default.close()
 
-    def learn(self, addresses: list[str]) -> None:
+    def update(self, addresses: list[str]) -> None:
         """Replace the discovered node addresses. An empty list is ignored."""
         if addresses:
             self._known = tuple(addresses[:MAX_NODE_CONNECTIONS])
-            self._dialer.known_addresses.learn(addresses)
+            self._dialer.known_addresses.update(addresses)
 
     @property
     def some(self) -> Connection | None:

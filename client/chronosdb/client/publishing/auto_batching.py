@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.network.cluster import Asked, Cluster
+from chronosdb.client.network.cluster import Cluster, SentRequest
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import (
     FRAME_BYTES,
@@ -73,7 +73,7 @@ class _Frame:
         self.open = True
         self.columns: Columns | None = None
         #: The first attempt, once it has been queued.
-        self.asked: Asked | None = None
+        self.sent_request: SentRequest | None = None
         self.outcomes: Sequence[Outcome] = ()
         self.done = anyio.Event()
         #: The `id()` of each event whose caller was cancelled. Retries omit them, so that an event
@@ -167,8 +167,8 @@ class AutoBatcher:
         if connection is None:
             self._start_retry(frame)
             return
-        reply = connection.ask_deferred(partial(self._request, frame))
-        frame.asked = connection, reply
+        reply = connection.send_deferred(partial(self._request, frame))
+        frame.sent_request = connection, reply
         reply.then(partial(self._on_response, frame))
 
     def _request(self, frame: _Frame, request: int) -> m.Publish:
@@ -235,9 +235,12 @@ class AutoBatcher:
             frame.end(outcomes)
 
     async def _finish(self, frame: _Frame) -> list[PublishResult]:
-        ask = partial(self._request, frame)
+        make_request = partial(self._request, frame)
         partition = frame.to.partition
-        return _results(frame, await self._cluster.finish(partition, ask, frame.asked, m.Published))
+        return _results(
+            frame,
+            await self._cluster.finish(partition, make_request, frame.sent_request, m.Published),
+        )
 
     async def _store(self, whole: _Frame, events: Sequence[Event]) -> list[PublishResult]:
         """Publish a subset of a frame's events as a separate frame."""

@@ -113,9 +113,9 @@ def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
     dues = [event.schedule_ts for event in events]
     keys = [event.key for event in events]
     metas = [event.meta for event in events]
-    relatives = [event.relative for event in events]
+    is_relative = [event.relative for event in events]
     expires = [event.expires_ts for event in events]
-    timed, any_relative = None not in dues, any(relatives)
+    timed, any_relative = None not in dues, any(is_relative)
     return Columns(
         message_ids=names,
         ids=list(map(str.encode, names)),
@@ -127,7 +127,7 @@ def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
         if timed and not any_relative
         else [
             RELATIVE if relative or due is None else 0
-            for due, relative in zip(dues, relatives, strict=True)
+            for due, relative in zip(dues, is_relative, strict=True)
         ],
         expires=() if expires.count(None) == len(expires) else expires,
     )

@@ -62,9 +62,9 @@ async def _publish(
         for partition, group in columns.by_partition(partitions).items()
         for indices in columns.cut(group)
     ]
-    asks = _asks(topic, partitions, columns, pieces, acks)
+    requests = _requests(topic, partitions, columns, pieces, acks)
     try:
-        responses = await cluster.call_all(asks, m.Published, IN_FLIGHT_BYTES)
+        responses = await cluster.call_all(requests, m.Published, IN_FLIGHT_BYTES)
     except Overloaded as error:
         if len(pieces) == 1:
             raise
@@ -91,7 +91,7 @@ async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Call
     return lambda event: partition_of(event, len(cluster.leaders.all(topic)) or 1)
 
 
-def _asks(
+def _requests(
     topic: str, partitions: int, columns: Columns, pieces: Sequence[_Piece], acks: int | None
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """Yield publish requests, encoding each only when it can be sent."""

@@ -79,7 +79,7 @@ class Source:
         self._stream = 0
         #: Bytes the node may still send, and bytes consumed but not yet granted again.
         self._granted = 0
-        self._owed = 0
+        self._unsent_credits = 0
         self._ended = False
         self._failure: ChronosError | None = None
 
@@ -137,15 +137,15 @@ class Source:
         self._ended = False
         self._follows = True
 
-    def ask(self, connection: Connection, *, ahead: bool) -> ResponseFuture:
+    def send_request(self, connection: Connection, *, ahead: bool) -> ResponseFuture:
         """Open the stream on `connection`, granting credit only if `ahead` is set."""
         assert self.closed
         assert not self._chunks
         self._connection, self._stream = connection, self._next_stream()
-        self._granted, self._owed = self._ahead_bytes if ahead else 0, 0
+        self._granted, self._unsent_credits = self._ahead_bytes if ahead else 0, 0
         connection.bind_replay(self._stream, self._receive)
         options = self._options
-        return connection.ask(
+        return connection.send_request(
             lambda request: m.Replay(
                 request,
                 self._stream,
@@ -171,7 +171,7 @@ class Source:
         if connection is not None:
             connection.unbind_replay(self._stream)
             stream = self._stream
-            connection.tell(lambda: m.ReplayEnd(stream))
+            connection.send_one_way(lambda: m.ReplayEnd(stream))
 
     def abandon(self) -> None:
         """Reset the source after a failed attempt to open it."""
@@ -208,13 +208,15 @@ class Source:
 
     def _grant(self, nbytes: int) -> None:
         """Grant consumed bytes again, half a window at a time to keep frames large."""
-        self._owed += nbytes
-        if self._connection is None or (2 * self._owed < self._ahead_bytes and self._chunks):
+        self._unsent_credits += nbytes
+        if self._connection is None or (
+            2 * self._unsent_credits < self._ahead_bytes and self._chunks
+        ):
             return
-        stream, owed = self._stream, self._owed
-        self._connection.tell(lambda: m.ReplayCredit(stream, owed))
-        self._granted += owed
-        self._owed = 0
+        stream, unsent = self._stream, self._unsent_credits
+        self._connection.send_one_way(lambda: m.ReplayCredit(stream, unsent))
+        self._granted += unsent
+        self._unsent_credits = 0
 
 
 def ahead_bytes(streams: int) -> int:
@@ -245,20 +247,20 @@ async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool =
     """
 
     async def attempt() -> None:
-        asked: deque[tuple[Source, ResponseFuture]] = deque()
+        in_flight: deque[tuple[Source, ResponseFuture]] = deque()
         try:
             for source in [s for s in sources if s.closed and not s.has_head]:
                 connection = await cluster.connection(source.where)
-                asked.append((source, source.ask(connection, ahead=ahead)))
-            while asked:
-                source, reply = asked[0]
+                in_flight.append((source, source.send_request(connection, ahead=ahead)))
+            while in_flight:
+                source, reply = in_flight[0]
                 source.opened((await reply.wait(m.ReplayOpened)).place)
-                asked.popleft()
+                in_flight.popleft()
         except NotFound as error:
             error.retryable = await cluster.exists_elsewhere(where, error)
             raise
         finally:
-            for source, _ in asked:
+            for source, _ in in_flight:
                 source.abandon()
 
     where = sources[0].where

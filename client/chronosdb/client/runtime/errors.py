@@ -24,15 +24,15 @@ _STREAM_ERRORS: Final = (
 
 
 @contextmanager
-def stream_errors(doing: str) -> Iterator[None]:
-    """Convert stream errors to ConnectionLost. `doing` names the operation, e.g. "sending"."""
+def stream_errors(operation: str) -> Iterator[None]:
+    """Convert stream errors to ConnectionLost. `operation` names the operation, e.g. "sending"."""
     try:
         yield
     except anyio.EndOfStream:
-        raise ConnectionLost(f"the node closed the connection while {doing}") from None
+        raise ConnectionLost(f"the node closed the connection while {operation}") from None
     except _STREAM_ERRORS as error:
         text = str(error) or type(error).__name__
-        raise ConnectionLost(f"the connection failed while {doing}: {text}") from error
+        raise ConnectionLost(f"the connection failed while {operation}: {text}") from error
 
 
 def to_failed(error: ChronosError, request: int = 0) -> Failed:
