@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry, encode_group, journal_image, scan
-from chronosdb.raft.errors import MetadataFailedError, StorageDamagedError
+from chronosdb.raft.errors import MetadataFailedError, StorageCorruptError
 from chronosdb.testing.memory_disk import MemoryDisk
 from tests.raft.fake_storage import MemoryStorage, PowerCutError
 
@@ -84,7 +84,7 @@ def test_corruption_before_a_later_sync_is_detected_at_every_byte():
         storage.files["j"].cached = (
             data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :]
         )
-        with pytest.raises(StorageDamagedError):
+        with pytest.raises(StorageCorruptError):
             Journal.open(storage, "j")
     assert storage.files["j"].durable == data  # nothing was truncated
 
@@ -92,7 +92,7 @@ def test_corruption_before_a_later_sync_is_detected_at_every_byte():
 def test_a_truncated_compacted_file_is_corrupt():
     image = journal_image([_entry(7), _entry(8)])
     for length in range(len(image)):
-        with pytest.raises(StorageDamagedError):
+        with pytest.raises(StorageCorruptError):
             scan(image[:length], "j")
     assert scan(image, "j").end == len(image)
 
@@ -115,7 +115,7 @@ def test_a_command_that_looks_like_a_record_is_only_a_command():
 def test_an_index_gap_is_corruption(index):
     image = journal_image([_entry(2), _entry(3)])
     records, _ = encode_group([_entry(index)], len(image))
-    with pytest.raises(StorageDamagedError, match="does not follow"):
+    with pytest.raises(StorageCorruptError, match="does not follow"):
         scan(image + records[0], "j")
 
 
@@ -183,7 +183,7 @@ def test_align_keeps_entries_after_the_snapshot():
     journal.align(_entry(3), _entry(4))
     assert _indices(storage.after_power_cut()) == [3, 4, 5, 6, 7]
     assert journal.committed_floor == 4
-    with pytest.raises(StorageDamagedError, match="after its snapshot"):
+    with pytest.raises(StorageCorruptError, match="after its snapshot"):
         journal.align(_entry(1), _entry(2))
     journal.align(_entry(20), _entry(21))
     assert _indices(storage.after_power_cut()) == [20, 21]
@@ -238,7 +238,7 @@ def test_open_rewrites_the_tail_after_an_fsync_error():
 
 def test_another_format_version_is_refused():
     rest = struct.pack("<IQ", 9, 24)
-    with pytest.raises(StorageDamagedError, match="format 9, this version reads 1"):
+    with pytest.raises(StorageCorruptError, match="format 9, this version reads 1"):
         scan(b"CHRONJRN" + struct.pack("<I", crc32(rest)) + rest, "j")
 
 

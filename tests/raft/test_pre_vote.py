@@ -14,7 +14,7 @@ def test_winning_needs_a_majority_of_distinct_voters():
     pre_vote = PreVote()
     request = pre_vote.begin("a", 5, (10, 4))
     check(request)
-    yes = answer(request, 4, (10, 4), leader_is_heard=False)
+    yes = answer(request, 4, (10, 4), leader_is_active=False)
     check(yes)
     assert not pre_vote.is_won("b", yes, VOTERS)
     assert not pre_vote.is_won("b", yes, VOTERS)
@@ -36,13 +36,13 @@ def test_winning_needs_a_majority_of_distinct_voters():
 )
 def test_a_stale_log_old_term_or_live_leader_denies_the_pre_vote(term, last, heard, granted):
     request = PreVote().begin("a", 5, (10, 4))
-    assert answer(request, term, last, leader_is_heard=heard)["granted"] is granted
+    assert answer(request, term, last, leader_is_active=heard)["granted"] is granted
 
 
 def test_responses_to_another_round_are_ignored():
     pre_vote = PreVote()
-    old = answer(pre_vote.begin("a", 5, (10, 4)), 4, (10, 4), leader_is_heard=False)
-    new = answer(pre_vote.begin("a", 6, (10, 4)), 4, (10, 4), leader_is_heard=False)
+    old = answer(pre_vote.begin("a", 5, (10, 4)), 4, (10, 4), leader_is_active=False)
+    new = answer(pre_vote.begin("a", 6, (10, 4)), 4, (10, 4), leader_is_active=False)
     assert not pre_vote.is_won("b", old, ("a", "b"))
     pre_vote.end()
     assert not pre_vote.is_won("b", new, ("a", "b"))

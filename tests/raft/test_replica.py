@@ -20,7 +20,7 @@ from chronosdb.raft import (
     Request,
     Result,
     Status,
-    StorageDamagedError,
+    StorageCorruptError,
 )
 from chronosdb.raft.disk.snapshot import SnapshotFile
 from tests.raft.fake_storage import MemoryStorage
@@ -255,7 +255,7 @@ def test_a_corrupt_file_fails_to_open(name):
         corrupt = storage.after_power_cut()
         image = good[:position] + bytes([good[position] ^ 0x10]) + good[position + 1 :]
         corrupt.files[f"d/{name}"].cached = image
-        with pytest.raises(StorageDamagedError, match=f"d/{name}"):
+        with pytest.raises(StorageCorruptError, match=f"d/{name}"):
             Single(corrupt)
 
 
@@ -267,7 +267,7 @@ def test_a_snapshot_of_a_later_version_refuses_to_open():
     file = SnapshotFile(storage, "d/snapshot")
     snapshot = file.load()
     file.save(replace(snapshot, state=[99, *snapshot.state[1:]]))
-    with pytest.raises(StorageDamagedError, match="d/snapshot: state version 99"):
+    with pytest.raises(StorageCorruptError, match="d/snapshot: state version 99"):
         Single(storage.after_power_cut())
 
 
@@ -279,7 +279,7 @@ def test_a_missing_file_refuses_to_open(name):
         single.do(CreateTopic(f"t{n}", 1))
     survivor = storage.after_power_cut()
     del survivor.files[f"d/{name}"]
-    with pytest.raises(StorageDamagedError):
+    with pytest.raises(StorageCorruptError):
         Single(survivor)
 
 

@@ -14,7 +14,7 @@ from chronosdb.raft.disk.record import Entry, journal_image
 from chronosdb.raft.disk.sealed import seal, unseal
 from chronosdb.raft.disk.snapshot import Snapshot, decode_snapshot, encode_snapshot
 from chronosdb.raft.disk.store import Store
-from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.errors import StorageCorruptError
 from tests.raft.fake_storage import MemoryStorage
 
 SNAPSHOT = Snapshot([1], Entry(b"\x01", 2, 1), Entry(b"\x01", 1, 0), ("n1",))
@@ -40,7 +40,7 @@ def test_every_combination_of_missing_files(present):
         assert "d/journal" in storage.files
     else:
         before = dict(storage.files)
-        with pytest.raises(StorageDamagedError, match="found only"):
+        with pytest.raises(StorageCorruptError, match="found only"):
             Store.open(storage, "d")
         assert storage.files == before
 
@@ -70,7 +70,7 @@ def test_a_snapshot_reads_back():
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x90", b"\x94\x01\x02\x03\x04"])
 def test_a_valid_checksum_with_invalid_content_is_corrupt(payload):
-    with pytest.raises(StorageDamagedError, match="not a snapshot"):
+    with pytest.raises(StorageCorruptError, match="not a snapshot"):
         decode_snapshot(seal(b"CHRONSNP", 1, payload), "s")
 
 
@@ -78,11 +78,11 @@ def test_unsealing_names_file_and_fault():
     image = seal(b"CHRONBAL", 1, b"payload")
     assert unseal(b"CHRONBAL", 1, image, "b") == b"payload"
     for data, fault in ((image[:10], "too short"), (image[:-1], "checksum"), (b"", "too short")):
-        with pytest.raises(StorageDamagedError, match=f"b: .*{fault}"):
+        with pytest.raises(StorageCorruptError, match=f"b: .*{fault}"):
             unseal(b"CHRONBAL", 1, data, "b")
-    with pytest.raises(StorageDamagedError, match="wrong file type"):
+    with pytest.raises(StorageCorruptError, match="wrong file type"):
         unseal(b"CHRONSNP", 1, image, "b")
-    with pytest.raises(StorageDamagedError, match="format 1, this version reads 2"):
+    with pytest.raises(StorageCorruptError, match="format 1, this version reads 2"):
         unseal(b"CHRONBAL", 2, image, "b")
 
 

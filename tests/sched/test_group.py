@@ -62,7 +62,7 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
         taken = [(p, grant.attempt) for grant in grants for p in range(grant.start, grant.stop)]
         assert taken == expected[:limit]
         if sent < len(taken):
-            self.queue.untake(grants, sent, self.now_ms)
+            self.queue.undo_take(grants, sent, self.now_ms)
         for position, attempt in taken[:sent]:
             self.deliver(position, attempt)
             self.model[position] = ("leased", member, attempt, self.now_ms + 10)
@@ -318,7 +318,7 @@ def test_untake_preserves_the_failure_count():
     group = queue()
     group.take(1, 2, 2, 0)
     group.fail(0, 2, 1, 1, now_ms=0, unit=0.0, delay_ms=0)
-    group.untake(group.take(1, 2, 2, 0), 1, 0)
+    group.undo_take(group.take(1, 2, 2, 0), 1, 0)
     assert group.take(1, 2, 2, 0) == [Grant(1, 2, 2)]
     assert group.fail(0, 2, 1, 2, now_ms=0, unit=0.0) == [Failure(0, 2, None), Failure(1, 2, None)]
 

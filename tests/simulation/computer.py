@@ -29,7 +29,7 @@ _SLOW_READS: Final = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class RepairRegion:
     """The resources shared by all hosts in a simulation."""
 
     nursery: trio.Nursery
@@ -47,7 +47,7 @@ class Computer(Machine):
 
     def __init__(
         self,
-        around: Surroundings,
+        around: RepairRegion,
         settings: dict[str, Any],
         *,
         name: str,

@@ -21,7 +21,7 @@ from chronosdb.testing.network import AnyioStream
 from chronosdb.testing.random_source import Random
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
-from tests.simulation.computer import Computer, Surroundings
+from tests.simulation.computer import Computer, RepairRegion
 from tests.simulation.durability import AttentiveRecorder, lost
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.network import Network
@@ -51,7 +51,7 @@ class World:
         self.network = Network(trace, self.chance("network"), short_reads=swarm.short_reads)
         self._clock = clock
         self._clock_chance = self.chance("clocks")
-        self._around = Surroundings(
+        self._around = RepairRegion(
             nursery, clock, trace, self.network, swarm.disk_s, self.chance("disk")
         )
         self._numbers = count(1)

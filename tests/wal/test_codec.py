@@ -46,7 +46,7 @@ def test_a_group_reads_back_as_it_was_written(group, start):
     point = start
     for draft, record in zip(group, records, strict=True):
         assert read_back(data[record.lsn - start.lsn :], record.lsn) == record
-        assert point.misfit(record) is None
+        assert point.mismatch(record) is None
         assert bytes(record.body) == b"".join(draft.body)
         assert record.ts_ms == max(draft.ts_ms, point.ts_ms)
         assert (record.kind, record.epoch) == (draft.kind, draft.epoch)
@@ -141,5 +141,5 @@ def test_a_number_that_does_not_fit_its_field_is_refused(change):
 )
 def test_a_discontinuity_names_the_mismatched_field(point, message):
     _, [record], _ = encode_group([Draft(1, 0, [])], POINT, 0)
-    assert POINT.misfit(record) is None
-    assert message in (point.misfit(record) or "")
+    assert POINT.mismatch(record) is None
+    assert message in (point.mismatch(record) or "")

@@ -49,5 +49,5 @@ def test_concurrent_appends_and_rolls_are_not_corruption(before, meanwhile):
             assert report.records >= 3 * before
         else:
             other = open_log(disk, writable=False)
-            assert other.recovery.damage == ()
+            assert other.recovery.corruption == ()
             assert len(records_of(other)) >= 3 * before

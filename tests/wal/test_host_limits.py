@@ -73,6 +73,6 @@ def test_running_out_of_descriptors_is_not_corruption(monkeypatch):
     monkeypatch.setattr(disk, "open", no_descriptor)
     with pytest.raises(OutOfFiles, match="ulimit -n"):
         log.read(0)
-    assert log.damage is None
+    assert log.corruption is None
     monkeypatch.undo()
     assert log.read(0) == first

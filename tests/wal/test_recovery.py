@@ -20,7 +20,7 @@ def test_the_table_has_exactly_one_row_for_every_case():
 
 @pytest.mark.parametrize("content", list(TailContent))
 def test_known_durable_data_is_never_truncated(content):
-    assert VERDICTS[True, content] is Verdict.DAMAGED
+    assert VERDICTS[True, content] is Verdict.CORRUPT
 
 
 @pytest.mark.parametrize(
@@ -29,8 +29,8 @@ def test_known_durable_data_is_never_truncated(content):
         (TailContent.NOTHING, Verdict.CLEAN),
         (TailContent.GARBAGE, Verdict.TORN),
         (TailContent.UNSYNCED, Verdict.TORN),
-        (TailContent.WITNESS, Verdict.DAMAGED),
-        (TailContent.MISFIT, Verdict.DAMAGED),
+        (TailContent.WITNESS, Verdict.CORRUPT),
+        (TailContent.MISMATCH, Verdict.CORRUPT),
     ],
 )
 def test_tail_content_decides_when_durability_is_unknown(content, verdict):
@@ -40,9 +40,9 @@ def test_tail_content_decides_when_durability_is_unknown(content, verdict):
 def test_a_log_may_end_exactly_at_its_durable_lsn():
     ending = Ending(100, TailContent.NOTHING, 100, "the file ends")
     assert ending.verdict(100) is Verdict.CLEAN
-    assert ending.damage(100) is None
-    assert ending.verdict(101) is Verdict.DAMAGED
-    assert ending.damage(101) == (
+    assert ending.corruption(100) is None
+    assert ending.verdict(101) is Verdict.CORRUPT
+    assert ending.corruption(101) == (
         "at lsn 100: the file ends; followed by nothing: the file ends, or only zeros follow; "
         "the log was durable up to lsn 101"
     )
@@ -113,7 +113,7 @@ def test_corrupt_if_a_later_group_proves_durability(disk, log):
     before = disk.read_file(PATH)
     with pytest.raises(LogCorrupt, match="at lsn 84: the checksum does not match") as caught:
         open_log(disk)
-    assert TailContent.WITNESS.value in caught.value.recovery.damage[0]
+    assert TailContent.WITNESS.value in caught.value.recovery.corruption[0]
     assert disk.read_file(PATH) == before
 
 
@@ -172,7 +172,7 @@ def test_a_corrupt_log_opens_read_only_with_its_valid_prefix(disk, log):
     disk.damage(PATH, 64 + records[1].lsn + 70, b"\xff")
     before = disk.copy()
     again = open_log(disk, writable=False)
-    assert again.recovery.damage
+    assert again.recovery.corruption
     assert records_of(again) == records[:1]
     again.close()
     assert disk.listdir(DIRECTORY) == before.listdir(DIRECTORY)

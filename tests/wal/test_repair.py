@@ -41,7 +41,7 @@ class Replicas:
         """Return a record's bytes from the intact replica."""
         return self.intact.raw(record.lsn, 1)
 
-    def damage(self, record: Record, at: int = 70, nbytes: int = 1) -> None:
+    def corruption(self, record: Record, at: int = 70, nbytes: int = 1) -> None:
         """Flip `nbytes` bytes, starting at byte `at` of the record."""
         base = self.segment_of(record)
         path = f"{DIRECTORY}/{base:020d}.log"
@@ -169,8 +169,8 @@ def test_every_kind_of_read_records_corruption(replicas):
     ):
         with pytest.raises(CorruptRecord):
             read()
-        assert log.damage is not None
-        assert log.damage.lsn == record.lsn
+        assert log.corruption is not None
+        assert log.corruption.lsn == record.lsn
         log.clear_corruption()
     assert log.repair(record.lsn, replicas.raw(record)) is True
     assert log.repair(record.lsn, replicas.raw(record)) is False

@@ -14,7 +14,7 @@ from chronosdb.raft.errors import (
     OutcomeUnknownError,
     RaftError,
     RefusedError,
-    StorageDamagedError,
+    StorageCorruptError,
 )
 from chronosdb.raft.machine.commands import (
     AdmitNode,
@@ -77,6 +77,7 @@ from chronosdb.raft.replica import Replica
 # Former names, kept for compatibility.
 BeginLife = RegisterIncarnation
 NOBODY = NO_LEADER
+StorageDamagedError = StorageCorruptError
 
 __all__ = [
     "CLUSTER_SETTINGS",
@@ -138,6 +139,7 @@ __all__ = [
     "Settings",
     "Status",
     "Storage",
+    "StorageCorruptError",
     "StorageDamagedError",
     "TopicInfo",
     "Transport",

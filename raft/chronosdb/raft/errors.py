@@ -27,7 +27,7 @@ class MetadataFailedError(RaftError):
     """The replica has stopped permanently (I15); see `__cause__`. Restart the process."""
 
 
-class StorageDamagedError(RaftError):
+class StorageCorruptError(RaftError):
     """A metadata file is corrupt or missing; nothing was changed on disk."""
 
 

@@ -15,7 +15,7 @@ from chronosdb.raft.disk.record import Entry
 from chronosdb.raft.disk.snapshot import Snapshot
 from chronosdb.raft.disk.storage import Storage
 from chronosdb.raft.disk.store import Store
-from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.errors import StorageCorruptError
 from chronosdb.raft.machine.state import ClusterState
 from chronosdb.raft.machine.view import ClusterView
 
@@ -32,12 +32,12 @@ def encode_view(view: ClusterView) -> bytes:
 
 
 def decode_view(image: bytes, name: str) -> ClusterView:
-    """Decode the result of `encode_view`; raises StorageDamagedError, which mentions `name`."""
+    """Decode the result of `encode_view`; raises StorageCorruptError, which mentions `name`."""
     state = ClusterState()
     try:
         state.restore(msgpack.unpackb(image))
     except (ValueError, TypeError) as error:
-        raise StorageDamagedError(f"{name}: {error}") from error
+        raise StorageCorruptError(f"{name}: {error}") from error
     return state.view
 
 
@@ -45,7 +45,7 @@ def read_view(storage: Storage, directory: str) -> ClusterView:
     """Apply a stopped node's whole journal, since any entry in it may have been committed.
 
     Raises:
-        StorageDamagedError: a metadata file is corrupt, missing or of a newer version.
+        StorageCorruptError: a metadata file is corrupt, missing or of a newer version.
     """
     store = Store.open(storage, directory)
     store.journal.close()
@@ -55,7 +55,7 @@ def read_view(storage: Storage, directory: str) -> ClusterView:
         try:
             state.restore(store.recovered.state)
         except (ValueError, TypeError) as error:
-            raise StorageDamagedError(f"{store.snapshots.path}: {error}") from error
+            raise StorageCorruptError(f"{store.snapshots.path}: {error}") from error
     for entry in store.journal.entries:
         if entry.idx > applied and entry.command[0] == COMMAND_KIND:
             _, (blob,) = codec.loads(entry.command[1:])

@@ -34,7 +34,7 @@ class Replica:
     not vote until promoted. A sole voter leads from its first tick.
 
     Raises:
-        StorageDamagedError, OSError: the metadata cannot be opened.
+        StorageCorruptError, OSError: the metadata cannot be opened.
     """
 
     def __init__(
@@ -131,6 +131,8 @@ class Replica:
     def is_standalone(self) -> bool:
         """Whether this node is the only voter, and so needs no ticks while idle."""
         return self._core.voters.names == (self._node_id,)
+
+    is_alone = is_standalone  # Former name, kept for compatibility.
 
     @property
     def term(self) -> int:

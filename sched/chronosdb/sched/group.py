@@ -156,7 +156,7 @@ class GroupQueue:
             self._leases.grant(*piece)
         return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
 
-    def untake(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
+    def undo_take(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
         """Undo the last `take`, which returned `grants`, except for its first `sent` positions.
 
         The unsent positions are leased next, with the same attempt numbers.

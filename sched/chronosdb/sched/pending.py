@@ -104,9 +104,9 @@ class PendingSet:
 
     def filter(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_] | None:
         """Return a mask of the `offsets` that are in the set, or None if all of them are."""
-        asked = _bitmap_of(offsets)
-        found = self._bitmap & asked
-        if len(found) == len(asked):
+        requested = _bitmap_of(offsets)
+        found = self._bitmap & requested
+        if len(found) == len(requested):
             return None
         return np.isin(offsets, _offsets_of(found))
 

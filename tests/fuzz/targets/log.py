@@ -83,7 +83,7 @@ def _log(data: bytes) -> Feature:
 
 def _agreed(disk: MemoryDisk, report: VerifyReport, found: Log) -> Feature:
     """Check a fully readable log against its `verify` report."""
-    assert report.ok == (not found.recovery.damage), f"{report}\n{found.recovery}"
+    assert report.ok == (not found.recovery.corruption), f"{report}\n{found.recovery}"
     if not report.ok:
         return "damaged", report.problems_total > 1
     assert report.records == len(list(found.scan()))

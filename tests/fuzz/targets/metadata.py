@@ -21,7 +21,7 @@ from chronosdb.raft.disk.record import Entry, journal_image
 from chronosdb.raft.disk.sealed import seal
 from chronosdb.raft.disk.snapshot import MAGIC as SNAPSHOT
 from chronosdb.raft.disk.snapshot import Snapshot, decode_snapshot, encode_snapshot
-from chronosdb.raft.errors import BadMessageError, StorageDamagedError, UnsupportedCommandError
+from chronosdb.raft.errors import BadMessageError, StorageCorruptError, UnsupportedCommandError
 from chronosdb.raft.machine import commands as c
 from chronosdb.raft.machine import encoding
 from chronosdb.raft.machine.result import Status
@@ -132,7 +132,7 @@ def _journal(data: bytes) -> Feature:
     storage.write_file_atomic("journal", data)
     try:
         journal = Journal.open(storage, "journal")
-    except StorageDamagedError as error:
+    except StorageCorruptError as error:
         return complaint(error)
     entries = list(journal.entries)
     first = entries[0].idx if entries else 0
@@ -148,7 +148,7 @@ def _journal(data: bytes) -> Feature:
 
 
 def _sealed(data: bytes) -> Feature:
-    """Check that a hard state or snapshot file is readable or raises StorageDamagedError."""
+    """Check that a hard state or snapshot file is readable or raises StorageCorruptError."""
     storage = MemoryStorage()
     storage.write_file_atomic("file", data)
     try:
@@ -156,7 +156,7 @@ def _sealed(data: bytes) -> Feature:
             hard_state = HardState.open(storage, "file")
             return "ballot", type(hard_state.voted_for).__name__
         snapshot = decode_snapshot(data, "file")
-    except StorageDamagedError as error:
+    except StorageCorruptError as error:
         return complaint(error)
     return "snapshot", len(snapshot.voters)
 

@@ -141,7 +141,7 @@ async def test_a_read_inside_a_record_is_not_taken_for_corruption(autojump_clock
         for lsn in (1, 100, 2**62):
             with pytest.raises(Conflict):
                 await BackupSource(db).read(LogName("t", 1, 0), LogPoint(lsn, 0, 0, 0, 0), 100)
-        assert history(partitions[0]).log.damage is None
+        assert history(partitions[0]).log.corruption is None
 
 
 @pytest.mark.parametrize("moment", [("describe", 1), ("describe", 2), ("read", 1)])

@@ -93,8 +93,8 @@ def test_two_uses_of_an_epoch_differ_by_start_or_fingerprint(start, fingerprints
 
 def test_a_restricted_voter_follows_no_leader_that_it_may_have_deposed():
     vote = RestrictedVote()
-    vote.hear("a", {"type": "append_entries", "term": 3})
+    vote.record_response("a", {"type": "append_entries", "term": 3})
     assert not vote.may_follow(3, "ab")
-    vote.hear("b", {"type": "pre_vote_answer", "term": 4})
+    vote.record_response("b", {"type": "pre_vote_answer", "term": 4})
     assert not vote.may_follow(3, "ab")
     assert vote.may_follow(4, "ab")

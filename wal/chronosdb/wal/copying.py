@@ -70,7 +70,7 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
     """
     chunk = max(len(data), HEADER_BYTES)
     for record in _in_memory(data, lsn).scan(lsn, lsn + len(data), chunk):
-        if point is not None and (why := point.misfit(record)):
+        if point is not None and (why := point.mismatch(record)):
             raise CorruptRecord(record.lsn, why)
         yield record
         point = record.end

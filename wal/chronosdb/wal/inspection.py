@@ -66,7 +66,7 @@ def inspect_log(
         _no_segments(directory, durable_lsn, missing)
     headers = _read_headers(disk, directory, bases)
     _check_log_id(directory, headers, log_id)
-    damage = missing + [
+    corruption = missing + [
         problem
         for header, following in pairwise(headers)
         if (problem := check_sealed_size(disk, directory, header.start.lsn, following.start.lsn))
@@ -83,13 +83,13 @@ def inspect_log(
         tail, proven_lsn, ending = examine(reader, start, stop, options.scan_bytes, index)
     # A bad sector is never a torn tail: it may hold acknowledged records.
     if unreadable := bool(sectors.bad_blocks):
-        damage.append(f"{path}: bad sector at byte {min(sectors.bad_blocks) * BLOCK_BYTES}")
+        corruption.append(f"{path}: bad sector at byte {min(sectors.bad_blocks) * BLOCK_BYTES}")
     durable_lsn = max(durable_lsn, files.end(sidecar[1]) if sidecar else 0)
-    if problem := ending.damage(durable_lsn):
-        damage.append(problem)
+    if problem := ending.corruption(durable_lsn):
+        corruption.append(problem)
     torn_bytes = ending.written_end - ending.lsn
     recovery = Recovery(
-        directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(damage), unreadable
+        directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(corruption), unreadable
     )
     return Inspection(files, headers, index, tail, max(proven_lsn, durable_lsn), recovery)
 
@@ -104,17 +104,17 @@ def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:
 
 def _read_headers(disk: Disk, directory: str, bases: Sequence[int]) -> list[SegmentHeader]:
     headers: list[SegmentHeader] = []
-    damage: list[str] = []
+    corruption: list[str] = []
     unreadable = False
     for base in bases:
         try:
             headers.append(read_header(disk, directory, base))
         except ValueError as error:
-            damage.append(f"{layout.segment_path(directory, base)}: {error}")
+            corruption.append(f"{layout.segment_path(directory, base)}: {error}")
             unreadable |= isinstance(error.__cause__, UnreadableRecord)
-    if damage:
+    if corruption:
         raise LogCorrupt(
-            Recovery(directory, len(bases), bases[0], bases[-1], 0, tuple(damage), unreadable)
+            Recovery(directory, len(bases), bases[0], bases[-1], 0, tuple(corruption), unreadable)
         )
     return headers
 
@@ -197,9 +197,9 @@ def examine(
                 else _classify_tail(point.lsn, items)
             )
             return point, proven_lsn, Ending(point.lsn, content, written_end, item.why)
-        if why := point.misfit(item):
+        if why := point.mismatch(item):
             written_end = reader.written_end(point.lsn, stop, chunk)
-            return point, proven_lsn, Ending(point.lsn, TailContent.MISFIT, written_end, why)
+            return point, proven_lsn, Ending(point.lsn, TailContent.MISMATCH, written_end, why)
         index.add(item)
         point, proven_lsn = item.end, item.synced_lsn
     return point, proven_lsn, Ending(point.lsn, TailContent.NOTHING, point.lsn, "the file ends")

@@ -131,7 +131,7 @@ class Log(ReadableLog):
             assert log_id is not None, "a new log needs an id"
             create_segment(disk, directory, SegmentHeader(log_id, _ORIGIN))
             found = inspect_log(disk, directory, log_id, durable_lsn, options)
-        if writable and found.recovery.damage:
+        if writable and found.recovery.corruption:
             raise LogCorrupt(found.recovery)
         return cls(disk, directory, options, found, writable=writable)
 
@@ -349,11 +349,11 @@ class Log(ReadableLog):
             LogFailed: a write or fsync failed, now or earlier.
             LogClosed: the log is closed, or it is open read-only and not corrupt.
         """
-        corrupt = bool(self.recovery.damage)
+        corrupt = bool(self.recovery.corruption)
         if not corrupt:
             self._writer()
         view = self._reader.view
-        context = self._reader.surroundings(lsn, end_is_lost=corrupt)
+        context = self._reader.repair_region(lsn, end_is_lost=corrupt)
         hole = find_hole(replacement_records(raw, lsn), context)
         if hole is None:
             return False

@@ -18,7 +18,7 @@ from chronosdb.wal import layout
 from chronosdb.wal.copying import read_whole_records
 from chronosdb.wal.errors import CorruptRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
-from chronosdb.wal.repair import Surroundings
+from chronosdb.wal.repair import RepairRegion
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap, SegmentReader
@@ -59,7 +59,7 @@ class LogReader:
         # Invariant: replaced whole, and only by the writer.
         self.view = view
         # The latest read failure. Set by any thread, cleared after repair.
-        self.damage: CorruptRecord | None = None
+        self.corruption: CorruptRecord | None = None
         # The LSN of that failure, kept until the scrubber takes it.
         self.suspect_lsn: int | None = None
         # Rebuilt indexes, keyed by (truncation count, segment start, segment end).
@@ -161,7 +161,7 @@ class LogReader:
     def at_time(self, ts_ms: int) -> Record:
         return self._find_in_view(lambda view: self._at_time(view, ts_ms))
 
-    def surroundings(self, lsn: int, *, end_is_lost: bool) -> Surroundings:
+    def repair_region(self, lsn: int, *, end_is_lost: bool) -> RepairRegion:
         """Return the records and gaps around `lsn`, for repair.
 
         With `end_is_lost`, search the last segment to the end of its file, past the known tail.
@@ -183,7 +183,7 @@ class LogReader:
         while floor > start.lsn and sectors.is_bad(file_position(start.lsn, floor)):
             floor = self._indexed_before(view, i, floor)
         items = SegmentReader(sectors.pread, start.lsn).walk(floor, stop, self.options.scan_bytes)
-        return Surroundings(
+        return RepairRegion(
             start,
             stop,
             sectors,
@@ -203,7 +203,7 @@ class LogReader:
             return view.segments[i].start.lsn
 
     def valid_records_after(self, lsn: int) -> Iterator[Record]:
-        items = self.surroundings(lsn, end_is_lost=True).items
+        items = self.repair_region(lsn, end_is_lost=True).items
         return (item for item in items if item.lsn > lsn and not isinstance(item, Gap))
 
     def rebuilt_sidecars(self) -> Iterator[tuple[Point, Point, SparseIndex]]:
@@ -226,19 +226,21 @@ class LogReader:
             view = self.view
             try:
                 return find(view)
-            except CorruptRecord as damage:
+            except CorruptRecord as corruption:
                 if self.view.cuts == view.cuts:
-                    self.damage, self.suspect_lsn = damage, damage.lsn
+                    self.corruption, self.suspect_lsn = corruption, corruption.lsn
                     raise
 
     def _scan_unless_cut(self, view: View, start: int, stop: int, chunk: int) -> Iterator[Record]:
         try:
             yield from self._scan(view, start, stop, chunk)
-        except CorruptRecord as damage:
+        except CorruptRecord as corruption:
             if self.view.cuts == view.cuts:
-                self.damage, self.suspect_lsn = damage, damage.lsn
+                self.corruption, self.suspect_lsn = corruption, corruption.lsn
                 raise
-            raise OutOfRange(f"lsn {damage.lsn} was removed by a concurrent truncation") from None
+            raise OutOfRange(
+                f"lsn {corruption.lsn} was removed by a concurrent truncation"
+            ) from None
 
     def _checked_stop(self, view: View, start: int, stop_lsn: int | None) -> int:
         stop = view.tail.lsn if stop_lsn is None else stop_lsn
@@ -340,7 +342,7 @@ class LogReader:
             for record in self._segment_reader(segment).scan(
                 lsn, min(view.end(i).lsn, stop), chunk
             ):
-                why = point.misfit(record) if point else None
+                why = point.mismatch(record) if point else None
                 if why:
                     raise CorruptRecord(record.lsn, why)
                 yield record

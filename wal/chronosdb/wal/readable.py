@@ -25,13 +25,15 @@ class ReadableLog:
         self.options = reader.options
 
     @property
-    def damage(self) -> CorruptRecord | None:
+    def corruption(self) -> CorruptRecord | None:
         """The latest corruption found by a read, until `clear_corruption` is called."""
-        return self._reader.damage
+        return self._reader.corruption
+
+    damage = corruption  # Former name, kept for compatibility.
 
     def clear_corruption(self) -> None:
-        """Reset `damage` to None."""
-        self._reader.damage = None
+        """Reset `corruption` to None."""
+        self._reader.corruption = None
 
     def take_suspect_lsn(self) -> int | None:
         """Return the LSN at which a read last failed, if one did since the previous call."""
@@ -143,7 +145,7 @@ class ReadableLog:
         """
         view = self._reader.view
         try:
-            items = self._reader.surroundings(lsn, end_is_lost=False).items
+            items = self._reader.repair_region(lsn, end_is_lost=False).items
             return next(item.next_lsn for item in items if item.next_lsn > lsn)
         except (UnreadableRecord, OSError):  # the rest of the file is unreadable
             return view.end(view.at(lsn)).lsn

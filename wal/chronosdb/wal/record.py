@@ -63,7 +63,7 @@ class Point:
     ts_ms: int
     """Time of the last record before this point; 0 at the start of a log."""
 
-    def misfit(self, record: Record) -> str | None:
+    def mismatch(self, record: Record) -> str | None:
         """Return the reason why `record` cannot begin at this point, or None if it can."""
         if record.lsn != self.lsn:
             return f"expected a record with lsn {self.lsn}"
@@ -74,6 +74,8 @@ class Point:
         if record.ts_ms < self.ts_ms:
             return f"the record's time {record.ts_ms} is before the previous record's, {self.ts_ms}"
         return None
+
+    misfit = mismatch  # Former name, kept for compatibility.
 
 
 @dataclass(frozen=True, slots=True)

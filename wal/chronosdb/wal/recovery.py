@@ -18,7 +18,7 @@ class TailContent(Enum):
     GARBAGE = "bytes, but no valid record"
     UNSYNCED = "valid records, written before this lsn was durable"
     WITNESS = "a valid record, written after this lsn was durable"
-    MISFIT = "a valid record that does not continue the one before it"
+    MISMATCH = "a valid record that does not continue the one before it"
 
 
 class Verdict(Enum):
@@ -26,7 +26,7 @@ class Verdict(Enum):
 
     CLEAN = "the log ends here"
     TORN = "the tail was never durable: truncate it"
-    DAMAGED = "durable data is lost: change nothing"
+    CORRUPT = "durable data is lost: change nothing"
 
 
 # (the caller knows that the invalid record was durable, tail content) -> verdict
@@ -34,14 +34,14 @@ VERDICTS: dict[tuple[bool, TailContent], Verdict] = {
     (False, TailContent.NOTHING): Verdict.CLEAN,
     (False, TailContent.GARBAGE): Verdict.TORN,
     (False, TailContent.UNSYNCED): Verdict.TORN,
-    (False, TailContent.WITNESS): Verdict.DAMAGED,
+    (False, TailContent.WITNESS): Verdict.CORRUPT,
     # A crash cannot produce a valid record with the right LSN but wrong counters.
-    (False, TailContent.MISFIT): Verdict.DAMAGED,
-    (True, TailContent.NOTHING): Verdict.DAMAGED,
-    (True, TailContent.GARBAGE): Verdict.DAMAGED,
-    (True, TailContent.UNSYNCED): Verdict.DAMAGED,
-    (True, TailContent.WITNESS): Verdict.DAMAGED,
-    (True, TailContent.MISFIT): Verdict.DAMAGED,
+    (False, TailContent.MISMATCH): Verdict.CORRUPT,
+    (True, TailContent.NOTHING): Verdict.CORRUPT,
+    (True, TailContent.GARBAGE): Verdict.CORRUPT,
+    (True, TailContent.UNSYNCED): Verdict.CORRUPT,
+    (True, TailContent.WITNESS): Verdict.CORRUPT,
+    (True, TailContent.MISMATCH): Verdict.CORRUPT,
 }
 
 
@@ -61,9 +61,9 @@ class Ending:
         """Classify the tail, given that the log was durable below `durable_lsn`."""
         return VERDICTS[self.lsn < durable_lsn, self.content]
 
-    def damage(self, durable_lsn: int) -> str | None:
+    def corruption(self, durable_lsn: int) -> str | None:
         """Describe the corruption, or return None if the tail is clean or torn."""
-        if self.verdict(durable_lsn) is not Verdict.DAMAGED:
+        if self.verdict(durable_lsn) is not Verdict.CORRUPT:
             return None
         known = f"; the log was durable up to lsn {durable_lsn}" if self.lsn < durable_lsn else ""
         return f"at lsn {self.lsn}: {self.why}; followed by {self.content.value}{known}"
@@ -79,19 +79,24 @@ class Recovery:
     end_lsn: int
     torn_bytes: int
     """The number of unsynced bytes after `end_lsn`. Opening for writing truncates them."""
-    damage: tuple[str, ...]
+    corruption: tuple[str, ...]
     """Descriptions of any corruption. A corrupt log can only be opened read-only."""
     unreadable: bool = False
-    """Whether `damage` includes read errors, which may be transient."""
+    """Whether `corruption` includes read errors, which may be transient."""
+
+    @property
+    def damage(self) -> tuple[str, ...]:
+        """The former name of `corruption`, kept for compatibility."""
+        return self.corruption
 
     def __str__(self) -> str:
         text = (
             f"log {self.directory}: {self.segments} segments, "
             f"lsn {self.start_lsn} to {self.end_lsn}, {self.torn_bytes} torn bytes at its end"
         )
-        if not self.damage:
+        if not self.corruption:
             return text
-        lines = "".join(f"\n  {line}" for line in self.damage)
+        lines = "".join(f"\n  {line}" for line in self.corruption)
         return (
             f"{text}; DAMAGED, nothing was changed:{lines}\n"
             "Restore the directory from a replica or a backup; `chronos log verify` has details."

@@ -37,7 +37,7 @@ def replacement_records(raw: bytes, lsn: int) -> list[Record]:
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class RepairRegion:
     """The part of a segment around an LSN that needs repair."""
 
     start: Point
@@ -53,7 +53,7 @@ class Surroundings:
     """The Point at the end of the segment, if known."""
 
 
-def find_hole(records: Sequence[Record], context: Surroundings) -> Gap | None:
+def find_hole(records: Sequence[Record], context: RepairRegion) -> Gap | None:
     """Return the gap that `records` fill, or None if the first of them is intact in the log.
 
     Raises:
@@ -85,7 +85,7 @@ def find_hole(records: Sequence[Record], context: Surroundings) -> Gap | None:
 
 
 def _check_begins(record: Record, hole: Gap, before: Point | None) -> None:
-    if record.lsn == hole.lsn and before is not None and (why := before.misfit(record)):
+    if record.lsn == hole.lsn and before is not None and (why := before.mismatch(record)):
         raise BadCopy(f"cannot repair the record at lsn {record.lsn} with this replacement: {why}")
 
 
@@ -96,7 +96,7 @@ def _check_following(record: Record, hole: Gap, following: Record | Gap) -> None
     _check_epochs(record.epoch, following.epoch)
     if record.next_lsn < following.lsn:
         return
-    if why := record.end.misfit(following):
+    if why := record.end.mismatch(following):
         raise BadCopy(f"the replacement at lsn {record.lsn} does not match the next record: {why}")
 
 
@@ -119,7 +119,7 @@ def _check_capacity(record: Record, hole: Gap) -> None:
         )
 
 
-def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, context: Surroundings) -> int:
+def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, context: RepairRegion) -> int:
     """Return how many zeros must follow a repair so that it writes bad blocks whole.
 
     The kernel reads a block before it changes a part of it, and that read would fail.

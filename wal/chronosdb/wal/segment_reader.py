@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # The position of the LSN in a record header. Its upper six bytes are constant within 64 KiB.
 _LSN_AT = 8
-_STRETCH = 1 << 16
+_BLOCK_BYTES = 1 << 16
 _UPPER_BYTES = 6
 _LSN_MAX = (1 << 64) - 1
 _ZEROS = bytes(8)
@@ -129,8 +129,8 @@ class SegmentReader:
     def find(self, lsn: int, stop: int) -> Record | None:
         """Return the first valid record between `lsn` and `stop`, or None."""
         while lsn + HEADER_BYTES <= stop:
-            next_stretch = (lsn // _STRETCH + 1) * _STRETCH
-            end = min(next_stretch, stop)
+            next_block = (lsn // _BLOCK_BYTES + 1) * _BLOCK_BYTES
+            end = min(next_block, stop)
             data = read_or_zeros(
                 self._pread, end - lsn + 8, file_position(self._base, lsn) + _LSN_AT
             )
@@ -141,7 +141,7 @@ class SegmentReader:
                     return self.read(candidate, stop, HEADER_BYTES)
                 except CorruptRecord:
                     continue
-            lsn = next_stretch
+            lsn = next_block
         return None
 
     def written_end(self, lsn: int, stop: int, chunk: int) -> int:

@@ -181,11 +181,11 @@ class _Verifier:
         durable_lsn = max(self._durable_lsn, self._files.end(self._durable_end(start.lsn) or 0))
         index = SparseIndex(start.lsn, _INTERVAL_BYTES)
         _, _, ending = examine(reader, start, stop, _CHUNK_BYTES, index)
-        if ending.verdict(durable_lsn) is not Verdict.DAMAGED:
+        if ending.verdict(durable_lsn) is not Verdict.CORRUPT:
             self._report.torn_bytes = ending.written_end - ending.lsn
             return ending.lsn
         if ending.content is TailContent.NOTHING:
-            self._report.add(path, ending.lsn, ending.damage(durable_lsn) or ending.why)
+            self._report.add(path, ending.lsn, ending.corruption(durable_lsn) or ending.why)
         return stop
 
     def _records(self, path: str, items: Iterable[Record | Gap]) -> None:
@@ -195,7 +195,7 @@ class _Verifier:
                 self._report.add(path, item.lsn, f"{item.why}; no valid record for {lost} bytes")
                 self._point = None
                 continue
-            if self._point is not None and (why := self._point.misfit(item)):
+            if self._point is not None and (why := self._point.mismatch(item)):
                 self._report.add(path, item.lsn, why)
             self._report.records += 1
             self._report.end_lsn = item.next_lsn

@@ -168,8 +168,8 @@ class _Inspector:
                 self._disk, directory, LogOptions(), log_id=partition.log_id, writable=False
             )
             with closing(log):
-                if log.recovery.damage:
-                    raise _corrupt(partition, directory, log.recovery.damage[0])
+                if log.recovery.corruption:
+                    raise _corrupt(partition, directory, log.recovery.corruption[0])
                 epoch = max(absent.epoch, log.last_epoch())
         except LogMissing:
             return absent

@@ -24,14 +24,14 @@ def verify_backups(
         except CorruptBackup as error:
             found.append(error)
     blobs = {blob.sha256: blob for manifest in manifests.values() for blob in manifest.blobs()}
-    damaged = {}
+    corrupt = {}
     with progress("verifying", sum(blob.size for blob in blobs.values())) as advance:
         for name, blob in blobs.items():
             try:
                 repository.read(blob)
             except CorruptBackup as error:
-                damaged[name] = error.with_traceback(None)  # The frames hold the file's content.
+                corrupt[name] = error.with_traceback(None)  # The frames hold the file's content.
             advance(blob.size, "")
     for each, manifest in manifests.items():
-        problems[each] = [damaged[b.sha256] for b in manifest.blobs() if b.sha256 in damaged]
+        problems[each] = [corrupt[b.sha256] for b in manifest.blobs() if b.sha256 in corrupt]
     return problems

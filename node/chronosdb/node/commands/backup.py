@@ -129,10 +129,10 @@ def verify(app: App, directory: str, number: int | None) -> None:
         else:
             verdict = f"backup {each}: {'DAMAGED' if problems else 'ok'}"
             app.output.text([verdict, *(f"  {one.path}: {one.reason}" for one in problems)])
-    damaged = [problems[0] for problems in results.values() if problems]
-    if damaged:
+    corrupt = [problems[0] for problems in results.values() if problems]
+    if corrupt:
         raise Failure(
-            f"{damaged[-1]}; {len(damaged)} of {counted(len(results), 'backup')} cannot be restored."
+            f"{corrupt[-1]}; {len(corrupt)} of {counted(len(results), 'backup')} cannot be restored."
             " Make a new one with `chronos backup create`"
         )
 

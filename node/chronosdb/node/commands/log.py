@@ -169,7 +169,7 @@ def _republish(app: App, disk: Disk, path: str, topic: str, from_lsn: int) -> Re
                     lambda nbytes: advance(nbytes, "")
                 )
             )
-        if reader.recovery.damage:
+        if reader.recovery.corruption:
             raise LogCorrupt(reader.recovery)
     finally:
         reader.close()
@@ -240,7 +240,7 @@ def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Recor
     try:
         start = None if from_offset is None else reader.at_offset(from_offset).lsn
         yield from reader.scan(start)
-        if reader.recovery.damage:
+        if reader.recovery.corruption:
             # The scan stopped before corruption that was detected when the log was opened.
             raise LogCorrupt(reader.recovery)
     finally:

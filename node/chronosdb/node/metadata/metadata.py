@@ -44,7 +44,7 @@ from chronosdb.raft import (
     Replica,
     Request,
     Result,
-    StorageDamagedError,
+    StorageCorruptError,
     decode,
     encode,
     required_level,
@@ -120,8 +120,8 @@ class Metadata:
         self._members: dict[str, PeerInfo] = {}
         try:
             self._replica = self._open(cluster)
-        except StorageDamagedError as error:
-            raise StorageDamagedError(f"{error}; {self._remedy()}") from None
+        except StorageCorruptError as error:
+            raise StorageCorruptError(f"{error}; {self._remedy()}") from None
         self._guard = guard
         if guard is not None:
             guard.check_raft(self._replica)

@@ -434,7 +434,7 @@ class Dispatcher:
             grants = group.queue.take(member.id, min(step, member.capacity()), end, now_ms)
             upto = sum(grant.stop - grant.start for grant in grants)
             if (loaded := group.reader.find(grants, end)) is None:
-                group.queue.untake(grants, 0, now_ms)
+                group.queue.undo_take(grants, 0, now_ms)
                 group.turn -= 1  # The member keeps its turn.
                 return False
             frames = deliveries(
@@ -456,7 +456,7 @@ class Dispatcher:
             else:
                 handled = expiry.done
             if handled < upto:
-                group.queue.untake(grants, handled, now_ms)
+                group.queue.undo_take(grants, handled, now_ms)
                 upto = handled
             taken += upto + _SLICE_COST * len(loaded.slices)
             if expired := [place for place in expiry.expired if place < upto]:

@@ -143,9 +143,9 @@ class Follower:
             await self.save()
         await trio.lowlevel.checkpoint()
 
-    def is_over(self, damage: LogCorrupt | CorruptRecord) -> bool:
+    def is_over(self, corruption: LogCorrupt | CorruptRecord) -> bool:
         """Return whether the leader has deleted a corrupt record, which then needs no repair."""
-        return first_corrupt_lsn(damage) < self._leader_start_lsn
+        return first_corrupt_lsn(corruption) < self._leader_start_lsn
 
     async def save(self) -> None:
         """Write a checkpoint, if the disk has space."""
@@ -359,6 +359,6 @@ def _write(log: Log, raw: bytes, sync: bool) -> list[Record]:
     return records
 
 
-def first_corrupt_lsn(damage: LogCorrupt | CorruptRecord) -> int:
+def first_corrupt_lsn(corruption: LogCorrupt | CorruptRecord) -> int:
     """Return the LSN of the first corrupt record."""
-    return damage.recovery.end_lsn if isinstance(damage, LogCorrupt) else damage.lsn
+    return corruption.recovery.end_lsn if isinstance(corruption, LogCorrupt) else corruption.lsn

@@ -245,15 +245,15 @@ async def until_corrupt(follower: Follower) -> CorruptRecord | None:
     try:
         await follower.run()
     except* CorruptRecord as errors:
-        damage = [error for error in errors.exceptions if isinstance(error, CorruptRecord)]
-    return damage[0]
+        corruption = [error for error in errors.exceptions if isinstance(error, CorruptRecord)]
+    return corruption[0]
 
 
 async def repair_closed(
     repairer: Repairer,
     plan: OpenPartition,
     replicas: Sequence[str],
-    damage: LogCorrupt | CorruptRecord,
+    corruption: LogCorrupt | CorruptRecord,
     lock: trio.Lock,
 ) -> bool:
     """Try to repair the first corrupt record of a closed log, and return whether it worked.
@@ -267,11 +267,11 @@ async def repair_closed(
     except (LogCorrupt, LogMissing, DiskFull):  # not repairable by record, or not now
         return False
     # An earlier record may have become corrupt meanwhile.
-    lsn = log.recovery.end_lsn if log.recovery.damage else first_corrupt_lsn(damage)
+    lsn = log.recovery.end_lsn if log.recovery.corruption else first_corrupt_lsn(corruption)
     try:
         if lsn < log.start_lsn:
             return True  # retention has deleted the record
-        if not log.recovery.damage and await run(_was_transient, log, damage):
+        if not log.recovery.corruption and await run(_was_transient, log, corruption):
             return True
         mine = await run(extent_around, log, lsn)
         return await repairer.repair(plan.identity, replicas, log, mine, lsn=lsn, lock=lock)
@@ -281,15 +281,15 @@ async def repair_closed(
         await run(log.close)
 
 
-def _was_transient(log: Log, damage: LogCorrupt | CorruptRecord) -> bool:
-    """Return whether `damage` was a read error that is gone from a log that now opens. Blocks."""
-    if isinstance(damage, LogCorrupt):
-        return damage.recovery.unreadable
+def _was_transient(log: Log, corruption: LogCorrupt | CorruptRecord) -> bool:
+    """Return whether `corruption` was a read error that is gone from a log that now opens. Blocks."""
+    if isinstance(corruption, LogCorrupt):
+        return corruption.recovery.unreadable
     try:
-        log.read(damage.lsn)
+        log.read(corruption.lsn)
     except CorruptRecord:
         return False
-    return isinstance(damage, UnreadableRecord)
+    return isinstance(corruption, UnreadableRecord)
 
 
 def _open_for_repair(plan: OpenPartition) -> Log:

@@ -465,21 +465,21 @@ class Replica:
             self._call_election()
             await self._pause()
 
-    async def _try_repair(self, damage: LogCorrupt | CorruptRecord) -> bool:
+    async def _try_repair(self, corruption: LogCorrupt | CorruptRecord) -> bool:
         """Try to repair the first corrupt record, and return whether it worked."""
-        if isinstance(damage, UnreadableTail):
+        if isinstance(corruption, UnreadableTail):
             async with self._lock:
                 await self._shut()
         opened, follower = self._open, self._follower
         if opened is not None and follower is not None:
-            is_intact = follower.is_over(damage) or await self.repair_record(
-                opened, first_corrupt_lsn(damage)
+            is_intact = follower.is_over(corruption) or await self.repair_record(
+                opened, first_corrupt_lsn(corruption)
             )
             self._fault = None if is_intact else self._fault
             return is_intact
         replicas = self.assignment.replicas
         if not await repair_closed(
-            self._context.repairer, self._plan, replicas, damage, self._lock
+            self._context.repairer, self._plan, replicas, corruption, self._lock
         ):
             return False
         async with self._lock:

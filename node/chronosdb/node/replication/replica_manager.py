@@ -295,8 +295,8 @@ class ReplicaManager:
             await trio.sleep(_REPAIR_INTERVAL_S)
             for replica in list(self._replicas.values()):
                 opened = replica.opened
-                if opened is not None and opened.log.damage is not None:
-                    await replica.repair_record(opened, opened.log.damage.lsn)
+                if opened is not None and opened.log.corruption is not None:
+                    await replica.repair_record(opened, opened.log.corruption.lsn)
                     # If the repair failed, the next reader reports the record again.
                     opened.log.clear_corruption()
 

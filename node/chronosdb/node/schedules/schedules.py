@@ -152,9 +152,9 @@ class Schedules:
             now_ms = self._env.clock.now_ms()
             definition = encode_spec(spec)
             known = self._metadata.view.schedules.get(name)
-            if known is not None and known.says(spec.topic, definition, paused=True):
+            if known is not None and known.matches(spec.topic, definition, paused=True):
                 paused = True  # Stay paused: applications put their schedules at every start.
-            if known is not None and not known.says(spec.topic, definition, paused=paused):
+            if known is not None and not known.matches(spec.topic, definition, paused=paused):
                 await self.scheduler.publish_overdue(name, now_ms)
             command = PutSchedule(name, spec.topic, definition, paused, now_ms)
             created = (await self._change(command)).created

@@ -75,18 +75,20 @@ class LogScrubber:
         try:
             return await self._verify(target, opened, lsn)
         except CorruptRecord as error:
-            damage = error
+            corruption = error
         if await self._rewrite(target, opened, lsn) or await target.repair_record(opened, lsn):
             with suppress(CorruptRecord):
                 next_lsn = await self._verify(target, opened, lsn)
                 self.repairs += 1
-                logger.warning("%s: the scrub repaired lsn %d: %s", _name(target), lsn, damage.why)
+                logger.warning(
+                    "%s: the scrub repaired lsn %d: %s", _name(target), lsn, corruption.why
+                )
                 return next_lsn
         next_lsn = await self._threads.run(opened.log.skip_corrupt, lsn)
         _require_open(target, opened)
-        found = CorruptRange(lsn, next_lsn, damage.why)
+        found = CorruptRange(lsn, next_lsn, corruption.why)
         if self._progress.mark_corrupt(target.identity.directory, found):
-            logger.error("%s: %s; %s", _name(target), damage, _REMEDY)
+            logger.error("%s: %s; %s", _name(target), corruption, _REMEDY)
         return next_lsn
 
     async def _verify(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> int:

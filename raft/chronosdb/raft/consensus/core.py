@@ -18,7 +18,7 @@ from chronosdb.raft.errors import (
     NotLeadingError,
     RaftError,
     RefusedError,
-    StorageDamagedError,
+    StorageCorruptError,
 )
 from chronosdb.raft.machine.commands import ChangeVoters
 from chronosdb.raft.machine.result import Result
@@ -65,7 +65,7 @@ class Core:
         #: The last time this node led or followed. Restarts and stalls do not reset it.
         self._contact_at = -inf
         #: The time of the last leader message, restart or stall.
-        self._heard_at = clock()
+        self._leader_contact_at = clock()
         #: The last time `resume` restarted the election timer.
         self._resumed_at = -inf
         self._connected: set[str] = set()
@@ -121,7 +121,9 @@ class Core:
 
         `leader` alone can stay stale forever on a learner, which holds no elections.
         """
-        return self.is_leader or self._clock() - self._heard_at < self._options.election_max_s
+        return (
+            self.is_leader or self._clock() - self._leader_contact_at < self._options.election_max_s
+        )
 
     @property
     def term(self) -> int:
@@ -229,12 +231,12 @@ class Core:
         """Process a message that has passed `messages.check`."""
         self._library.enter()
         if self.restriction is not None:
-            self.restriction.hear(peer, message)
+            self.restriction.record_response(peer, message)
         if message["type"] in _EXTENSION_TYPES:
             self._deliver_extension(peer, message)
         elif self._is_for_library(peer, message):
             if guards.contradicts_applied(message, self._journal, self.applied_index):
-                raise StorageDamagedError(
+                raise StorageCorruptError(
                     f"leader {peer} lacks metadata that this node knows to be committed: another "
                     "node was rolled back. Start this node again; if that fails too, keep its "
                     "data directory for `chronos log republish` and replace the node"
@@ -270,13 +272,13 @@ class Core:
             return False
         restriction = self.restriction
         if restriction and self.votes and not restriction.may_follow(term, self._others()):
-            self._ask_for_terms()
+            self._request_terms()
             return False
-        self._contact_at = self._heard_at = self._clock()
+        self._contact_at = self._leader_contact_at = self._clock()
         self._pre_vote.end()
         return True
 
-    def _ask_for_terms(self) -> None:
+    def _request_terms(self) -> None:
         """Send every peer a pre-vote whose outcome is ignored: the response carries its term."""
         request = PreVote().begin(self._node_id, self.term + 1, self._last())
         for peer in sorted(self._connected):
@@ -306,9 +308,11 @@ class Core:
         term = message["term"]
         match message["type"]:
             case "pre_vote":
-                recently = self._clock() - self._heard_at < self._options.election_min_s
-                heard = self.is_leader or recently
-                response = pre_vote.answer(message, self.term, self._last(), leader_is_heard=heard)
+                recently = self._clock() - self._leader_contact_at < self._options.election_min_s
+                has_leader = self.is_leader or recently
+                response = pre_vote.answer(
+                    message, self.term, self._last(), leader_is_active=has_leader
+                )
                 granted = response["granted"] and self._may_vote_for(message)
                 self._send(peer, {**response, "granted": granted})
             case "pre_vote_answer" if term <= self.term:
@@ -334,7 +338,7 @@ class Core:
         sole_voter = self.voters.names == (self._node_id,)
         if self.is_leader or sole_voter or now_s - self._resumed_at < self._options.election_max_s:
             return
-        self._resumed_at = self._heard_at = now_s
+        self._resumed_at = self._leader_contact_at = now_s
         self._library.election_deadline_s = now_s + self._election_timeout_s()
 
     def _should_elect(self) -> bool:
@@ -385,7 +389,7 @@ def _restore(state: ClusterState, snapshot: Snapshot, path: str) -> None:
     try:
         state.restore(snapshot.state)
     except (ValueError, TypeError) as error:
-        raise StorageDamagedError(f"{path}: {error}") from error
+        raise StorageCorruptError(f"{path}: {error}") from error
 
 
 def _base(state: ClusterState, snapshot: Snapshot | None, voters: tuple[str, ...]) -> Voters:

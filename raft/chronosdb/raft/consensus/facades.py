@@ -12,7 +12,7 @@ from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry
 from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile, decode_snapshot
-from chronosdb.raft.errors import BadMessageError, StorageDamagedError
+from chronosdb.raft.errors import BadMessageError, StorageCorruptError
 from chronosdb.raft.limits import SNAPSHOT_BYTES_MAX
 from chronosdb.raft.machine.state import ClusterState
 from chronosdb.raft.machine.voters import Voters
@@ -175,7 +175,7 @@ class SnapshotFacade:
         image, self._incoming = bytes(self._incoming), None
         try:
             snapshot = decode_snapshot(image, "received snapshot")
-        except StorageDamagedError as error:
+        except StorageCorruptError as error:
             _log.error("ignoring a corrupt snapshot from the Raft leader: %s", error)
             return False
         if self._is_outdated(snapshot):

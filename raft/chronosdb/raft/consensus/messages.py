@@ -79,7 +79,7 @@ _ACK: Mapping[str, _Check] = {
     "success": _flag,
 }
 _TERM: Mapping[str, _Check] = {"term": _number}
-_PRE_VOTE_ANSWER: Mapping[str, _Check] = {"term": _number, "asked": _number, "granted": _flag}
+_PRE_VOTE_RESPONSE: Mapping[str, _Check] = {"term": _number, "asked": _number, "granted": _flag}
 
 #: Message type -> allowed field sets. PySyncObj's forwarded commands and split entries are never
 #: sent, so they are deliberately rejected.
@@ -91,7 +91,7 @@ _SHAPES: Mapping[str, tuple[Mapping[str, _Check], ...]] = {
     "timeout_now": (_TERM,),
     # Extensions that PySyncObj never sees.
     "pre_vote": (_VOTE,),
-    "pre_vote_answer": (_PRE_VOTE_ANSWER,),
+    "pre_vote_answer": (_PRE_VOTE_RESPONSE,),
     "outdated": (_TERM,),
 }
 

@@ -45,11 +45,13 @@ class PreVote:
         return 2 * len(self._granted & names) > len(names)
 
 
-def answer(request: Message, term: int, last: tuple[int, int], *, leader_is_heard: bool) -> Message:
+def answer(
+    request: Message, term: int, last: tuple[int, int], *, leader_is_active: bool
+) -> Message:
     """Build the pre-vote response of a node in `term` whose log ends at `last` (index, term)."""
     index, last_term = last
     theirs = (request["last_log_term"], request["last_log_index"])
-    granted = not leader_is_heard and request["term"] > term and theirs >= (last_term, index)
+    granted = not leader_is_active and request["term"] > term and theirs >= (last_term, index)
     return {
         "type": "pre_vote_answer",
         "term": term,

@@ -19,7 +19,7 @@ class RestrictedVote:
         #: (term, index) of each peer's last entry.
         self._logs: dict[str, tuple[int, int]] = {}
 
-    def hear(self, peer: str, message: Message) -> None:
+    def record_response(self, peer: str, message: Message) -> None:
         """Record the sender's term and log end, if the message reveals them."""
         if message["type"] == "pre_vote":
             self._terms[peer] = message["term"] - 1

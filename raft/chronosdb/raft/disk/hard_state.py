@@ -8,7 +8,7 @@ import msgpack
 
 from chronosdb.raft.disk.sealed import seal, unseal
 from chronosdb.raft.disk.storage import Storage
-from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.errors import StorageCorruptError
 
 MAGIC = b"CHRONBAL"
 VERSION = 1
@@ -34,17 +34,17 @@ class HardState:
 
     @classmethod
     def open(cls, storage: Storage, path: str) -> Self:
-        """Load the hard state; raise StorageDamagedError if it is corrupt."""
+        """Load the hard state; raise StorageCorruptError if it is corrupt."""
         payload = unseal(MAGIC, VERSION, storage.read_file(path), path)
         try:
             plain = msgpack.unpackb(payload)
         except (ValueError, TypeError) as error:  # msgpack's own errors all derive from these
-            raise StorageDamagedError(f"{path}: cannot decode the term and vote") from error
+            raise StorageCorruptError(f"{path}: cannot decode the term and vote") from error
         match plain:
             case [int(term), None | str() as voted_for]:
                 return cls(storage, path, term, voted_for)
             case _:
-                raise StorageDamagedError(f"{path}: cannot decode the term and vote")
+                raise StorageCorruptError(f"{path}: cannot decode the term and vote")
 
     def record(self, term: int, voted_for: str | None) -> None:
         """Store the term and vote durably. A vote cannot change within its term."""

@@ -14,7 +14,7 @@ from typing import Self
 
 from chronosdb.raft.disk.record import Entry, encode_group, journal_image, scan
 from chronosdb.raft.disk.storage import File, Storage
-from chronosdb.raft.errors import MetadataFailedError, StorageDamagedError
+from chronosdb.raft.errors import MetadataFailedError, StorageCorruptError
 
 
 class Journal:
@@ -48,7 +48,7 @@ class Journal:
 
     @classmethod
     def open(cls, storage: Storage, path: str) -> Self:
-        """Load the journal and truncate a torn tail; raise StorageDamagedError on corruption."""
+        """Load the journal and truncate a torn tail; raise StorageCorruptError on corruption."""
         file = storage.open(path, create=False)
         try:
             data = file.pread(file.size(), 0)
@@ -126,11 +126,11 @@ class Journal:
         would replace it with those two entries and lose the committed entries after them.
 
         Raises:
-            StorageDamagedError: entries between the snapshot and the journal are missing.
+            StorageCorruptError: entries between the snapshot and the journal are missing.
         """
         assert newest.idx == older.idx + 1, (older.idx, newest.idx)
         if self.entries and self.first_index > older.idx:
-            raise StorageDamagedError(
+            raise StorageCorruptError(
                 f"{self._path}: entries are missing: the journal begins at {self.first_index}, "
                 f"after its snapshot at {older.idx}"
             )

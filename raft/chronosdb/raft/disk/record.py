@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 from zlib import crc32
 
-from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.errors import StorageCorruptError
 from chronosdb.raft.limits import ENTRY_BYTES_MAX
 
 MAGIC = b"CHRONJRN"
@@ -84,7 +84,7 @@ def _crc(body: bytes | memoryview, position: int) -> int:
 
 
 def scan(data: bytes, path: str) -> Scan:
-    """Decode a journal file; raise StorageDamagedError if its durable part is corrupt."""
+    """Decode a journal file; raise StorageCorruptError if its durable part is corrupt."""
     sealed = _sealed_length(data, path)
     entries: list[Entry] = []
     position, durable = _FILE_HEADER.size, sealed
@@ -93,7 +93,7 @@ def scan(data: bytes, path: str) -> Scan:
         position, durable = record.end, max(durable, record.synced)
     durable = max(durable, _synced_after(data, position))
     if position < durable:
-        raise StorageDamagedError(
+        raise StorageCorruptError(
             f"{path}: corrupt at byte {position}, within the {durable} bytes that were synced"
         )
     return Scan(entries, position, durable)
@@ -101,12 +101,12 @@ def scan(data: bytes, path: str) -> Scan:
 
 def _sealed_length(data: bytes, path: str) -> int:
     if len(data) < _FILE_HEADER.size:
-        raise StorageDamagedError(f"{path}: {len(data)} bytes, too short for its header")
+        raise StorageCorruptError(f"{path}: {len(data)} bytes, too short for its header")
     magic, crc, version, sealed = _FILE_HEADER.unpack_from(data)
     if magic != MAGIC or crc != crc32(data[_FILE_CHECKED_FROM : _FILE_HEADER.size]):
-        raise StorageDamagedError(f"{path}: the file header is corrupt")
+        raise StorageCorruptError(f"{path}: the file header is corrupt")
     if version != VERSION:
-        raise StorageDamagedError(f"{path}: format {version}, this version reads {VERSION}")
+        raise StorageCorruptError(f"{path}: format {version}, this version reads {VERSION}")
     return int(sealed)
 
 
@@ -128,7 +128,7 @@ def _place(entries: list[Entry], entry: Entry, path: str) -> None:
     if entries:
         keep = entry.idx - entries[0].idx
         if not 0 < keep <= len(entries):
-            raise StorageDamagedError(
+            raise StorageCorruptError(
                 f"{path}: entry {entry.idx} does not follow {entries[-1].idx}"
             )
         del entries[keep:]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from zlib import crc32
 
-from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.errors import StorageCorruptError
 
 #: magic, crc32 of all that follows it, version, payload length
 _HEADER = struct.Struct("<8sIIQ")
@@ -21,14 +21,14 @@ def seal(magic: bytes, version: int, payload: bytes) -> bytes:
 
 
 def unseal(magic: bytes, version: int, data: bytes, path: str) -> bytes:
-    """Verify a sealed file and return its payload; raise StorageDamagedError if it is invalid."""
+    """Verify a sealed file and return its payload; raise StorageCorruptError if it is invalid."""
     if len(data) < _HEADER.size:
-        raise StorageDamagedError(f"{path}: {len(data)} bytes, too short for its header")
+        raise StorageCorruptError(f"{path}: {len(data)} bytes, too short for its header")
     found_magic, crc, found_version, length = _HEADER.unpack_from(data)
     if found_magic != magic:
-        raise StorageDamagedError(f"{path}: wrong file type (starts with {found_magic!r})")
+        raise StorageCorruptError(f"{path}: wrong file type (starts with {found_magic!r})")
     if length != len(data) - _HEADER.size or crc != crc32(memoryview(data)[_CHECKED_FROM:]):
-        raise StorageDamagedError(f"{path}: length or checksum is wrong")
+        raise StorageCorruptError(f"{path}: length or checksum is wrong")
     if found_version != version:
-        raise StorageDamagedError(f"{path}: format {found_version}, this version reads {version}")
+        raise StorageCorruptError(f"{path}: format {found_version}, this version reads {version}")
     return data[_HEADER.size :]

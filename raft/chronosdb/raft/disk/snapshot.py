@@ -10,7 +10,7 @@ import msgpack
 from chronosdb.raft.disk.record import Entry
 from chronosdb.raft.disk.sealed import seal, unseal
 from chronosdb.raft.disk.storage import Storage
-from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.errors import StorageCorruptError
 from chronosdb.raft.limits import SNAPSHOT_BYTES_MAX
 
 MAGIC = b"CHRONSNP"
@@ -37,13 +37,13 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 
 
 def decode_snapshot(image: bytes, path: str) -> Snapshot:
-    """Decode a snapshot file; raise StorageDamagedError if it is invalid."""
+    """Decode a snapshot file; raise StorageCorruptError if it is invalid."""
     payload = unseal(MAGIC, VERSION, image, path)
     try:
         state, newest, older, voters = msgpack.unpackb(payload)
         return Snapshot(state, Entry(*newest), Entry(*older), tuple(voters))
     except (ValueError, TypeError) as error:
-        raise StorageDamagedError(f"{path}: the content is not a snapshot") from error
+        raise StorageCorruptError(f"{path}: the content is not a snapshot") from error
 
 
 class SnapshotFile:
@@ -58,7 +58,7 @@ class SnapshotFile:
         return self._storage.exists(self.path)
 
     def load(self) -> Snapshot:
-        """Load the snapshot; raise StorageDamagedError if it is corrupt."""
+        """Load the snapshot; raise StorageCorruptError if it is corrupt."""
         return decode_snapshot(self.image(), self.path)
 
     def image(self) -> bytes:

@@ -18,7 +18,7 @@ from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile
 from chronosdb.raft.disk.storage import Storage
-from chronosdb.raft.errors import StorageDamagedError
+from chronosdb.raft.errors import StorageCorruptError
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ class Store:
 
     @classmethod
     def open(cls, storage: Storage, directory: str) -> Self:
-        """Open or create the files in an existing directory. May raise StorageDamagedError."""
+        """Open or create the files in an existing directory. May raise StorageCorruptError."""
         hard_state_path, journal_path = f"{directory}/ballot", f"{directory}/journal"
         snapshots = SnapshotFile(storage, f"{directory}/snapshot")
         found = (storage.exists(hard_state_path), storage.exists(journal_path), snapshots.exists())
@@ -48,7 +48,7 @@ class Store:
                 hard_state = HardState.open(storage, hard_state_path)
                 journal = Journal.open(storage, journal_path)
             case _:
-                raise StorageDamagedError(_missing_files_message(directory, found))
+                raise StorageCorruptError(_missing_files_message(directory, found))
         try:
             recovered = _recover(journal, snapshots)
         except BaseException:
@@ -63,7 +63,7 @@ def _recover(journal: Journal, snapshots: SnapshotFile) -> Snapshot | None:
         journal.align(recovered.older, recovered.newest)
         return recovered
     if journal.entries and journal.first_index != 1:
-        raise StorageDamagedError(
+        raise StorageCorruptError(
             f"{snapshots.path} is missing, and the journal begins at {journal.first_index}"
         )
     return None

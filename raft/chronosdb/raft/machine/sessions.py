@@ -29,7 +29,7 @@ class Sessions:
         #: Invariant: ordered by last use, the oldest first; at most SESSIONS_MAX.
         self._sessions: dict[str, _Session] = {}
 
-    def recall(self, client_id: str, seq: int) -> Result | None:
+    def cached_result(self, client_id: str, seq: int) -> Result | None:
         """Return a request's cached result, `stale` if it was evicted, or None if it is new."""
         session = self._sessions.get(client_id)
         if session is None:

@@ -121,7 +121,7 @@ class ClusterState:
 
     def result_of(self, request: Request) -> Result | None:
         """Return the cached result of a request that was already applied, or None."""
-        return self._sessions.recall(request.client_id, request.seq)
+        return self._sessions.cached_result(request.client_id, request.seq)
 
     def apply_blob(self, blob: bytes, index: int) -> Result:
         """Decode and apply the command at log `index`. Undecodable input is `unsupported`."""

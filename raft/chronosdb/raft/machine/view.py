@@ -134,9 +134,11 @@ class ScheduleInfo:
     #: Occurrences up to this time are complete. Never decreases within a generation.
     done_ms: int
 
-    def says(self, topic: str, definition: bytes, *, paused: bool) -> bool:
+    def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
         """Return whether the schedule already has this topic, definition and paused state."""
         return (self.topic, self.definition, self.paused) == (topic, definition, paused)
+
+    says = matches  # Former name, kept for compatibility.
 
 
 @dataclass(frozen=True, slots=True)
