@@ -82,7 +82,7 @@ def _as_acceptor(frames: list[bytes]) -> Feature:
         return _as_told(refused)
     transcript = _transcript(frames[0], challenge)
     assert _mac(_SECRET, "dialler", transcript) in frames[1]
-    assert _ROSTER.judge(answering.peer, _DIALLER.birth, _DIALLER.level) is None
+    assert _ROSTER.check_peer(answering.peer, _DIALLER.birth, _DIALLER.level) is None
     assert len(framed(verdict)) < HANDSHAKE_BYTES_MAX
     assert keys.dialler != keys.acceptor
     return "let in"

@@ -48,9 +48,9 @@ def _controller() -> Controller:
 def _hear(controller: Controller, **ahead_ms: int) -> dict[str, bool]:
     """Deliver heartbeats with the given clock offsets, and return which nodes count as skewed."""
     for node, ms in ahead_ms.items():
-        controller.hear(node, Heartbeat(1, "a", ClockReading(-ms, 1), 0, False, []))
+        controller.record_heartbeat(node, Heartbeat(1, "a", ClockReading(-ms, 1), 0, False, []))
     controller._check_clocks()
-    return {node: health.is_skewed for node, health in controller.heard().items()}
+    return {node: health.is_skewed for node, health in controller.node_health().items()}
 
 
 async def test_skew_is_confirmed_only_after_all_nodes_report_new_readings(

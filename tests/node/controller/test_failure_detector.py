@@ -20,7 +20,7 @@ from tests.raft.test_state import Machine
 FENCE_S = 1.5
 
 
-def beat(
+def heartbeat(
     incarnation: int = 1, follows: str = "a", *, unanswered_ms: int = 0, resigns: bool = False
 ) -> Heartbeat:
     return Heartbeat(incarnation, follows, None, unanswered_ms, resigns, [])
@@ -28,7 +28,7 @@ def beat(
 
 def test_timeouts_run_from_the_last_heartbeat_or_from_becoming_controller() -> None:
     detector = FailureDetector(FENCE_S, 0.0)
-    detector.hear("a", beat(), 10.0)
+    detector.record_heartbeat("a", heartbeat(), 10.0)
     assert not detector.has_timed_out("a", 11.5)
     assert detector.has_timed_out("a", 11.51)
     assert detector.has_timed_out("b", 11.0)
@@ -40,12 +40,12 @@ def test_timeouts_run_from_the_last_heartbeat_or_from_becoming_controller() -> N
 
 def test_only_the_stall_itself_is_excluded_from_timeouts() -> None:
     detector = FailureDetector(FENCE_S, 0.0)
-    detector.hear("a", beat(), 1.0)
-    detector.forgive(2.0, 12.0)
+    detector.record_heartbeat("a", heartbeat(), 1.0)
+    detector.exclude_stall(2.0, 12.0)
     assert detector.heartbeat_age_s("a", 12.0) == 1.0
     assert detector.heartbeat_age_s("b", 12.0) == 2.0
-    detector.hear("b", beat(), 12.25)
-    detector.forgive(12.0, 13.0)
+    detector.record_heartbeat("b", heartbeat(), 12.25)
+    detector.exclude_stall(12.0, 13.0)
     assert detector.heartbeat_age_s("a", 13.0) == 1.0
     assert detector.heartbeat_age_s("b", 13.0) == 0.0
     assert detector.has_timed_out("a", 13.75)
@@ -56,13 +56,13 @@ def test_only_the_stall_itself_is_excluded_from_timeouts() -> None:
 
 def test_heartbeats_of_an_earlier_incarnation_are_ignored() -> None:
     detector = FailureDetector(FENCE_S, 0.0)
-    detector.hear("a", beat(2), 1.0)
-    detector.hear("a", beat(1), 2.0)
+    detector.record_heartbeat("a", heartbeat(2), 1.0)
+    detector.record_heartbeat("a", heartbeat(1), 2.0)
     last = detector.last("a")
     assert last is not None
-    assert (last.at_s, last.beat.incarnation) == (1.0, 2)
-    detector.hear("a", beat(2), 2.0)
-    detector.hear("a", beat(3), 2.5)
+    assert (last.at_s, last.heartbeat.incarnation) == (1.0, 2)
+    detector.record_heartbeat("a", heartbeat(2), 2.0)
+    detector.record_heartbeat("a", heartbeat(3), 2.5)
     last = detector.last("a")
     assert last is not None
     assert (last.at_s, last.since_s) == (2.5, 2.5)
@@ -72,12 +72,12 @@ def test_leases_are_limited_by_the_last_contact_with_a_majority() -> None:
     detector = FailureDetector(FENCE_S, 0.0)
     voters = ("a", "b", "c")
     assert detector.followed_until_s("a", voters, 1.0, 5.0) == float("-inf")
-    detector.hear("b", beat(), 4.0)
+    detector.record_heartbeat("b", heartbeat(), 4.0)
     assert detector.followed_until_s("a", voters, 1.0, 5.0) == 5.0
-    detector.hear("c", beat(follows="b"), 4.9)
-    detector.forgive(4.0, 4.9)
+    detector.record_heartbeat("c", heartbeat(follows="b"), 4.9)
+    detector.exclude_stall(4.0, 4.9)
     assert detector.followed_until_s("a", voters, 1.0, 5.0) == 5.0
-    detector.hear("c", beat(), 4.9)
+    detector.record_heartbeat("c", heartbeat(), 4.9)
     assert detector.followed_until_s("a", voters, 1.0, 5.0) == 5.9
     assert detector.followed_until_s("a", ("a",), 1.0, 5.0) == 6.0
     assert detector.followed_until_s("d", ("a", "b"), 1.0, 5.0) == float("-inf")
@@ -133,15 +133,15 @@ def test_eligibility_depends_on_state_heartbeats_and_skew() -> None:
     view = _view(a="alive", b="alive", c="fenced", d="draining", e="alive", f="alive", g="fenced")
     detector = FailureDetector(FENCE_S, 0.0)
     for node in "abcdef":
-        detector.hear(node, beat(resigns=node == "e"), 10.0)
-    detector.hear("b", beat(2), 10.0)
+        detector.record_heartbeat(node, heartbeat(resigns=node == "e"), 10.0)
+    detector.record_heartbeat("b", heartbeat(2), 10.0)
     eligibility = assess_eligibility(view, detector, {"f"}, 10.5)
-    assert eligibility.able == {"a", "d", "e"}
-    assert eligibility.willing == {"a"}
+    assert eligibility.electable == {"a", "d", "e"}
+    assert eligibility.assignable == {"a"}
     assert [node.node for node in eligibility.lost] == ["f"]
     assert [node.node for node in eligibility.back] == ["c"]
     late = assess_eligibility(view, detector, {"f"}, 11.6)
-    assert (late.able, late.back) == (frozenset(), ())
+    assert (late.electable, late.back) == (frozenset(), ())
     assert [node.node for node in late.lost] == ["a", "b", "e", "f"]
 
 
@@ -149,23 +149,23 @@ def test_a_node_that_misses_responses_is_ineligible() -> None:
     view = _view(a="alive", b="fenced")
     detector = FailureDetector(FENCE_S, 0.0)
     for node in "ab":
-        detector.hear(node, beat(unanswered_ms=1_501), 10.0)
+        detector.record_heartbeat(node, heartbeat(unanswered_ms=1_501), 10.0)
     eligibility = assess_eligibility(view, detector, (), 10.0)
-    assert not eligibility.able
+    assert not eligibility.electable
     assert [node.node for node in eligibility.lost] == ["a"]
     assert eligibility.back == ()
     for node in "ab":
-        detector.hear(node, beat(unanswered_ms=1_499), 10.0)
+        detector.record_heartbeat(node, heartbeat(unanswered_ms=1_499), 10.0)
     eligibility = assess_eligibility(view, detector, (), 10.0)
-    assert eligibility.able == {"a"}
+    assert eligibility.electable == {"a"}
     assert [node.node for node in eligibility.back] == ["b"]
 
 
 def test_a_new_controller_gives_unheard_nodes_a_grace_period() -> None:
     view = _view(a="alive")
     detector = FailureDetector(FENCE_S, 10.0)
-    assert assess_eligibility(view, detector, (), 11.0).able == {"a"}
-    assert assess_eligibility(view, detector, (), 12.0).able == frozenset()
+    assert assess_eligibility(view, detector, (), 11.0).electable == {"a"}
+    assert assess_eligibility(view, detector, (), 12.0).electable == frozenset()
 
 
 def _cluster(nodes: str, voters: str, racks: str = "") -> ClusterView:
@@ -178,8 +178,10 @@ def _cluster(nodes: str, voters: str, racks: str = "") -> ClusterView:
     return machine.state.view
 
 
-def _next(nodes: str, voters: str, able: str = "", racks: str = "", most: int = 0) -> str | None:
-    them = frozenset(able or nodes)
+def _next(
+    nodes: str, voters: str, electable: str = "", racks: str = "", most: int = 0
+) -> str | None:
+    them = frozenset(electable or nodes)
     return next_voter(_cluster(nodes, voters, racks), LeaderEligibility(them, them, (), ()), most)
 
 
@@ -202,8 +204,8 @@ def test_the_voter_limit_is_respected() -> None:
 
 
 def test_with_a_voter_down_only_an_even_count_grows() -> None:
-    assert _next("abcde", "abc", able="acde") is None
-    assert _next("abcde", "abcd", able="acde") == "e"
+    assert _next("abcde", "abc", electable="acde") is None
+    assert _next("abcde", "abcd", electable="acde") == "e"
 
 
 def test_voters_are_spread_over_racks() -> None:

@@ -372,7 +372,7 @@ async def test_a_node_does_not_lead_while_its_clock_is_skewed(autojump_clock: Mo
         node.set_clock_ahead(2_000)
         await cluster.until(lambda: not node.heartbeats.held)
         await cluster.until(lambda: node.name not in cluster.now().leaders)
-        health = (await cluster.raft_leader()).controller.heard()[node.name]
+        health = (await cluster.raft_leader()).controller.node_health()[node.name]
         assert health.is_skewed
         assert health.ahead_ms is not None
         node.set_clock_ahead(100)

@@ -12,7 +12,7 @@ from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.election_rules import leader_change, leadership_of
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.reassignment_plan import (
-    leaders_to_relieve,
+    leaders_to_move,
     leaders_to_return,
     next_steps,
 )
@@ -64,9 +64,9 @@ class Cluster(Machine):
     @property
     def eligibility(self) -> LeaderEligibility:
         states = {n.node: n.state for n in self.state.view.nodes.values()}
-        able = {n for n, s in states.items() if s in {NodeState.ALIVE, NodeState.DRAINING}}
+        electable = {n for n, s in states.items() if s in {NodeState.ALIVE, NodeState.DRAINING}}
         alive = {n for n, s in states.items() if s is NodeState.ALIVE}
-        return LeaderEligibility(frozenset(able), frozenset(alive), (), ())
+        return LeaderEligibility(frozenset(electable), frozenset(alive), (), ())
 
     def done(self, command: Command) -> Result:
         result = self.do(command)
@@ -80,7 +80,7 @@ class Cluster(Machine):
         steps = next_steps(view, eligibility, IN_FLIGHT)
         leaderships = {
             leadership.key: leadership
-            for leadership in (*leaders_to_relieve(view, eligibility), *steps.transfers)
+            for leadership in (*leaders_to_move(view, eligibility), *steps.transfers)
         }
         for move in moves:
             self.done(PlanMoves((move,)))
@@ -99,9 +99,9 @@ class Cluster(Machine):
             replicas, isr = self.topic.replicas[p], self.topic.isrs[p]
             leaving = self.topic.leaving(p)
             goes = [n for n in isr if n in leaving][:1]
-            comes = [n for n in replicas if n in self.eligibility.able - {*isr, *leaving}][:1]
+            comes = [n for n in replicas if n in self.eligibility.electable - {*isr, *leaving}][:1]
             after = tuple(n for n in replicas if n in {*isr, *(() if goes else comes)} - {*goes})
-            if after == isr or leader not in self.eligibility.able:
+            if after == isr or leader not in self.eligibility.electable:
                 continue
             did = True
             if rng is None or rng.random() < 0.5:

@@ -38,9 +38,9 @@ def _awaited(
     for node, at_s in arrived_s.items():
         machine.do(SetNodeState(node, 1, NodeState.ALIVE.value))
         for beats in range(round((now_s - at_s) * 2) + 1):
-            detector.hear(node, Heartbeat(1, "a", None, 0, False, []), at_s + beats / 2)
+            detector.record_heartbeat(node, Heartbeat(1, "a", None, 0, False, []), at_s + beats / 2)
     for node, at_s in silent.items():
-        detector.hear(node, Heartbeat(1, "a", None, 0, False, []), at_s)
+        detector.record_heartbeat(node, Heartbeat(1, "a", None, 0, False, []), at_s)
     view = machine.state.view
     eligibility = assess_eligibility(view, detector, (), now_s)
     return "".join(sorted(awaited_nodes(view, eligibility, detector, up.__contains__, now_s)))

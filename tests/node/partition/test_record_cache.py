@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import (
     CachedRecords,
+    CacheKey,
     Fired,
     RecordCache,
-    Shelf,
     Stored,
 )
 from chronosdb.node.partition.stored.records import Kind
@@ -22,7 +22,7 @@ from tests.support.partition_log import FIRST
 from tests.support.raw_client import event
 
 LIMIT_BYTES = 100
-SHELVES: list[Shelf] = [(b"one", Kind.FIRE), (b"two", Kind.FIRE)]
+SHELVES: list[CacheKey] = [(b"one", Kind.FIRE), (b"two", Kind.FIRE)]
 
 
 def fired(start: int, size: int) -> Fired:
@@ -46,19 +46,19 @@ def test_the_oldest_record_is_evicted_first(steps):
     """Each record covers four of every five offsets, so that lookups also hit gaps."""
     cache = RecordCache(LIMIT_BYTES)
     #: The expected contents, oldest first.
-    kept: dict[tuple[Shelf, int], tuple[Fired, int]] = {}
-    for shelf, number, action, nbytes in steps:
-        key = (shelf, 5 * number)
+    kept: dict[tuple[CacheKey, int], tuple[Fired, int]] = {}
+    for cache_key, number, action, nbytes in steps:
+        key = (cache_key, 5 * number)
         if action == "put":
             kept.setdefault(key, (fired(key[1], 4), nbytes))
-            cache.put(shelf, kept[key][0], nbytes)
+            cache.put(cache_key, kept[key][0], nbytes)
             while len(kept) > 1 and sum(size for _, size in kept.values()) > LIMIT_BYTES:
                 del kept[next(iter(kept))]
         elif action == "forget":
-            cache.forget(shelf[0])
-            kept = {key: value for key, value in kept.items() if key[0] != shelf}
+            cache.forget(cache_key[0])
+            kept = {key: value for key, value in kept.items() if key[0] != cache_key}
         else:
-            found = [cache.find(shelf, key[1] + i) for i in range(5)]
+            found = [cache.find(cache_key, key[1] + i) for i in range(5)]
             expected = kept[key][0] if key in kept else None
             assert found == [expected] * 4 + [None]
 

@@ -134,8 +134,8 @@ async def test_a_removed_peer_is_disconnected(autojump_clock):
         a.send("b", b"y")
         await trio.sleep(3)
         assert b.received == []
-        assert a.peers.expelled is not None
-        assert "removed" in str(a.peers.expelled)
+        assert a.peers.removal_error is not None
+        assert "removed" in str(a.peers.removal_error)
 
 
 async def test_disconnecting_in_the_middle_of_a_batch_stops_delivery(autojump_clock):

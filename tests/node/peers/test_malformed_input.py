@@ -78,7 +78,7 @@ class Port:
 
 
 class _AcceptAll:
-    def judge(self, _node: str, _birth: str, _level: int) -> None:
+    def check_peer(self, _node: str, _birth: str, _level: int) -> None:
         return None
 
 

@@ -135,7 +135,7 @@ async def test_recall_skips_occurrences_missed_during_the_downtime(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked = [0]
-    recall, wanted = Scheduler.recall, Plan.wanted
+    recall, wanted = Scheduler.load_occurrences, Plan.wanted
 
     def counted(plan: Plan, now_ms: int) -> Wanted:
         found = wanted(plan, now_ms)
@@ -150,7 +150,7 @@ async def test_recall_skips_occurrences_missed_during_the_downtime(
     async with owner(clock) as one:
         await one.put(cron="* * * * *")
         got = await one.receive_for(5 * MINUTE_MS)
-        monkeypatch.setattr(Scheduler, "recall", recalled)
+        monkeypatch.setattr(Scheduler, "load_occurrences", recalled)
         await one.crash_and_restart(2 * HOUR_MS)
         assert looked[0] < 5
         got += await one.receive_for(MINUTE_MS)

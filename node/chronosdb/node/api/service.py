@@ -501,7 +501,9 @@ class Session:
     @operation(Action.DESCRIBE, _session, m.ListTopics)
     async def list_topics(self) -> list[m.TopicInfo]:
         """Return the topics that the principal may describe, sorted by name."""
-        return [self._topic_info(t) for t in self._broker.topics() if self._sees_topic(t.name)]
+        return [
+            self._topic_info(t) for t in self._broker.topics() if self._may_describe_topic(t.name)
+        ]
 
     @operation(Action.DESCRIBE, _named_topic, m.DescribeTopic)
     async def describe_topic(self, name: str) -> m.TopicReply:
@@ -626,7 +628,7 @@ class Session:
     async def stats(self) -> m.NodeStats:
         """Return this node's statistics, limited to the topics that the principal may describe."""
         stats = await self._backend.stats.read()
-        topics = [topic for topic in stats.topics if self._sees_topic(topic.name)]
+        topics = [topic for topic in stats.topics if self._may_describe_topic(topic.name)]
         return replace(stats, topics=topics, log_bytes=sum(topic.log_bytes for topic in topics))
 
     @operation(Action.DESCRIBE, _cluster, m.DescribeCluster, also=_describe_topic)
@@ -635,7 +637,9 @@ class Session:
         if topic is not None:
             await self._open(topic)
         cluster, partitions = await self._backend.admin.overview.describe(topic)
-        problems = [p for p in cluster.problems or () if not p.topic or self._sees_topic(p.topic)]
+        problems = [
+            p for p in cluster.problems or () if not p.topic or self._may_describe_topic(p.topic)
+        ]
         return m.ClusterReply(NO_REQUEST, replace(cluster, problems=problems), partitions)
 
     @operation(Action.OPERATE, _cluster, m.AddNode)
@@ -732,7 +736,7 @@ class Session:
     def _may(self, action: Action, kind: Kind, name: str, group: str = "") -> bool:
         return self.policy.allows(self.principal, Permission(action, Resource(kind, name, group)))
 
-    def _sees_topic(self, name: str) -> bool:
+    def _may_describe_topic(self, name: str) -> bool:
         return self._may(Action.DESCRIBE, Kind.TOPIC, name)
 
     def _topic_info(self, info: TopicInfo) -> m.TopicInfo:

@@ -234,7 +234,7 @@ class ClusterMode:
         others = [
             name for name, node in view.nodes.items() if name != self._me and not node.has_left
         ]
-        facts = {
+        details = {
             "copies_set_aside": self.replica_manager.repairs.quarantined,
             "leaderships": self.partition_manager.leaderships,
             "lease_held": self.heartbeats.held,
@@ -247,7 +247,7 @@ class ClusterMode:
             "records_mended": self.replica_manager.repairs.records,
         }
         counts = await count_replicas(self.replica_manager, view)
-        return [*replica_metrics(counts), *node_metrics(facts)]
+        return [*replica_metrics(counts), *node_metrics(details)]
 
     def scrub_targets(self) -> Sequence[ScrubTarget]:
         return self.replica_manager.replicas()
@@ -335,7 +335,7 @@ class ClusterMode:
         """Return each node's heartbeat status, or an empty list unless this is the controller."""
         if not self._is_controller():
             return []
-        health = self.controller.heard()
+        health = self.controller.node_health()
         return [
             f.HeartbeatStatus(node, one.silent_ms, one.ahead_ms) for node, one in health.items()
         ]

@@ -37,7 +37,7 @@ from chronosdb.node.health.report import problem_metric
 from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import PrometheusExporter
-from chronosdb.node.monitoring.stats import NodeFacts, Stats
+from chronosdb.node.monitoring.stats import NodeDetails, Stats
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -245,14 +245,14 @@ class Node:
     ) -> Backend:
         env, metadata, fanout = self._env, mode.metadata, mode.fanout
         consumers = Consumers(broker, mode.owners)
-        facts = NodeFacts(identity, self._config.data_dir, env.clock.now_ms())
+        details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
         return Backend(
             broker,
             Forwarder(broker, metadata, fanout),
             consumers,
             GroupAdmin(broker, consumers, fanout, env.clock),
             Schedules(env, metadata, broker, fanout, mode.scheduler_leadership),
-            Stats(env, broker, facts, server.traffic),
+            Stats(env, broker, details, server.traffic),
             mode.administration(),
             Exporter(identity.cluster_id, metadata, broker, env.threads),
         )
@@ -297,7 +297,7 @@ def _install_hooks(
         settings.remove(partition)
         backend.consumers.deposed(partition)
 
-    hooks.on_opened = backend.schedules.scheduler.recall
+    hooks.on_opened = backend.schedules.scheduler.load_occurrences
     hooks.on_led = led
     hooks.on_deposed = deposed
     hooks.on_leaders_changed = server.leaders_changed

@@ -53,7 +53,7 @@ ReadFile = Callable[[str], bytes]
 #: Limit on a cluster's initial voters; more would only slow down commits.
 _VOTERS_MAX: Final = 7
 #: A node lease must span at least this many heartbeat intervals.
-_BEATS_PER_LEASE: Final = 2
+_HEARTBEATS_PER_LEASE: Final = 2
 #: Settings that apply only to a cluster of several machines.
 _NOT_FOR_WORKERS: Final = (
     "node_id",
@@ -541,9 +541,9 @@ def _duration_problems(config: Config) -> Iterator[str]:
                 f"{smaller} ({format_duration(low)}) is longer than {larger} "
                 f"({format_duration(high)}); lower {smaller} or raise {larger}"
             )
-    if _BEATS_PER_LEASE * config.heartbeat_interval_ms > config.lease_ms:
+    if _HEARTBEATS_PER_LEASE * config.heartbeat_interval_ms > config.lease_ms:
         yield (
-            f"lease ({format_duration(config.lease_ms)}) is shorter than {_BEATS_PER_LEASE} times "
+            f"lease ({format_duration(config.lease_ms)}) is shorter than {_HEARTBEATS_PER_LEASE} times "
             f"heartbeat_interval ({format_duration(config.heartbeat_interval_ms)}): one lost "
             "heartbeat would end it; raise lease or lower heartbeat_interval"
         )

@@ -153,7 +153,7 @@ class Controller:
         """Return the time since a node's last heartbeat."""
         return self._detector.heartbeat_age_s(node, trio.current_time())
 
-    def heard(self) -> dict[str, NodeHealth]:
+    def node_health(self) -> dict[str, NodeHealth]:
         """Return the health of every node that has not been removed."""
         now_s = trio.current_time()
         readings = self._detector.readings(now_s)
@@ -167,21 +167,21 @@ class Controller:
             if not info.has_left
         }
 
-    def hear(self, node: str, beat: Heartbeat) -> HeartbeatResponse:
+    def record_heartbeat(self, node: str, heartbeat: Heartbeat) -> HeartbeatResponse:
         """Record a heartbeat, and grant or deny the sender's node lease."""
-        self._detector.hear(node, beat, trio.current_time())
+        self._detector.record_heartbeat(node, heartbeat, trio.current_time())
         wall_ms = self._env.clock.now_ms()
-        why = self._denial_reason(node, beat)
+        why = self._denial_reason(node, heartbeat)
         lease_ms = 0 if why else min(self._options.lease_ms, round(1000 * self._followed_s()))
         return HeartbeatResponse(lease_ms, wall_ms, why, self._metadata.applied_index)
 
-    def _denial_reason(self, node: str, beat: Heartbeat) -> str:
+    def _denial_reason(self, node: str, heartbeat: Heartbeat) -> str:
         """Return the reason to deny a node's lease, or an empty string."""
         if not self.is_active:
             return "the responding node is not the active controller"
-        self._note(beat)
+        self._note(heartbeat)
         info = self._metadata.view.nodes.get(node)
-        if info is None or info.incarnation != beat.incarnation:
+        if info is None or info.incarnation != heartbeat.incarnation:
             return "its current incarnation is not registered"
         if node in self._skewed:
             return f"its clock differs from the other nodes' by {abs(self._skewed[node])} ms"
@@ -190,12 +190,12 @@ class Controller:
             return "it is fenced"
         return ""
 
-    def _note(self, beat: Heartbeat) -> None:
-        for topic_id, partition, epoch in beat.refused:
+    def _note(self, heartbeat: Heartbeat) -> None:
+        for topic_id, partition, epoch in heartbeat.refused:
             if self._refused.get((topic_id, partition)) != epoch:
                 self._refused[topic_id, partition] = epoch
                 self._wake.set()
-        if beat.resigns:
+        if heartbeat.resigns:
             self._wake.set()
 
     def _followed_s(self) -> float:
@@ -218,13 +218,13 @@ class Controller:
 
     async def _notice_stalls(self) -> None:
         while True:
-            self._forgive_stall()
+            self._exclude_stall()
             await trio.sleep(_ROUND_S)
 
-    def _forgive_stall(self) -> None:
+    def _exclude_stall(self) -> None:
         awaited_s, now_s = self._ran_s + _ROUND_S, trio.current_time()
         if now_s - awaited_s > _STALL_S:
-            self._detector.forgive(awaited_s, now_s)
+            self._detector.exclude_stall(awaited_s, now_s)
         self._ran_s = now_s
 
     async def _follow_view(self) -> None:
@@ -240,7 +240,7 @@ class Controller:
         self._leads = self._metadata.is_leader
         if not self.is_active:
             return
-        self._forgive_stall()
+        self._exclude_stall()
         self._check_clocks()
         await self._mark(self.eligibility)
         eligibility = self.eligibility
@@ -249,13 +249,13 @@ class Controller:
 
     async def _elect_leaders(self, eligibility: LeaderEligibility) -> None:
         view, now_s = self._metadata.view, trio.current_time()
-        inputs = (view.version, eligibility.able, dict(self._refused))
+        inputs = (view.version, eligibility.electable, dict(self._refused))
         if inputs == self._seen:
             return
         leaderships = needed_elections(view, eligibility, self._refused)
-        coming = awaited_nodes(view, eligibility, self._detector, self.reaches, now_s)
+        awaited = awaited_nodes(view, eligibility, self._detector, self.reaches, now_s)
         due = self._due(
-            [leadership for leadership in leaderships if not can_wait(leadership, coming)], now_s
+            [leadership for leadership in leaderships if not can_wait(leadership, awaited)], now_s
         )
         if due:
             await self.elections.hold(due, eligibility)
@@ -285,8 +285,10 @@ class Controller:
         found = skewed_clocks(readings, self._options.max_clock_skew_ms, self._suspected_s)
         self._suspected_s = {node: self._suspected_s.get(node, now_s) for node in found}
         # When this node's own clock steps, the first node to read it appears skewed.
-        sure_s = now_s - self._options.all_read_s
-        self._skewed = {node: ms for node, ms in found.items() if self._suspected_s[node] < sure_s}
+        confirmed_s = now_s - self._options.all_read_s
+        self._skewed = {
+            node: ms for node, ms in found.items() if self._suspected_s[node] < confirmed_s
+        }
         for node in sorted(self._skewed.keys() - before.keys()):
             logger.warning(
                 "node %s cannot lead: its clock is %d ms %s the other nodes'; correct the clock",
@@ -329,7 +331,7 @@ class Controller:
     async def _serve_heartbeat(self, peer: str, body: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
         try:
-            return encode(self.hear(peer, decode(body, Heartbeat)))
+            return encode(self.record_heartbeat(peer, decode(body, Heartbeat)))
         except BadMessage as error:
             logger.warning("node %s: %s", peer, error)
             return encode(HeartbeatResponse(0, self._env.clock.now_ms(), "invalid heartbeat"))

@@ -46,17 +46,17 @@ def winner(
     That is true of witnesses only (I18). If there are too few although the whole ISR has responded,
     as after a restore of every node, unverified replicas count too, and only the best log may win.
     """
-    answered = _logs(isr, positions, Trust.WITNESS)
-    overlap = quorum(len(isr)) - (len(isr) - len(answered))
+    responded = _logs(isr, positions, Trust.WITNESS)
+    overlap = quorum(len(isr)) - (len(isr) - len(responded))
     if overlap < 1 and all(node in positions for node in isr):
-        answered = _logs(isr, positions, Trust.UNVERIFIED)
-        overlap = min(1, quorum(len(isr)) - (len(isr) - len(answered)))
+        responded = _logs(isr, positions, Trust.UNVERIFIED)
+        overlap = min(1, quorum(len(isr)) - (len(isr) - len(responded)))
     if overlap < 1:
         return None
-    least = sorted(answered.values(), reverse=True)[overlap - 1]
-    able = [node for node in fit if node in answered and answered[node] >= least]
+    least = sorted(responded.values(), reverse=True)[overlap - 1]
+    electable = [node for node in fit if node in responded and responded[node] >= least]
     # `max` takes the first of equals.
-    return max(able, key=answered.__getitem__, default=None)
+    return max(electable, key=responded.__getitem__, default=None)
 
 
 def _logs(
@@ -119,7 +119,7 @@ def needed_elections(
         for topic in view.topics.values()
         for p, leader in enumerate(topic.leaders)
         if topic.replicas[p]
-        and (leader not in eligibility.able or refused.get((topic.id, p)) == topic.epochs[p])
+        and (leader not in eligibility.electable or refused.get((topic.id, p)) == topic.epochs[p])
     ]
 
 
@@ -130,7 +130,7 @@ def election_result(
 ) -> PartitionChange | None:
     """Return the change that elects a leader, or None if the positions do not decide yet."""
     fit = sorted(
-        (node for node in leadership.isr if node in eligibility.able),
+        (node for node in leadership.isr if node in eligibility.electable),
         key=_preference(leadership, eligibility),
     )
     leader = winner(leadership.isr, positions, fit)
@@ -158,7 +158,7 @@ def leader_removals(
 ) -> Iterator[PartitionChange]:
     """Yield changes that remove ineligible leaders, so that clients stop using them."""
     for leadership in leaderships:
-        if leadership.leader not in {NO_LEADER, *eligibility.able}:
+        if leadership.leader not in {NO_LEADER, *eligibility.electable}:
             yield leader_change(leadership, NO_LEADER)
 
 
@@ -168,7 +168,7 @@ def _preference(
     def key(node: str) -> tuple[bool, bool, int]:
         return (
             node != leadership.wanted,
-            node not in eligibility.willing,
+            node not in eligibility.assignable,
             leadership.replicas.index(node),
         )
 
@@ -183,7 +183,7 @@ def awaited_nodes(
     now_s: float,
 ) -> frozenset[str]:
     """Return the connected nodes that have sent no heartbeat yet, during cluster startup only."""
-    ages_s = [now_s - heard.since_s for n in eligibility.able if (heard := detector.last(n))]
+    ages_s = [now_s - last.since_s for n in eligibility.electable if (last := detector.last(n))]
     if not ages_s or max(ages_s) > _STARTS_S or min(ages_s) > _ARRIVAL_WAIT_S:
         return frozenset()
     return frozenset(

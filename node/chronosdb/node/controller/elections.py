@@ -79,16 +79,16 @@ class Fencing:
             for node, rows in wants.items():
                 for start in range(0, len(rows), FENCES_MAX):
                     part = rows[start : start + FENCES_MAX]
-                    nursery.start_soon(self._ask, node, FenceRequest(part), found)
+                    nursery.start_soon(self._send_request, node, FenceRequest(part), found)
         return found
 
-    async def _ask(self, node: str, fence: FenceRequest, found: ReplicaPositions) -> None:
-        asked = {(topic_id, partition) for topic_id, partition, _ in fence.wants}
-        with trio.move_on_after(_FENCE_TIMEOUT_S + _PER_REPLICA_S * len(asked)):
+    async def _send_request(self, node: str, fence: FenceRequest, found: ReplicaPositions) -> None:
+        requested = {(topic_id, partition) for topic_id, partition, _ in fence.wants}
+        with trio.move_on_after(_FENCE_TIMEOUT_S + _PER_REPLICA_S * len(requested)):
             fenced = await self._request(node, fence)
             witnesses = [(*row, Trust.WITNESS) for row in fenced.positions]
             for topic_id, partition, last_epoch, end_lsn, trust in witnesses + fenced.suspects:
-                if (topic_id, partition) in asked:
+                if (topic_id, partition) in requested:
                     found[topic_id, partition][node] = ReplicaPosition(last_epoch, end_lsn, trust)
 
     async def _request(self, node: str, fence: FenceRequest) -> FenceResponse:
@@ -137,14 +137,16 @@ class Elections:
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> None:
         """Fence eligible nodes first, and the others only if needed: they are usually down."""
-        positions = await self.fencing.positions(leaderships, eligibility.able)
+        positions = await self.fencing.positions(leaderships, eligibility.electable)
         outcomes = {
             leadership: election_result(leadership, positions[leadership.key], eligibility)
             for leadership in leaderships
         }
         open_ = [leadership for leadership, outcome in outcomes.items() if outcome is None]
         if open_:
-            others = {node for leadership in open_ for node in leadership.isr} - eligibility.able
+            others = {
+                node for leadership in open_ for node in leadership.isr
+            } - eligibility.electable
             for key, more in (await self.fencing.positions(open_, others)).items():
                 positions[key] |= more
             outcomes |= {
@@ -171,12 +173,14 @@ class Elections:
         elected: dict[PartitionLeadership, PartitionChange],
     ) -> None:
         """Replace a winner that cannot lead at once with the best candidate that can."""
-        one, able = elected[leadership], eligibility.able
+        one, electable = elected[leadership], eligibility.electable
         if one.leader == leadership.wanted:
             return  # the transfer has checked its readiness
         while not await self._is_ready(leadership, one.leader):
-            able -= {one.leader}
-            other = election_result(leadership, positions, replace(eligibility, able=able))
+            electable -= {one.leader}
+            other = election_result(
+                leadership, positions, replace(eligibility, electable=electable)
+            )
             if other is None:
                 return
             one = other
@@ -197,18 +201,18 @@ class Elections:
             leaders = Counter(one.leader for one in elected.values())
             shown = ", ".join(f"{count} on {node}" for node, count in sorted(leaders.items()))
             logger.info("elected partition leaders: %s", shown)
-        news = [leadership for leadership in left if leadership.key not in self._vacant]
+        newly_vacant = [leadership for leadership in left if leadership.key not in self._vacant]
         self._vacant = (self._vacant | {leadership.key for leadership in left}) - {
             leadership.key for leadership in elected
         }
-        if news:
+        if newly_vacant:
             logger.warning(
                 "%d partitions have no leader, such as %s/%d: too few of its in-sync replicas (%s)"
                 " responded with an intact log",
                 len(self._vacant),
-                news[0].topic,
-                news[0].partition,
-                ", ".join(news[0].isr),
+                newly_vacant[0].topic,
+                newly_vacant[0].partition,
+                ", ".join(newly_vacant[0].isr),
             )
 
 
@@ -240,10 +244,12 @@ class LeadershipTransfers:
         async with trio.open_nursery() as nursery:
             for leadership in leaderships:
                 if not self.is_backing_off(leadership):
-                    nursery.start_soon(self._ask, leadership, ready)
+                    nursery.start_soon(self._send_request, leadership, ready)
         return ready
 
-    async def _ask(self, leadership: PartitionLeadership, ready: list[PartitionLeadership]) -> None:
+    async def _send_request(
+        self, leadership: PartitionLeadership, ready: list[PartitionLeadership]
+    ) -> None:
         caught_up = False
         with trio.move_on_after(_TRANSFER_TIMEOUT_S):
             try:

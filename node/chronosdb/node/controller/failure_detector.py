@@ -18,7 +18,7 @@ class LastHeartbeat:
     """A node's last heartbeat."""
 
     at_s: float
-    beat: Heartbeat
+    heartbeat: Heartbeat
     #: The start of the current run of heartbeats without a timeout.
     since_s: float
     #: The start of the timeout: `at_s` plus the length of local stalls since.
@@ -30,28 +30,28 @@ class FailureDetector:
 
     def __init__(self, fence_s: float, now_s: float) -> None:
         self._fence_s = fence_s
-        self._heard: dict[str, LastHeartbeat] = {}
+        self._heartbeats: dict[str, LastHeartbeat] = {}
         #: The start of the timeout for nodes that never sent a heartbeat.
         self._in_charge_s = now_s
 
-    def hear(self, node: str, beat: Heartbeat, now_s: float) -> None:
+    def record_heartbeat(self, node: str, heartbeat: Heartbeat, now_s: float) -> None:
         """Record a heartbeat, unless it is a delayed one from an earlier incarnation."""
-        last = self._heard.get(node)
-        if last is not None and beat.incarnation < last.beat.incarnation:
+        last = self._heartbeats.get(node)
+        if last is not None and heartbeat.incarnation < last.heartbeat.incarnation:
             return
-        lives = (
+        incarnations = (
             last is not None
-            and last.beat.incarnation == beat.incarnation
+            and last.heartbeat.incarnation == heartbeat.incarnation
             and now_s - last.at_s <= self._fence_s
         )
-        since_s = last.since_s if last is not None and lives else now_s
-        self._heard[node] = LastHeartbeat(now_s, beat, since_s, now_s)
+        since_s = last.since_s if last is not None and incarnations else now_s
+        self._heartbeats[node] = LastHeartbeat(now_s, heartbeat, since_s, now_s)
 
     def became_controller(self, now_s: float) -> None:
         """Restart the timeout of nodes that have never sent a heartbeat."""
         self._in_charge_s = now_s
 
-    def forgive(self, since_s: float, now_s: float) -> None:
+    def exclude_stall(self, since_s: float, now_s: float) -> None:
         """Exclude a local stall from `since_s` to `now_s` from all heartbeat timeouts.
 
         Earlier time still counts, or a node that stalls often would never detect a failure.
@@ -61,18 +61,18 @@ class FailureDetector:
             return now_s - max(0.0, since_s - silent_s)
 
         self._in_charge_s = later(self._in_charge_s)
-        self._heard = {
-            node: replace(heard, silent_s=later(heard.silent_s))
-            for node, heard in self._heard.items()
+        self._heartbeats = {
+            node: replace(reporting, silent_s=later(reporting.silent_s))
+            for node, reporting in self._heartbeats.items()
         }
 
     def last(self, node: str) -> LastHeartbeat | None:
         """Return a node's last heartbeat, if any."""
-        return self._heard.get(node)
+        return self._heartbeats.get(node)
 
     def forget(self, node: str) -> None:
         """Stop tracking a removed node."""
-        self._heard.pop(node, None)
+        self._heartbeats.pop(node, None)
 
     def has_timed_out(self, node: str, now_s: float) -> bool:
         """Return whether a node's heartbeats have timed out, so that it must be fenced."""
@@ -80,13 +80,13 @@ class FailureDetector:
 
     def misses_responses(self, node: str) -> bool:
         """Return whether a node reports that its heartbeats get no responses from this node."""
-        heard = self._heard.get(node)
-        return heard is not None and heard.beat.unanswered_ms > 1000 * self._fence_s
+        reporting = self._heartbeats.get(node)
+        return reporting is not None and reporting.heartbeat.unanswered_ms > 1000 * self._fence_s
 
     def heartbeat_age_s(self, node: str, now_s: float) -> float:
         """Return the time since a node's last heartbeat, excluding local stalls."""
-        heard = self._heard.get(node)
-        return now_s - (self._in_charge_s if heard is None else heard.silent_s)
+        reporting = self._heartbeats.get(node)
+        return now_s - (self._in_charge_s if reporting is None else reporting.silent_s)
 
     def followed_until_s(
         self, leader: str, voters: Sequence[str], lease_s: float, now_s: float
@@ -102,17 +102,17 @@ class FailureDetector:
     def _followed_s(self, leader: str, voter: str, now_s: float) -> float:
         if voter == leader:
             return now_s
-        heard = self._heard.get(voter)
-        if heard is None or heard.beat.follows != leader:
+        reporting = self._heartbeats.get(voter)
+        if reporting is None or reporting.heartbeat.follows != leader:
             return float("-inf")
-        return heard.at_s
+        return reporting.at_s
 
     def readings(self, now_s: float) -> dict[str, ClockReading]:
         """Return the clock readings of the nodes that have not timed out."""
         return {
-            node: heard.beat.reading
-            for node, heard in self._heard.items()
-            if heard.beat.reading is not None and not self.has_timed_out(node, now_s)
+            node: reporting.heartbeat.reading
+            for node, reporting in self._heartbeats.items()
+            if reporting.heartbeat.reading is not None and not self.has_timed_out(node, now_s)
         }
 
 
@@ -142,9 +142,9 @@ class LeaderEligibility:
     """A snapshot of which nodes may lead partitions."""
 
     #: Nodes that may keep leading, and may be elected if there is no better candidate.
-    able: frozenset[str]
+    electable: frozenset[str]
     #: The able nodes that accept more leaderships.
-    willing: frozenset[str]
+    assignable: frozenset[str]
     #: Unhealthy nodes that the metadata shows as alive.
     lost: tuple[NodeInfo, ...]
     #: Healthy nodes that the metadata shows as fenced.
@@ -165,35 +165,37 @@ def assess_eligibility(
         and not detector.has_timed_out(node.node, now_s)
         and not detector.misses_responses(node.node)
     }
-    heard = {node.node for node in nodes if node.node in healthy and _is_heard(detector, node)}
-    able = {
+    reporting = {
+        node.node for node in nodes if node.node in healthy and _has_heartbeat(detector, node)
+    }
+    electable = {
         node.node
         for node in nodes
         if node.node in healthy
         and node.state is not NodeState.FENCED
         # A node never heard from gets a grace period; a restarted one must send a heartbeat.
-        and (node.node in heard or detector.last(node.node) is None)
+        and (node.node in reporting or detector.last(node.node) is None)
     }
-    willing = {
+    assignable = {
         node.node
         for node in nodes
-        if node.node in able and node.state is NodeState.ALIVE and not _resigns(detector, node)
+        if node.node in electable and node.state is NodeState.ALIVE and not _resigns(detector, node)
     }
     return LeaderEligibility(
-        able=frozenset(able),
-        willing=frozenset(willing),
+        electable=frozenset(electable),
+        assignable=frozenset(assignable),
         lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in healthy),
-        back=tuple(n for n in nodes if n.state is NodeState.FENCED and n.node in heard),
-        found=tuple(n for n in nodes if n.state is NodeState.LOST and n.node in heard),
+        back=tuple(n for n in nodes if n.state is NodeState.FENCED and n.node in reporting),
+        found=tuple(n for n in nodes if n.state is NodeState.LOST and n.node in reporting),
     )
 
 
-def _is_heard(detector: FailureDetector, node: NodeInfo) -> bool:
+def _has_heartbeat(detector: FailureDetector, node: NodeInfo) -> bool:
     """Return whether a node's registered incarnation has sent a heartbeat."""
     last = detector.last(node.node)
-    return last is not None and last.beat.incarnation == node.incarnation
+    return last is not None and last.heartbeat.incarnation == node.incarnation
 
 
 def _resigns(detector: FailureDetector, node: NodeInfo) -> bool:
     last = detector.last(node.node)
-    return last is not None and last.beat.resigns
+    return last is not None and last.heartbeat.resigns

@@ -88,7 +88,7 @@ class HeartbeatSender:
         self._refused: dict[tuple[int, int], int] = {}
         self._readings: dict[str, ClockReading] = {}
         #: The send time of the first unanswered heartbeat to each node.
-        self._asked_s: dict[str, float] = {}
+        self._requested_s: dict[str, float] = {}
         self._unanswered: dict[str, int] = {}
         self._watchers: list[Callable[[bool], None]] = []
         self._wake = Signal()
@@ -137,7 +137,7 @@ class HeartbeatSender:
             while True:
                 for node in self._listeners():
                     if self._unanswered.get(node, 0) < _UNANSWERED_MAX:
-                        nursery.start_soon(self._beat, node)
+                        nursery.start_soon(self._send_heartbeat, node)
                 with trio.move_on_after(self._pace_s()):
                     await self._wake.wait()
 
@@ -161,7 +161,7 @@ class HeartbeatSender:
             self._granted.set()  # the metadata that a lease waits for may have arrived
             await changed.wait()
 
-    async def _beat(self, node: str) -> None:
+    async def _send_heartbeat(self, node: str) -> None:
         self._unanswered[node] = self._unanswered.get(node, 0) + 1
         try:
             with trio.move_on_after(self._options.lease_s):
@@ -173,17 +173,17 @@ class HeartbeatSender:
 
     async def _exchange(self, node: str) -> None:
         sent_s, sent_ms = trio.current_time(), self._env.clock.now_ms()
-        beat = self._heartbeat(node)
+        heartbeat = self._heartbeat(node)
         if node == self._me:
-            response = self._controller.hear(node, beat)
+            response = self._controller.record_heartbeat(node, heartbeat)
         else:
             response = decode(
-                await self._calls.request(node, "heartbeat", encode(beat)), HeartbeatResponse
+                await self._calls.request(node, "heartbeat", encode(heartbeat)), HeartbeatResponse
             )
         round_trip_ms = round(1000 * (trio.current_time() - sent_s))
         # The peer read its clock at the midpoint, give or take half the round trip.
         middle_ms = sent_ms + round_trip_ms // 2
-        self._asked_s.pop(node, None)
+        self._requested_s.pop(node, None)
         self._readings[node] = ClockReading(response.wall_ms - middle_ms, round_trip_ms // 2 + 1)
         self._take(node, response, sent_s)
 
@@ -193,7 +193,7 @@ class HeartbeatSender:
             self._incarnation,
             self._metadata.leader or "",
             self._readings.get(node),
-            round(1000 * (now_s - self._asked_s.setdefault(node, now_s))),
+            round(1000 * (now_s - self._requested_s.setdefault(node, now_s))),
             self._resigns or self._abstains,
             self._still_refused(),
         )
@@ -227,16 +227,18 @@ class HeartbeatSender:
             logger.info("node %s has no lease from %s: %s", self._me, node, response.why)
 
     async def _notify_watchers(self) -> None:
-        told = 0
+        reported = 0
         while True:
             # Compare numbers: a watcher may have seen one lease expire just before the next began.
             lease = self._lease if self.held else 0
-            if lease != told:
-                told = lease
-                logger.info("node %s %s", self._me, "may lead" if told else "has lost its lease")
+            if lease != reported:
+                reported = lease
+                logger.info(
+                    "node %s %s", self._me, "may lead" if reported else "has lost its lease"
+                )
                 for on_change in self._watchers:
-                    on_change(bool(told))
-            if told:
+                    on_change(bool(reported))
+            if reported:
                 await trio.sleep_until(self._until_s)
             else:
                 await self._granted.wait()

@@ -77,17 +77,17 @@ class Reassigner:
 
     async def _run_round(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
         settled, gone = self._settled(eligibility), self._gone(view)
-        inputs = (view.version, eligibility.able, eligibility.willing, settled, gone)
+        inputs = (view.version, eligibility.electable, eligibility.assignable, settled, gone)
         if inputs == self._seen:
             return
         moves = reassignment_plan.needed_moves(view, gone)
         await plan(self._metadata, moves)
-        homes = reassignment_plan.initial_placements(view, eligibility.willing)
+        placements = reassignment_plan.initial_placements(view, eligibility.assignable)
         steps = reassignment_plan.next_steps(view, eligibility, self._options.moves_in_flight)
-        await alter(self._metadata, [*homes, *steps.changes])
+        await alter(self._metadata, [*placements, *steps.changes])
         leaderships = self._select_transfers(view, eligibility, settled, steps.transfers)
         await self._transfer_leadership(leaderships, eligibility)
-        if not (moves or homes or steps.changes or leaderships):
+        if not (moves or placements or steps.changes or leaderships):
             self._seen = inputs
 
     def _select_transfers(
@@ -100,8 +100,8 @@ class Reassigner:
         """Select urgent transfers, and a rate-limited number of returns to preferred leaders."""
         urgent: dict[Key, PartitionLeadership] = {}
         # Transfers that failed recently sort last, so that they do not starve the others.
-        relieved = reassignment_plan.leaders_to_relieve(view, eligibility)
-        for leadership in sorted([*transfers, *relieved], key=self._transfers.is_backing_off):
+        leader_moves = reassignment_plan.leaders_to_move(view, eligibility)
+        for leadership in sorted([*transfers, *leader_moves], key=self._transfers.is_backing_off):
             urgent.setdefault(leadership.key, leadership)
         soon = list(urgent.values())
         returns = reassignment_plan.leaders_to_return(view, eligibility, settled)
@@ -118,7 +118,9 @@ class Reassigner:
 
     def _settled(self, eligibility: LeaderEligibility) -> frozenset[str]:
         least_s = self._options.settled_ms / 1000
-        return frozenset(n for n in eligibility.willing if self._controller.settled_s(n) >= least_s)
+        return frozenset(
+            n for n in eligibility.assignable if self._controller.settled_s(n) >= least_s
+        )
 
     def _gone(self, view: ClusterView) -> frozenset[str]:
         """Return the nodes that have been down too long to remain reassignment targets."""
@@ -131,8 +133,8 @@ class Reassigner:
             return
         self._votes_s = trio.current_time() + _VOTES_S
         try:
-            successors = [node for node in view.voters if node in eligibility.willing]
-            if self._me not in eligibility.willing and successors:
+            successors = [node for node in view.voters if node in eligibility.assignable]
+            if self._me not in eligibility.assignable and successors:
                 logger.info(
                     "node %s is transferring the Raft leadership to %s", self._me, successors[0]
                 )

@@ -78,7 +78,7 @@ def _places(view: ClusterView) -> Iterator[_Place]:
             yield _Place(view, topic, p)
 
 
-def homes(view: ClusterView) -> dict[str, str]:
+def eligible_racks(view: ClusterView) -> dict[str, str]:
     """Return the rack of each node that may receive replicas."""
     return {n.node: n.rack for n in view.nodes.values() if n.state is NodeState.ALIVE}
 
@@ -88,7 +88,7 @@ def needed_moves(view: ClusterView, gone: Collection[str] = ()) -> list[Move]:
 
     Nodes in `gone` have been down too long, and are replaced as targets.
     """
-    racks = homes(view)
+    racks = eligible_racks(view)
     leaving = {n.node for n in view.nodes.values() if n.state in LEAVING}
     moves = []
     for one in _places(view):
@@ -103,29 +103,31 @@ def needed_moves(view: ClusterView, gone: Collection[str] = ()) -> list[Move]:
 
 def _without(one: _Place, leaving: Collection[str], racks: Mapping[str, str]) -> tuple[str, ...]:
     """Return a partition's target with the `leaving` nodes replaced by nodes from `racks`."""
-    stays = tuple(node for node in one.bound_for if node not in leaving)
-    if stays == one.bound_for and len(stays) == one.copies:
-        return stays  # The common case needs no placement.
-    if len(stays) > one.copies:
-        return _fewer(one, stays)
+    remaining = tuple(node for node in one.bound_for if node not in leaving)
+    if remaining == one.bound_for and len(remaining) == one.copies:
+        return remaining  # The common case needs no placement.
+    if len(remaining) > one.copies:
+        return _fewer(one, remaining)
     nodes = one.view.nodes
-    known = {node: nodes[node].rack for node in stays} | {
+    known = {node: nodes[node].rack for node in remaining} | {
         node: rack for node, rack in racks.items() if node not in leaving
     }
-    new = list(extended(one.topic.id, one.partition, known, stays, one.copies)[len(stays) :])
+    new = list(
+        extended(one.topic.id, one.partition, known, remaining, one.copies)[len(remaining) :]
+    )
     # Replacements take the same positions, which keeps preferred leaders balanced.
-    filled = [node if node in stays else new.pop(0) if new else "" for node in one.bound_for]
+    filled = [node if node in remaining else new.pop(0) if new else "" for node in one.bound_for]
     return tuple(node for node in [*filled, *new] if node)
 
 
-def _fewer(one: _Place, stays: tuple[str, ...]) -> tuple[str, ...]:
+def _fewer(one: _Place, remaining: tuple[str, ...]) -> tuple[str, ...]:
     """Drop surplus replicas: out-of-sync first, then least preferred, never the leader."""
     spare = sorted(
-        (node for node in stays if node != one.topic.leaders[one.partition]),
-        key=lambda node: (node in one.isr, -stays.index(node)),
+        (node for node in remaining if node != one.topic.leaders[one.partition]),
+        key=lambda node: (node in one.isr, -remaining.index(node)),
     )
-    dropped = set(spare[: max(0, len(stays) - one.copies)])
-    return tuple(node for node in stays if node not in dropped)
+    dropped = set(spare[: max(0, len(remaining) - one.copies)])
+    return tuple(node for node in remaining if node not in dropped)
 
 
 def rebalanced(view: ClusterView) -> list[Move]:
@@ -134,8 +136,8 @@ def rebalanced(view: ClusterView) -> list[Move]:
     Rendezvous hashing minimizes movement: a new node gets its share, and old nodes exchange
     nothing. Single-replica partitions move until the shares are even.
     """
-    racks = homes(view)
-    even = _evened(view, racks)
+    racks = eligible_racks(view)
+    even = _even_placement(view, racks)
     targets = [(one, even.get(one.key) or one.best(racks)) for one in _places(view) if one.replicas]
     return [
         one.to(target)
@@ -150,7 +152,9 @@ def cancelled(view: ClusterView) -> list[Move]:
     return [one.to(_fewer(one, one.replicas)) for one in moving]
 
 
-def _evened(view: ClusterView, racks: Collection[str]) -> dict[tuple[int, int], tuple[str, ...]]:
+def _even_placement(
+    view: ClusterView, racks: Collection[str]
+) -> dict[tuple[int, int], tuple[str, ...]]:
     """Return an even placement for the partitions of single-replica topics."""
     found: dict[tuple[int, int], tuple[str, ...]] = {}
     for topic in view.topics.values():
@@ -161,16 +165,16 @@ def _evened(view: ClusterView, racks: Collection[str]) -> dict[tuple[int, int], 
     return found
 
 
-def initial_placements(view: ClusterView, willing: Collection[str]) -> list[PartitionChange]:
+def initial_placements(view: ClusterView, assignable: Collection[str]) -> list[PartitionChange]:
     """Place the empty partitions that were created while no node was available."""
-    racks = {node: rack for node, rack in homes(view).items() if node in willing}
+    racks = {node: rack for node, rack in eligible_racks(view).items() if node in assignable}
     empty = [(one, one.best(racks)) for one in _places(view) if not one.replicas]
     return [one.altered(placed, placed) for one, placed in empty if placed]
 
 
 def immovable(view: ClusterView, node: str) -> TopicInfo | None:
     """Return a topic whose replica on `node` no other node can take, if there is one."""
-    racks = homes(view)
+    racks = eligible_racks(view)
     for one in _places(view):
         if node in one.bound_for and len(_without(one, {node}, racks)) < one.enough:
             return one.topic
@@ -183,7 +187,7 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
     Return safe moves, and unclean changes for partitions where a quorum of the ISR is lost. Those
     partitions may lose acknowledged records.
     """
-    racks = {name: rack for name, rack in homes(view).items() if name != node}
+    racks = {name: rack for name, rack in eligible_racks(view).items() if name != node}
     given_up = {node, *(n.node for n in view.nodes.values() if n.state is NodeState.LOST)}
     moves, losses = [], []
     for one in _places(view):
@@ -229,7 +233,7 @@ def next_steps(view: ClusterView, eligibility: LeaderEligibility, in_flight_max:
     ]
     # A partition without a live leader copies nothing, so it does not use a slot.
     room = in_flight_max - sum(
-        topic.leaders[p] in eligibility.able and _catches_up(topic, p) for topic, p in moving
+        topic.leaders[p] in eligibility.electable and _catches_up(topic, p) for topic, p in moving
     )
     changes: list[PartitionChange] = []
     transfers: list[PartitionLeadership] = []
@@ -244,8 +248,8 @@ def next_steps(view: ClusterView, eligibility: LeaderEligibility, in_flight_max:
 
 
 def _catches_up(topic: TopicInfo, p: int) -> bool:
-    coming = set(topic.target(p)) & set(topic.replicas[p])
-    return not coming <= set(topic.isrs[p])
+    incoming = set(topic.target(p)) & set(topic.replicas[p])
+    return not incoming <= set(topic.isrs[p])
 
 
 def _change(
@@ -255,7 +259,7 @@ def _change(
     new = [node for node in target if node not in replicas]
     if new:
         # Copying needs a live leader and live targets.
-        ready = topic.leaders[p] in eligibility.able and eligibility.able.issuperset(new)
+        ready = topic.leaders[p] in eligibility.electable and eligibility.electable.issuperset(new)
         return _with(topic, p, (*replicas, *new), isr) if ready and room > 0 else None
     only_reordered = set(target) == set(replicas)
     if only_reordered or set(isr) == set(target):
@@ -276,20 +280,18 @@ def _prepare_transfer(
     if topic.leaders[p] in {NO_LEADER, *topic.target(p)}:
         return
     for successor in topic.target(p):
-        if successor in eligibility.willing:
+        if successor in eligibility.assignable:
             yield leadership_of(topic, p, wanted=successor)
 
 
-def leaders_to_relieve(
-    view: ClusterView, eligibility: LeaderEligibility
-) -> list[PartitionLeadership]:
+def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[PartitionLeadership]:
     """List transfers away from draining or resigning nodes, one per possible target."""
     return [
         leadership_of(topic, p, wanted=successor)
         for topic in view.topics.values()
         for p, leader in enumerate(topic.leaders)
-        if leader in eligibility.able and leader not in eligibility.willing
-        for successor in _in_sync(topic, p, eligibility.willing)
+        if leader in eligibility.electable and leader not in eligibility.assignable
+        for successor in _in_sync(topic, p, eligibility.assignable)
     ]
 
 
@@ -300,9 +302,9 @@ def leaders_to_return(
     leaderships = []
     for topic in view.topics.values():
         for p, leader in enumerate(topic.leaders):
-            if leader not in eligibility.willing or topic.target(p):
+            if leader not in eligibility.assignable or topic.target(p):
                 continue
-            better = _in_sync(topic, p, eligibility.willing & set(settled))
+            better = _in_sync(topic, p, eligibility.assignable & set(settled))
             if better and topic.replicas[p].index(better[0]) < topic.replicas[p].index(leader):
                 leaderships.append(leadership_of(topic, p, wanted=better[0]))
     return leaderships

@@ -22,7 +22,7 @@ def next_voter(view: ClusterView, eligibility: LeaderEligibility, most: int = 0)
     voters = set(view.voters)
     if not voters or 0 < most <= len(voters) or not _should_grow(view, eligibility, voters):
         return None
-    return _best_candidate(view, voters, eligibility.willing)
+    return _best_candidate(view, voters, eligibility.assignable)
 
 
 def replacement_voter(view: ClusterView, leaving: str, most: int = 0) -> str | None:
@@ -53,7 +53,7 @@ def _best_candidate(view: ClusterView, voters: set[str], eligible: Collection[st
 
 def _should_grow(view: ClusterView, eligibility: LeaderEligibility, voters: set[str]) -> bool:
     nodes = sum(
-        node.node in voters or node.node in eligibility.willing
+        node.node in voters or node.node in eligibility.assignable
         for node in view.nodes.values()
         if not node.has_left
     )
@@ -61,4 +61,4 @@ def _should_grow(view: ClusterView, eligibility: LeaderEligibility, voters: set[
     if len(voters) % 2 == 0:
         return len(voters) < _MANY
     # Growing from an odd count raises the majority, which is unsafe while a voter is down.
-    return len(voters) < wanted and voters <= eligibility.able
+    return len(voters) < wanted and voters <= eligibility.electable

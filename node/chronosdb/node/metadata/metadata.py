@@ -136,13 +136,13 @@ class Metadata:
         self._changed = trio.Event()
         #: The view and the leader when `changed` was last set.
         self._shown: tuple[ClusterView, str | None] = (self._replica.view, None)
-        self._founding = False
+        self._bootstrapping = False
         #: The view from which the peer list was last updated.
         self._known: ClusterView | None = None
         self._barriers = Barriers(lambda: self.submit(Noop()))
         #: Sequence numbers of requests without an outcome, in order.
         self._unanswered: dict[int, None] = {}
-        self._answered = trio.Event()
+        self._responded = trio.Event()
 
     def _remedy(self) -> str:
         """Return advice for recovering from corrupt metadata files."""
@@ -280,8 +280,8 @@ class Metadata:
             if self._known is not self._replica.view:
                 self._update_peers()
             self._commit_initial_voters()
-            if self._cluster.peers.expelled is not None:
-                raise self._cluster.peers.expelled
+            if self._cluster.peers.removal_error is not None:
+                raise self._cluster.peers.removal_error
 
     async def change(self, command: Command, *, as_leader: bool = False) -> Result:
         """Submit a client's command like `submit`, but raise Overloaded if the disk is full."""
@@ -304,8 +304,8 @@ class Metadata:
                 return faults.check(await self._outcome_of(request, as_leader=as_leader))
             finally:
                 del self._unanswered[request.seq]
-                self._answered.set()
-                self._answered = trio.Event()
+                self._responded.set()
+                self._responded = trio.Event()
         raise Timeout(
             f"the metadata request timed out after {_SUBMIT_TIMEOUT_S} s: check that a majority of"
             " the nodes is running"
@@ -356,14 +356,14 @@ class Metadata:
         """
         with trio.move_on_after(_SUBMIT_TIMEOUT_S):
             while self._replica.leader != to:
-                await self._ask_to_transfer(to)
+                await self._request_transfer(to)
                 with trio.move_on_after(_ATTEMPT_S):
                     while self._replica.leader != to:
                         await self._ticked.wait()
             return
         raise Timeout(f"cannot make {to} the Raft leader: it must be a connected, caught-up voter")
 
-    async def _ask_to_transfer(self, to: str) -> None:
+    async def _request_transfer(self, to: str) -> None:
         leader = self._replica.leader
         if leader == self._node_id:
             await self._serve_transfer("", to.encode())
@@ -378,7 +378,7 @@ class Metadata:
     async def _wait_for_window(self) -> None:
         """Wait until a new request cannot evict the stored result of the oldest open one."""
         while self._unanswered and self._seq - next(iter(self._unanswered)) >= _WINDOW:
-            await self._answered.wait()
+            await self._responded.wait()
 
     def _request(self, command: Command) -> Request:
         self._seq += 1
@@ -393,8 +393,8 @@ class Metadata:
             outcome = await self._attempt(request)
             if isinstance(outcome, OutcomeUnknownError):
                 unknown = outcome
-            unsure = unknown or isinstance(outcome, NotLeadingError)
-            if isinstance(outcome, Result) or not unsure or self._cluster is None:
+            uncertain = unknown or isinstance(outcome, NotLeadingError)
+            if isinstance(outcome, Result) or not uncertain or self._cluster is None:
                 return outcome
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, _RETRY_MAX_S)
@@ -455,14 +455,14 @@ class Metadata:
     def _commit_initial_voters(self) -> None:
         """Commit the initial voters as the first leader, for nodes that join later."""
         replica = self._replica
-        if self._founding or replica.view.voters or not (replica.is_leader and replica.ready):
+        if self._bootstrapping or replica.view.voters or not (replica.is_leader and replica.ready):
             return
 
-        def founded(_: Outcome) -> None:
-            self._founding = False
+        def on_bootstrap(_: Outcome) -> None:
+            self._bootstrapping = False
 
-        self._founding = True
-        replica.submit(self._request(ChangeVoters(replica.voters, 0)), founded)
+        self._bootstrapping = True
+        replica.submit(self._request(ChangeVoters(replica.voters, 0)), on_bootstrap)
 
     async def _enroll(self, bootstrap_record: BootstrapRecord) -> None:
         """Commit this node's peer address and directory id, retrying until it succeeds."""

@@ -93,10 +93,10 @@ def replica_metrics(counts: ReplicaCounts) -> Sequence[Metric]:
     ]
 
 
-def node_metrics(facts: Mapping[str, float]) -> Sequence[Metric]:
-    """Build the node-level metrics from `facts`, which maps each metric name to its value."""
+def node_metrics(details: Mapping[str, float]) -> Sequence[Metric]:
+    """Build the node-level metrics from `details`, which maps each metric name to its value."""
     return [
-        single_metric(name, text, facts[name], counts=counts)
+        single_metric(name, text, details[name], counts=counts)
         for name, text, counts in _NODE_METRICS
     ]
 

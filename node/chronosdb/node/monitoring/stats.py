@@ -24,7 +24,7 @@ _MINUTE_MS: Final = 60_000
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFacts:
+class NodeDetails:
     """Node properties that are fixed at startup."""
 
     identity: Identity
@@ -36,19 +36,19 @@ class Stats:
     """Collects a node's statistics on request."""
 
     def __init__(
-        self, env: Environment, broker: Broker, facts: NodeFacts, traffic: Callable[[], Traffic]
+        self, env: Environment, broker: Broker, details: NodeDetails, traffic: Callable[[], Traffic]
     ) -> None:
         self._env = env
         self._broker = broker
-        self._facts = facts
+        self._details = details
         self._traffic = traffic
 
     async def read(self) -> NodeStats:
         """Return the current statistics of the node and its topics."""
-        facts, now_ms = self._facts, self._env.clock.now_ms()
+        details, now_ms = self._details, self._env.clock.now_ms()
         readings = await read_topics(self._broker, now_ms)
         ahead = await _upcoming(self._broker.open_partitions(), now_ms)
-        free_bytes = await self._env.threads.run(self._env.disk.free_bytes, facts.data_dir)
+        free_bytes = await self._env.threads.run(self._env.disk.free_bytes, details.data_dir)
         topics = [
             _topic(reading, ahead.get(reading.topic, []))
             for reading in readings
@@ -56,10 +56,10 @@ class Stats:
         ]
         traffic = self._traffic()
         return NodeStats(
-            node_id=facts.identity.node_id,
-            cluster_id=facts.identity.cluster_id,
+            node_id=details.identity.node_id,
+            cluster_id=details.identity.cluster_id,
             version=version("chronosdb"),
-            started_ms=facts.started_ms,
+            started_ms=details.started_ms,
             now_ms=now_ms,
             connections=traffic.connections,
             inflight_bytes=traffic.inflight_bytes,

@@ -140,7 +140,7 @@ class Dispatcher:
         self._partition = partition
         self._state = state
         self._events = events
-        self._prefetcher = Prefetcher(env.clock, state.timers, events, self._has_punctual_group)
+        self._prefetcher = Prefetcher(env.clock, state.timers, events, self._has_caught_up_group)
         committer.listeners.append(self._prefetcher.wake)
         #: The nursery of background reads, set by `run`.
         self._nursery: trio.Nursery
@@ -381,7 +381,7 @@ class Dispatcher:
 
         self._nursery.start_soon(read_and_wake)
 
-    def _has_punctual_group(self) -> bool:
+    def _has_caught_up_group(self) -> bool:
         """Tell whether a group has members and no backlog."""
         end = self._committer.end_position
         groups = () if self._stopping else self._groups.values()

@@ -255,15 +255,15 @@ class Partition:
                 " node's segment_bytes allows: publish fewer events at a time"
             )
 
-        def answered(placement: Placement | ChronosError) -> None:
-            self._counters.answered(placement)
+        def on_outcome(placement: Placement | ChronosError) -> None:
+            self._counters.record_outcome(placement)
             outcome(placement)
 
         try:
             wanted = self._acks if acks is None else Acks(acks)
-            self.committer.submit(PublishProposal(batch, answered, wanted))
+            self.committer.submit(PublishProposal(batch, on_outcome, wanted))
         except (Overloaded, NotLeader) as error:
-            self._counters.answered(error)
+            self._counters.record_outcome(error)
             raise
 
     def create_group(self, name: str, start: str | int, outcome: Outcome) -> None:
@@ -431,5 +431,5 @@ def retention_for(
     return RetentionLimits(
         settings.get("retention_ms", limits.ms),
         settings.get("retention_bytes", limits.nbytes),
-        keeper=REDRIVE_GROUP if topic.endswith(SUFFIX) else None,
+        required_group=REDRIVE_GROUP if topic.endswith(SUFFIX) else None,
     )

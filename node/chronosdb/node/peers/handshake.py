@@ -137,7 +137,7 @@ class Keys:
 class PeerValidator(Protocol):
     """Decides whether an authenticated node may connect."""
 
-    def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
+    def check_peer(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
         """Record a node's feature level; return the reason to refuse it, or None."""
 
 
@@ -187,7 +187,7 @@ class OutboundHandshake:
             raise Refused(Refusal.SECRET, "the accepting node does not know the cluster secret")
         if answer.refusal:
             raise Refused(_refusal(answer.refusal), answer.text, proven=True)
-        found = self._validator.judge(self._receiver, self._directory_id, self._level)
+        found = self._validator.check_peer(self._receiver, self._directory_id, self._level)
         if found is not None:
             raise Refused(*found)
         return _keys(self._me.secret, self._transcript)
@@ -232,7 +232,7 @@ class InboundHandshake:
         proof = _decoded(frame, _PROOF)
         if not hmac.compare_digest(proof.mac, _mac(self._me.secret, "dialler", self._transcript)):
             raise _rejection(Refusal.SECRET, "the connecting node does not know the cluster secret")
-        found = self._validator.judge(self.peer, self._directory_id, self._level)
+        found = self._validator.check_peer(self.peer, self._directory_id, self._level)
         if found is not None:
             refusal, text = found
             raise Refused(refusal, text, answer=self._verdict(refusal, text), proven=True)

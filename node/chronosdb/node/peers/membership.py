@@ -41,7 +41,7 @@ class PeerList(PeerValidator):
         return self.levels.get(node, self.required_level) < self.required_level
 
     @override
-    def judge(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
+    def check_peer(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
         peer = self.members.get(node)
         if peer is None:
             return Refusal.UNKNOWN, f"node {node} is not admitted to this cluster"

@@ -37,7 +37,7 @@ class Peers:
         self._handlers: dict[int, Handler] = {}
         self._watchers: list[tuple[Callable[[str], None], Callable[[str], None]]] = []
         self._inbound_watchers: list[Callable[[str], None]] = []
-        self._expelled: RemovedFromCluster | None = None
+        self._removal_error: RemovedFromCluster | None = None
         self._listener = Listener(
             ListenerContext(me, self._peer_list, random.randbytes, self._handlers, self._on_inbound)
         )
@@ -55,9 +55,9 @@ class Peers:
         self._me = me
 
     @property
-    def expelled(self) -> RemovedFromCluster | None:
+    def removal_error(self) -> RemovedFromCluster | None:
         """The error to stop with, once an authenticated peer has permanently rejected this node."""
-        return self._expelled
+        return self._removal_error
 
     def handle(self, channel: int, handler: Handler) -> None:
         """Register the handler for a channel. Call this before `run`."""
@@ -147,7 +147,7 @@ class Peers:
     def _refused(self, peer: str, refused: Refused) -> None:
         """Stop this node on an authenticated, permanent refusal. Others may be wrong or forged."""
         if refused.proven and refused.refusal in {Refusal.REMOVED, Refusal.BIRTH}:
-            self._expelled = RemovedFromCluster(f"refused by peer {peer}: {refused}")
+            self._removal_error = RemovedFromCluster(f"refused by peer {peer}: {refused}")
             self._down(peer)
 
 

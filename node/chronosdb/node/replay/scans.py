@@ -23,7 +23,7 @@ from chronosdb.wire.limits import MIN_TIME_MS
 UNBOUNDED: Final = 2**63 - 1
 #: The approximate limits of one scan step, in rows and in log bytes.
 _ROWS: Final = 16_384
-_STRETCH_BYTES: Final = 256 * 1024
+_SCAN_BYTES: Final = 256 * 1024
 
 
 class Span(NamedTuple):
@@ -138,7 +138,7 @@ class FireScan(Scan):
         start, dues, times = self._at, [], []
         try:
             for record in self._history.log.scan(first.lsn, self._history.end_lsn):
-                if record.ts_ms >= self._span.end_ms or record.lsn - first.lsn > _STRETCH_BYTES:
+                if record.ts_ms >= self._span.end_ms or record.lsn - first.lsn > _SCAN_BYTES:
                     break
                 if record.kind == Kind.FIRE:
                     skip = slice(self._at - record.position, committed - record.position)

@@ -77,7 +77,7 @@ class Follower:
             name=name,
         )
         self._indexer = Indexer(self._env.threads, opened.state.index, plan.reads.indexers, name)
-        self._checkpointer.before = self._tidy
+        self._checkpointer.before = self._sweep_views
         #: Guards changes to the log.
         self._lock = lock
         #: The current session id; 0 rejects all appends.
@@ -211,7 +211,7 @@ class Follower:
             return self._reject(f"they begin at lsn {item.lsn}, not {log.end_lsn}")
         if not await self._take(item):
             return Status.FULL
-        self._learn(item)
+        self._adopt_watermarks(item)
         return Status.OK
 
     def _reset_log(self, plain: PlainPoint) -> Status:
@@ -285,7 +285,7 @@ class Follower:
         self._applier.written(records)
         return bool(records) and records[-1].next_lsn == item.lsn + len(raw)
 
-    def _learn(self, item: AppendItem) -> None:
+    def _adopt_watermarks(self, item: AppendItem) -> None:
         """Adopt the leader's high watermark and log start."""
         committed = min(item.high_watermark, self._opened.log.end_lsn)
         if self._has_all(item):
@@ -338,7 +338,7 @@ class Follower:
         self._opened.epochs.begin_at(start.lsn)
         state.first_position = max(state.first_position, start.position)
 
-    def _tidy(self) -> None:
+    def _sweep_views(self) -> None:
         """Sweep the timers and advance the dedup window, which a leader does continuously."""
         state = self._opened.state
         state.timers.sweep(self._env.clock.now_ms())

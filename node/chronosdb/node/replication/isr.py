@@ -55,7 +55,7 @@ class IsrTracker:
         #: Invariant: holds a proposed ISR for as long as the proposal can still be committed.
         self._proposed: tuple[str, ...] | None = None
         #: Whether an earlier attempt at the same proposal may still be on its way.
-        self._unsure = False
+        self._outcome_unknown = False
         self._changed = Signal()
         #: No periodic check is needed, which is the usual state of a partition.
         self._is_idle = False
@@ -89,7 +89,7 @@ class IsrTracker:
             )
         # The proposal named an earlier version: it was either applied or can no longer be.
         self._proposed = None
-        self._unsure = False
+        self._outcome_unknown = False
 
     def reached(self, node: str, lsn: int) -> None:
         """Record that a replica has synced everything below `lsn`."""
@@ -170,14 +170,14 @@ class IsrTracker:
         if self.assignment.version != base.version:
             return
         if result is None:
-            self._unsure = True
+            self._outcome_unknown = True
         elif (result.leader, result.epoch) != (base.leader, base.epoch):
             # The leader has changed, and this epoch is about to be ended.
             await trio.sleep(_TIMEOUT_S)
         elif result.version != base.version:
             self.assign(result)
             self.on_changed()
-        elif not self._unsure:
+        elif not self._outcome_unknown:
             self._proposed = None
             self.on_changed()
             await trio.sleep(_TIMEOUT_S)

@@ -302,7 +302,7 @@ class Leadership(Replication, LeaderEpoch):
 
     @override
     async def fully_replicated(self, lsn: int) -> None:
-        while quorum.everywhere(self._isr.isrs, self._isr.synced) < lsn:
+        while quorum.fully_replicated_lsn(self._isr.isrs, self._isr.synced) < lsn:
             self._check()
             await self._moved.wait()
 

@@ -25,7 +25,7 @@ def watermark(isrs: Sequence[Collection[str]], synced: Mapping[str, int], leader
     return min(synced.get(leader, 0), *(_reached(isr, synced) for isr in isrs))
 
 
-def everywhere(isrs: Sequence[Collection[str]], synced: Mapping[str, int]) -> int:
+def fully_replicated_lsn(isrs: Sequence[Collection[str]], synced: Mapping[str, int]) -> int:
     """Return the highest LSN that every in-sync replica has synced."""
     return min(synced.get(node, 0) for isr in isrs for node in isr)
 

@@ -2,7 +2,7 @@
 
 A round publishes the occurrences within the next LEAD_MS, waits until they are durable, and then
 records each schedule's progress in the metadata. A crash in between repeats the publish, which is
-deduplicated by id. An outage longer than the dedup window would expire those ids, so `recall` looks
+deduplicated by id. An outage longer than the dedup window would expire those ids, so `load_occurrences` looks
 them up when a partition opens, before its window advances.
 
 In a cluster one node runs the rounds (see `leadership.py`) and the partition leaders publish on its
@@ -147,7 +147,7 @@ class Scheduler:
         """Start a round because a schedule has changed."""
         self._wake.set()
 
-    async def recall(self, partition: Partition) -> None:
+    async def load_occurrences(self, partition: Partition) -> None:
         """Find the upcoming occurrences that a newly opened partition already stores.
 
         Call this before the partition commits anything, while its dedup window is still where it

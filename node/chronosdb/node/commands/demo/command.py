@@ -132,7 +132,7 @@ def _report(app: App, console: Console, report: Report) -> None:
     else:
         print_report(console, report)
     if not report.kept:
-        broken = [promise.name for promise in report.promises if not promise.kept]
+        broken = [guarantee.name for guarantee in report.promises if not guarantee.kept]
         raise Failure(f"guarantees violated: {', '.join(broken)}")
 
 

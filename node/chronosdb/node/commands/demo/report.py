@@ -42,7 +42,7 @@ class Report:
     @property
     def kept(self) -> bool:
         """Whether every guarantee held."""
-        return all(promise.kept for promise in self.promises)
+        return all(guarantee.kept for guarantee in self.promises)
 
 
 def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:

@@ -224,7 +224,7 @@ def print_report(console: Console, report: Report) -> None:
     console.print(Text(f"\n{figures.replace('_', ' ')}\n", "bold"), soft_wrap=True)
     console.print(_lateness_table(report))
     console.print()
-    console.print(_promises_table(report))
+    console.print(_guarantees_table(report))
     for detail in report.details[:_DETAILS_MAX]:
         console.print(Text(printable(detail), "red"), soft_wrap=True)
     if (unlisted := len(report.details) - _DETAILS_MAX) > 0:
@@ -241,13 +241,13 @@ def _lateness_table(report: Report) -> Table:
     return table
 
 
-def _promises_table(report: Report) -> Table:
+def _guarantees_table(report: Report) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for name in ("guarantee", "", "evidence"):
         table.add_column(name)
-    for promise in report.promises:
-        verdict = Text("kept", "green") if promise.kept else Text("BROKEN", "bold red")
-        table.add_row(promise.name, verdict, promise.figure)
+    for guarantee in report.promises:
+        verdict = Text("kept", "green") if guarantee.kept else Text("BROKEN", "bold red")
+        table.add_row(guarantee.name, verdict, guarantee.figure)
     return table
 
 

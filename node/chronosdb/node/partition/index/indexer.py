@@ -29,7 +29,7 @@ _QUIET_S: Final = 0.25
 _WAITS_MAX: Final = 20
 #: An indexer that is up to date pauses after each step; one that is behind runs several at a time.
 _PAUSE_S: Final = 0.001
-_HURRIED_STEPS: Final = 16
+_URGENT_STEPS: Final = 16
 _BEHIND_FILES: Final = 3
 _RETRY_S: Final = 60.0
 #: Free space, in full files, that building needs, and below which files are deleted.
@@ -117,9 +117,9 @@ class Indexer:
         builder = Builder(index.log, plan, may_copy=free > self._shared.nbytes)
         steps = builder.steps()
         try:
-            hurry = index.missed or index.unindexed_bytes > _BEHIND_FILES * index.file_bytes
-            while await self._threads.run(_advance, steps, _HURRIED_STEPS if hurry else 1):
-                if not hurry:
+            urgent = index.missed or index.unindexed_bytes > _BEHIND_FILES * index.file_bytes
+            while await self._threads.run(_advance, steps, _URGENT_STEPS if urgent else 1):
+                if not urgent:
                     await trio.sleep(_PAUSE_S)
         except (OSError, WalError, UnusableIndex) as error:
             if not isinstance(error, OutOfRange | LogClosed):

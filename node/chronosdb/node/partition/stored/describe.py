@@ -13,8 +13,8 @@ from chronosdb.wal import Record
 
 def describe(record: Record) -> dict[str, Any]:
     """Describe a record's kind and contents as a JSON-compatible dict."""
-    facts = _describe_events(record) or _describe_control(record)
-    return facts or {"kind": f"unknown ({record.kind})"}
+    details = _describe_events(record) or _describe_control(record)
+    return details or {"kind": f"unknown ({record.kind})"}
 
 
 def _describe_events(record: Record) -> dict[str, Any] | None:

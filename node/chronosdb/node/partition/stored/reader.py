@@ -89,7 +89,7 @@ def page_of(slices: Sequence[Slice]) -> Page:
 
 
 #: The records of one kind in one log.
-Shelf = tuple[bytes, Kind]
+CacheKey = tuple[bytes, Kind]
 
 #: The memory of a decoded record besides its body. For single events that is nearly all of it.
 _STORED_BYTES: Final = 2048
@@ -115,25 +115,25 @@ class RecordCache:
         #: The part of the limit that holds pages instead of records.
         self.lent = 0
         #: Oldest first. Invariant: its keys are the `_starts`.
-        self._entries: OrderedDict[tuple[Shelf, int], tuple[Stored | Fired, int]] = OrderedDict()
+        self._entries: OrderedDict[tuple[CacheKey, int], tuple[Stored | Fired, int]] = OrderedDict()
         #: The first offset (or position) of each record here, in order.
-        self._starts: dict[Shelf, list[int]] = {}
+        self._starts: dict[CacheKey, list[int]] = {}
 
-    def find(self, shelf: Shelf, at: int) -> Stored | Fired | None:
+    def find(self, cache_key: CacheKey, at: int) -> Stored | Fired | None:
         """Return the record that holds offset (or position) `at`, if it is here."""
-        starts = self._starts.get(shelf, ())
+        starts = self._starts.get(cache_key, ())
         try:
-            value, _ = self._entries[shelf, starts[bisect_right(starts, at) - 1]]
+            value, _ = self._entries[cache_key, starts[bisect_right(starts, at) - 1]]
         except LookupError:  # the shelf is empty, or the event loop has just changed it
             return None
         return value if value.start <= at < value.stop else None
 
-    def put(self, shelf: Shelf, value: Stored | Fired, nbytes: int) -> None:
+    def put(self, cache_key: CacheKey, value: Stored | Fired, nbytes: int) -> None:
         """Keep a record, evicting older ones."""
-        if (shelf, value.start) in self._entries:
+        if (cache_key, value.start) in self._entries:
             return
-        self._entries[shelf, value.start] = (value, nbytes)
-        insort(self._starts.setdefault(shelf, []), value.start)
+        self._entries[cache_key, value.start] = (value, nbytes)
+        insort(self._starts.setdefault(cache_key, []), value.start)
         self._size += nbytes
         self._evict()
 
@@ -145,15 +145,15 @@ class RecordCache:
     def forget(self, log_id: bytes) -> None:
         """Drop all records of a log, which may have been replaced."""
         for kind in Kind:
-            shelf = (log_id, kind)
-            for start in self._starts.pop(shelf, ()):
-                _, nbytes = self._entries.pop((shelf, start))
+            cache_key = (log_id, kind)
+            for start in self._starts.pop(cache_key, ()):
+                _, nbytes = self._entries.pop((cache_key, start))
                 self._size -= nbytes
 
     def _evict(self) -> None:
         while self._size + self.lent > self._limit and len(self._entries) > 1:
-            (shelf, start), (_, nbytes) = self._entries.popitem(last=False)
-            starts = self._starts[shelf]
+            (cache_key, start), (_, nbytes) = self._entries.popitem(last=False)
+            starts = self._starts[cache_key]
             del starts[bisect_left(starts, start)]
             self._size -= nbytes
 
@@ -163,8 +163,8 @@ class CachedRecords:
 
     def __init__(self, cache: RecordCache, log_id: bytes) -> None:
         self._cache = cache
-        self._events: Shelf = (log_id, Kind.PUBLISH)
-        self._fires: Shelf = (log_id, Kind.FIRE)
+        self._events: CacheKey = (log_id, Kind.PUBLISH)
+        self._fires: CacheKey = (log_id, Kind.FIRE)
 
     def remember(self, value: Stored | Fired, nbytes: int) -> None:
         """Cache a record whose body has `nbytes`."""

@@ -55,7 +55,7 @@ class RetentionLimits:
     #: The log size above which the oldest segments may be deleted.
     nbytes: int = 0
     #: Nothing is deleted until this group exists, because it must see every event.
-    keeper: str | None = None
+    required_group: str | None = None
 
     def __bool__(self) -> bool:
         return bool(self.ms or self.nbytes)
@@ -161,8 +161,8 @@ class LogTrimmer:
         if self._stopping or not self.limits:
             return {}
         cursors = {name: group.cursor.low for name, group in self._state.groups.items()}
-        if self.limits.keeper is not None:
-            cursors.setdefault(self.limits.keeper, -1)
+        if self.limits.required_group is not None:
+            cursors.setdefault(self.limits.required_group, -1)
         newest = self._log.segments()[-1].start.position
         if min(cursors.values(), default=newest) >= newest:
             return {}
@@ -177,8 +177,8 @@ class LogTrimmer:
         }
 
     def _deletable(self, now_ms: int) -> Sequence[SegmentInfo]:
-        keeper = self.limits.keeper
-        if keeper is not None and keeper not in self._state.groups:
+        required_group = self.limits.required_group
+        if required_group is not None and required_group not in self._state.groups:
             return ()
         self._committer.observe_time()
         return self._expired(now_ms, settled(self._state))

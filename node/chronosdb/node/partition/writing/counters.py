@@ -95,7 +95,7 @@ class Counters:
             case Kind.MOVE:
                 self.rescheduled += records.read_due(record).size
 
-    def answered(self, outcome: Placement | ChronosError) -> None:
+    def record_outcome(self, outcome: Placement | ChronosError) -> None:
         """Count the duplicates or the error in a publish result."""
         if isinstance(outcome, ChronosError):
             self.refused[outcome.code] += 1
@@ -111,13 +111,13 @@ class Counters:
     def merge(self, other: Counters) -> None:
         """Add the counters of `other`, except the shared disk counters."""
         for name in self.__slots__:
-            mine, its = getattr(self, name), getattr(other, name)
-            match mine:
+            ours, theirs = getattr(self, name), getattr(other, name)
+            match ours:
                 case int():
-                    setattr(self, name, mine + its)
+                    setattr(self, name, ours + theirs)
                 case Histogram():
-                    mine.merge(its)
+                    ours.merge(theirs)
                 case DiskCounters():
                     pass
                 case _:
-                    mine.update(its)
+                    ours.update(theirs)

@@ -50,5 +50,7 @@ class Histogram:
     def merge(self, other: Histogram) -> None:
         """Add the counts of a histogram with the same bounds."""
         assert self.bounds == other.bounds
-        self.counts = [mine + its for mine, its in zip(self.counts, other.counts, strict=True)]
+        self.counts = [
+            ours + theirs for ours, theirs in zip(self.counts, other.counts, strict=True)
+        ]
         self.total += other.total
