@@ -20,7 +20,7 @@ from chronosdb.sched import Cursor
 from chronosdb.wal import CorruptRecord, DataDir, Disk, Log, LogOptions, Record, verify
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import EXPIRES, RELATIVE
-from chronosdb.wire.letters import Facts, without_facts
+from chronosdb.wire.letters import FailureInfo, split_failure_info
 from tests.proof.history import Recorder, content_of
 from tests.proof.metadata_view import metadata_view
 
@@ -81,7 +81,7 @@ def _publish(record: Record) -> dict[str, Any]:
 
 
 def _events(batch: EventBatch) -> dict[str, Any]:
-    parted = [without_facts(batch.meta(i)) for i in range(batch.count)]
+    parted = [split_failure_info(batch.meta(i)) for i in range(batch.count)]
     columns: dict[str, Any] = {
         "id": [message_id.decode(errors="backslashreplace") for message_id in batch.ids()],
         "due": batch.due.tolist(),
@@ -99,7 +99,7 @@ def _events(batch: EventBatch) -> dict[str, Any]:
     return columns
 
 
-def _letter(facts: Facts | None) -> dict[str, Any] | None:
+def _letter(facts: FailureInfo | None) -> dict[str, Any] | None:
     """Return the fields that identify a dead letter's original event."""
     return None if facts is None else msgspec.structs.asdict(facts)
 

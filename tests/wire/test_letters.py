@@ -7,9 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chronosdb.wire.letters import Facts, dead_letter_topic, with_facts, without_facts
+from chronosdb.wire.letters import (
+    FailureInfo,
+    dead_letter_topic,
+    split_failure_info,
+    with_failure_info,
+)
 
-FACTS = Facts("bad", "billing", 3, "orders", 1, 7, "pay-42", 1_700_000_000_000)
+FACTS = FailureInfo("bad", "billing", 3, "orders", 1, 7, "pay-42", 1_700_000_000_000)
 AWKWARD = ["reason", "original.reason", "original.original.x", "original.", "undecodable", "offset"]
 
 names = st.sampled_from(AWKWARD) | st.text(max_size=8)
@@ -23,18 +28,18 @@ def test_headers_round_trip(headers: dict[str, object], times: int) -> None:
     meta = msgspec.msgpack.encode(headers) if headers else b""
     letter = meta
     for _ in range(times):
-        letter = with_facts(letter, FACTS)
+        letter = with_failure_info(letter, FACTS)
         assert msgspec.msgpack.decode(letter).items() >= {"reason": "bad", "offset": 7}.items()
     for _ in range(times):
-        facts, letter = without_facts(letter)
-        assert facts == FACTS
+        failure, letter = split_failure_info(letter)
+        assert failure == FACTS
     assert letter == meta
 
 
 @given(st.binary(max_size=40))
 def test_malformed_headers_round_trip(meta: bytes) -> None:
-    facts, back = without_facts(with_facts(meta, FACTS))
-    assert facts == FACTS
+    failure, back = split_failure_info(with_failure_info(meta, FACTS))
+    assert failure == FACTS
     try:
         own = msgspec.msgpack.decode(meta, type=dict[str, object]) if meta else {}
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -55,7 +60,7 @@ def test_malformed_headers_round_trip(meta: bytes) -> None:
 )
 def test_headers_without_failure_details_are_unchanged(meta: bytes) -> None:
     """Users can publish directly to a dead-letter topic."""
-    assert without_facts(meta) == (None, meta)
+    assert split_failure_info(meta) == (None, meta)
 
 
 def test_the_dead_letter_topic_of_a_dead_letter_topic_is_itself() -> None:

@@ -19,7 +19,7 @@ _ORIGINAL: Final = "original."
 _UNDECODABLE: Final = "undecodable"
 
 
-class Facts(msgspec.Struct, frozen=True):
+class FailureInfo(msgspec.Struct, frozen=True):
     """The failure reason and origin of a dead letter. Each field is stored as a header."""
 
     reason: str
@@ -32,10 +32,10 @@ class Facts(msgspec.Struct, frozen=True):
     schedule_ts: int
 
 
-_RESERVED: Final = frozenset({*Facts.__struct_fields__, _UNDECODABLE})
+_RESERVED: Final = frozenset({*FailureInfo.__struct_fields__, _UNDECODABLE})
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
-_decode_facts = msgspec.msgpack.Decoder(Facts).decode
+_decode_failure_info = msgspec.msgpack.Decoder(FailureInfo).decode
 
 
 def dead_letter_topic(topic: str) -> str:
@@ -43,31 +43,31 @@ def dead_letter_topic(topic: str) -> str:
     return topic.removesuffix(SUFFIX) + SUFFIX
 
 
-def with_facts(meta: bytes, facts: Facts) -> bytes:
-    """Add the failure details in `facts` to the encoded headers `meta`."""
+def with_failure_info(meta: bytes, failure: FailureInfo) -> bytes:
+    """Add the failure details in `failure` to the encoded headers `meta`."""
     try:
         own = {_escaped(name): value for name, value in _headers(meta).items()}
-        return _encode(own | msgspec.structs.asdict(facts))
+        return _encode(own | msgspec.structs.asdict(failure))
     except UNREADABLE:
-        return _encode({_UNDECODABLE: meta} | msgspec.structs.asdict(facts))
+        return _encode({_UNDECODABLE: meta} | msgspec.structs.asdict(failure))
 
 
-def without_facts(meta: bytes) -> tuple[Facts | None, bytes]:
+def split_failure_info(meta: bytes) -> tuple[FailureInfo | None, bytes]:
     """Split a dead letter's headers into the failure details, if any, and the originals."""
     try:
         headers = _headers(meta)
-        facts = _decode_facts(meta)
+        failure = _decode_failure_info(meta)
     except UNREADABLE:
         return None, meta
     raw = headers.get(_UNDECODABLE)
     if isinstance(raw, bytes):
-        return facts, raw
+        return failure, raw
     own = {
         name.removeprefix(_ORIGINAL): value
         for name, value in headers.items()
         if name not in _RESERVED
     }
-    return facts, _encode(own) if own else b""
+    return failure, _encode(own) if own else b""
 
 
 def _headers(meta: bytes) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import NotFound
 from chronosdb.wire.event import MetaValue, epoch_ms
-from chronosdb.wire.letters import SUFFIX, Facts, dead_letter_topic, without_facts
+from chronosdb.wire.letters import SUFFIX, FailureInfo, dead_letter_topic, split_failure_info
 
 PAGE_ROWS: Final = 1000
 
@@ -195,18 +195,18 @@ def _found(place: _Place, batch: EventBatch, i: int) -> Found:
     """Decode event `i` of a page."""
     message_id, key, payload = batch.message_id(i), batch.key(i), batch.payload(i)
     name = text_id(message_id)
-    facts, meta = without_facts(batch.meta(i))
-    facts = facts or _default_facts(place, name, batch.due[i])
+    failure, meta = split_failure_info(batch.meta(i))
+    failure = failure or _default_failure_info(place, name, batch.due[i])
     letter = DeadLetter(
         id=name,
-        topic=facts.topic,
-        partition=facts.partition,
-        offset=facts.offset,
-        message_id=facts.message_id,
-        schedule_ts=facts.schedule_ts,
-        group=facts.group,
-        reason=facts.reason,
-        attempts=facts.attempts,
+        topic=failure.topic,
+        partition=failure.partition,
+        offset=failure.offset,
+        message_id=failure.message_id,
+        schedule_ts=failure.schedule_ts,
+        group=failure.group,
+        reason=failure.reason,
+        attempts=failure.attempts,
         failed_ts=place.published_ms,
         payload=payload,
         meta=decode_meta(meta),
@@ -216,10 +216,10 @@ def _found(place: _Place, batch: EventBatch, i: int) -> Found:
     return Found(place.partition, place.position, letter, row)
 
 
-def _default_facts(place: _Place, name: str, due_ms: int) -> Facts:
+def _default_failure_info(place: _Place, name: str, due_ms: int) -> FailureInfo:
     """Build failure details for an event published directly to a dead-letter topic."""
     topic = place.topic.removesuffix(SUFFIX)
-    return Facts("", "", 0, topic, place.partition, place.offset, name, due_ms)
+    return FailureInfo("", "", 0, topic, place.partition, place.offset, name, due_ms)
 
 
 def _new_id(place: _Place, message_id: bytes) -> bytes:

@@ -35,7 +35,7 @@ from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import ChronosError, Conflict
-from chronosdb.wire.letters import SUFFIX, Facts, with_facts
+from chronosdb.wire.letters import SUFFIX, FailureInfo, with_failure_info
 
 logger = logging.getLogger(__name__)
 
@@ -246,7 +246,7 @@ def _copy(
 ) -> Row:
     """Build an event's dead-letter row: the same key and payload, with extra headers."""
     batch, index = event
-    facts = Facts(
+    failure = FailureInfo(
         reason=letter.reason,
         group=letter.group,
         attempts=letter.attempts,
@@ -260,7 +260,7 @@ def _copy(
         message_id=_id(source, letter),
         due_ms=NOW,
         key=batch.key(index) or b"",
-        meta=with_facts(batch.meta(index), facts),
+        meta=with_failure_info(batch.meta(index), failure),
         payload=batch.payload(index),
         flags=RELATIVE,
     )
