@@ -41,7 +41,7 @@ class Replicas:
         """Return a record's bytes from the intact replica."""
         return self.intact.raw(record.lsn, 1)
 
-    def corruption(self, record: Record, at: int = 70, nbytes: int = 1) -> None:
+    def damage(self, record: Record, at: int = 70, nbytes: int = 1) -> None:
         """Flip `nbytes` bytes, starting at byte `at` of the record."""
         base = self.segment_of(record)
         path = f"{DIRECTORY}/{base:020d}.log"

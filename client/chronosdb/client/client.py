@@ -120,7 +120,7 @@ class Client:
         reply = await self._cluster.call(
             lambda request: m.CreateTopic(request, name, partitions, checked), m.TopicReply
         )
-        self._cluster.update(reply)
+        self._cluster.update_topic(reply)
         return reply.topic
 
     async def update_topic(
@@ -148,7 +148,7 @@ class Client:
         reply = await self._cluster.call_upgraded(
             1, lambda request: m.UpdateTopic(request, name, changes, names), m.TopicReply
         )
-        self._cluster.update(reply)
+        self._cluster.update_topic(reply)
         return reply.topic
 
     async def topics(self) -> list[TopicInfo]:

@@ -43,7 +43,7 @@ class Topics:
                 raise
             # That node may be lagging. If the topic exists, its leader knows it.
             reply = await self._cluster.call(make_request, m.TopicReply, Partition(name, 0))
-        self._cluster.update(reply)
+        self._cluster.update_topic(reply)
         return reply.topic
 
     async def routed(self, name: str, request: Callable[[int], Awaitable[T]]) -> T:

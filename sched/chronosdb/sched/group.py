@@ -175,6 +175,8 @@ class GroupQueue:
                     self._ahead.add(grant.stop, self._fresh)
                 self._fresh = start
 
+    untake = undo_take  # Former name, kept for compatibility.
+
     def ack(self, start: int, stop: int, end: int = 0) -> list[Run]:
         """Mark `[start, stop)` as acked, regardless of member and attempt.
 

@@ -165,11 +165,11 @@ async def test_lowering_replication_deletes_only_the_dropped_replicas(clock: Moc
         with trio.fail_after(60):
             while len(nodes.any.view.topics["t"].replicas[0]) > 1:
                 await nodes.any.mode.metadata.changed.wait()
-        [required_group] = nodes.any.view.topics["t"].replicas[0]
+        [keeper] = nodes.any.view.topics["t"].replicas[0]
         for node in nodes.running:
-            await until_folders(node, ["1-0"] if node.name == required_group else [])
+            await until_folders(node, ["1-0"] if node.name == keeper else [])
         await nodes.wait_for_leaders("t")
-        reader = await nodes[required_group].connect()
+        reader = await nodes[keeper].connect()
         assert (await reader.get("b")).state in {"pending", "fired"}
 
 

@@ -23,7 +23,7 @@ from rich.text import Text
 
 #: Progress callback: takes the bytes processed since the last call and a status text.
 Advance = Callable[[int, str], None]
-#: Minimum width of the name column in `Output.facts`.
+#: Minimum width of the name column in `Output.key_values`.
 _NAME_CHARS: Final = 14
 
 

@@ -133,18 +133,18 @@ class Cluster:
 
     async def _on_any_node(self, once: Callable[[Connection], Awaitable[R]]) -> R:
         """Run `once` on any node with retries. If the node keeps failing, avoid it next time."""
-        sent_request: Connection | None = None
+        tried: Connection | None = None
 
         async def attempt() -> R:
-            nonlocal sent_request
-            sent_request = await self._nodes.any()
-            return await once(sent_request)
+            nonlocal tried
+            tried = await self._nodes.any()
+            return await once(tried)
 
         try:
             return await self.retry.run(attempt)
         except ChronosError as error:
-            if error.retryable and sent_request is not None:
-                self._nodes.avoid(sent_request)
+            if error.retryable and tried is not None:
+                self._nodes.avoid(tried)
             raise
 
     async def call_all(
@@ -219,7 +219,7 @@ class Cluster:
 
     # ---- leaders -----------------------------------------------------------------------------
 
-    def update(self, reply: m.TopicReply) -> None:
+    def update_topic(self, reply: m.TopicReply) -> None:
         """Update the cached leaders and node addresses from a topic description."""
         self._refresher.update(reply)
 
@@ -250,7 +250,7 @@ class Cluster:
     async def response(
         self,
         partition: Partition,
-        sent_request: Connection,
+        target: Connection,
         reply: ResponseFuture,
         expected: type[R],
     ) -> R:
@@ -269,9 +269,9 @@ class Cluster:
             wait_s = LEADER_POLL_S
             await self.refresh(partition.topic)
             leader = self.leaders.of(partition)
-            if leader not in {"", sent_request.welcome.address} and not reply.resolved:
+            if leader not in {"", target.welcome.address} and not reply.resolved:
                 raise NotLeader(
-                    f"no response from {sent_request.welcome.address}, which no longer leads partition"
+                    f"no response from {target.welcome.address}, which no longer leads partition"
                     f" {partition.number}; the outcome is unknown"
                 )
 
@@ -337,15 +337,15 @@ class Cluster:
             # Overloaded promises that nothing was stored, but the first attempt may have been.
             raise first from None
 
-    def _alternative(self, partition: Partition, sent_request: str, error: ChronosError) -> str:
-        """Return another node to try immediately after `sent_request` failed, or "" if none is known."""
+    def _alternative(self, partition: Partition, tried: str, error: ChronosError) -> str:
+        """Return another node to try immediately after `tried` failed, or "" if none is known."""
         hint = error.details.get("leader")
         if isinstance(hint, str) and hint:
             # Follow the leader hint, but refresh too, because the hint may be stale.
             self._refresher.notify(partition.topic)
             return hint
         leader = self.leaders.of(partition)
-        return "" if leader == sent_request else leader
+        return "" if leader == tried else leader
 
 
 def _send_on(connection: Connection, make_request: RequestFactory) -> SentRequest:

@@ -1,7 +1,7 @@
 """One open connection: a reader, a writer and a keep-alive around `wire.Session`.
 
-State changes are synchronous: `make_request` queues a request, and the reader resolves its future. Only
-`run` performs I/O. When the connection is lost, all requests in flight fail.
+State changes are synchronous: `send_request` queues a request, and the reader resolves its future.
+Only `run` performs I/O. When the connection is lost, all requests in flight fail.
 """
 
 from __future__ import annotations

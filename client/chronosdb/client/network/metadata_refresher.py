@@ -63,7 +63,7 @@ class MetadataRefresher:
 
     def update(self, reply: m.TopicReply) -> None:
         """Update the cached leaders and node addresses from a topic description."""
-        self._nodes.update(reply.nodes)
+        self._nodes.update_addresses(reply.nodes)
         if self._leaders.update(reply):
             self._nodes.changed.fire()  # Wake tasks that are connecting to a former leader.
 

@@ -70,7 +70,7 @@ class ConnectionPool:
                 tasks.start_soon(entry.close)
             await self._default.close()
 
-    def update(self, addresses: list[str]) -> None:
+    def update_addresses(self, addresses: list[str]) -> None:
         """Replace the discovered node addresses. An empty list is ignored."""
         if addresses:
             self._known = tuple(addresses[:MAX_NODE_CONNECTIONS])

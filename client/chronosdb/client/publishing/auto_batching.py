@@ -52,7 +52,6 @@ class _Frame:
     """
 
     __slots__ = (
-        "asked",
         "cancelled",
         "columns",
         "done",
@@ -62,6 +61,7 @@ class _Frame:
         "outcomes",
         "scope",
         "sent",
+        "sent_request",
         "to",
     )
 

@@ -25,7 +25,7 @@ _STREAM_ERRORS: Final = (
 
 @contextmanager
 def stream_errors(operation: str) -> Iterator[None]:
-    """Convert stream errors to ConnectionLost. `operation` names the operation, e.g. "sending"."""
+    """Convert stream errors to ConnectionLost. `operation` is a word such as "sending"."""
     try:
         yield
     except anyio.EndOfStream:

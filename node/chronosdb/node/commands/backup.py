@@ -223,7 +223,7 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
 
 
 def _print_plan(app: App, plan: RecoveryPlan) -> None:
-    app.output.facts(
+    app.output.key_values(
         [
             ("cluster", plan.bootstrap_record.cluster_id),
             ("survivor", plan.bootstrap_record.node_id),

@@ -543,8 +543,8 @@ def _duration_problems(config: Config) -> Iterator[str]:
             )
     if _HEARTBEATS_PER_LEASE * config.heartbeat_interval_ms > config.lease_ms:
         yield (
-            f"lease ({format_duration(config.lease_ms)}) is shorter than {_HEARTBEATS_PER_LEASE} times "
-            f"heartbeat_interval ({format_duration(config.heartbeat_interval_ms)}): one lost "
+            f"lease ({format_duration(config.lease_ms)}) is shorter than {_HEARTBEATS_PER_LEASE} "
+            f"times heartbeat_interval ({format_duration(config.heartbeat_interval_ms)}): one lost "
             "heartbeat would end it; raise lease or lower heartbeat_interval"
         )
 

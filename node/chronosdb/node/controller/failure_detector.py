@@ -62,8 +62,8 @@ class FailureDetector:
 
         self._in_charge_s = later(self._in_charge_s)
         self._heartbeats = {
-            node: replace(reporting, silent_s=later(reporting.silent_s))
-            for node, reporting in self._heartbeats.items()
+            node: replace(last, silent_s=later(last.silent_s))
+            for node, last in self._heartbeats.items()
         }
 
     def last(self, node: str) -> LastHeartbeat | None:
@@ -80,13 +80,13 @@ class FailureDetector:
 
     def misses_responses(self, node: str) -> bool:
         """Return whether a node reports that its heartbeats get no responses from this node."""
-        reporting = self._heartbeats.get(node)
-        return reporting is not None and reporting.heartbeat.unanswered_ms > 1000 * self._fence_s
+        last = self._heartbeats.get(node)
+        return last is not None and last.heartbeat.unanswered_ms > 1000 * self._fence_s
 
     def heartbeat_age_s(self, node: str, now_s: float) -> float:
         """Return the time since a node's last heartbeat, excluding local stalls."""
-        reporting = self._heartbeats.get(node)
-        return now_s - (self._in_charge_s if reporting is None else reporting.silent_s)
+        last = self._heartbeats.get(node)
+        return now_s - (self._in_charge_s if last is None else last.silent_s)
 
     def followed_until_s(
         self, leader: str, voters: Sequence[str], lease_s: float, now_s: float
@@ -102,17 +102,17 @@ class FailureDetector:
     def _followed_s(self, leader: str, voter: str, now_s: float) -> float:
         if voter == leader:
             return now_s
-        reporting = self._heartbeats.get(voter)
-        if reporting is None or reporting.heartbeat.follows != leader:
+        last = self._heartbeats.get(voter)
+        if last is None or last.heartbeat.follows != leader:
             return float("-inf")
-        return reporting.at_s
+        return last.at_s
 
     def readings(self, now_s: float) -> dict[str, ClockReading]:
         """Return the clock readings of the nodes that have not timed out."""
         return {
-            node: reporting.heartbeat.reading
-            for node, reporting in self._heartbeats.items()
-            if reporting.heartbeat.reading is not None and not self.has_timed_out(node, now_s)
+            node: last.heartbeat.reading
+            for node, last in self._heartbeats.items()
+            if last.heartbeat.reading is not None and not self.has_timed_out(node, now_s)
         }
 
 

@@ -282,7 +282,7 @@ async def repair_closed(
 
 
 def _was_transient(log: Log, corruption: LogCorrupt | CorruptRecord) -> bool:
-    """Return whether `corruption` was a read error that is gone from a log that now opens. Blocks."""
+    """Return whether `corruption` was a transient read error in a log that now opens. Blocks."""
     if isinstance(corruption, LogCorrupt):
         return corruption.recovery.unreadable
     try:

@@ -2,8 +2,8 @@
 
 A round publishes the occurrences within the next LEAD_MS, waits until they are durable, and then
 records each schedule's progress in the metadata. A crash in between repeats the publish, which is
-deduplicated by id. An outage longer than the dedup window would expire those ids, so `load_occurrences` looks
-them up when a partition opens, before its window advances.
+deduplicated by id. An outage longer than the dedup window would expire those ids, so
+`load_occurrences` looks them up when a partition opens, before its window advances.
 
 In a cluster one node runs the rounds (see `leadership.py`) and the partition leaders publish on its
 behalf.

@@ -65,7 +65,7 @@ def _report(app: App, findings: Findings) -> None:
     if app.json:
         app.output.json({**asdict(findings), "kept": findings.kept})
         return
-    app.output.facts(
+    app.output.key_values(
         [
             ("published", f"{findings.published:,}, each acked by a quorum of its replicas"),
             ("lost", findings.lost),
