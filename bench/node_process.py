@@ -75,7 +75,7 @@ class NodeProcess:
             self.kill()
             raise BenchError(f"the node did not stop within {STOP_S_MAX:g} s") from None
         if code != 0:
-            raise BenchError(f"the node exited with {code}: {self._last_words()}")
+            raise BenchError(f"the node exited with {code}: {self._stderr_tail()}")
         return time.monotonic() - started_s
 
     def kill(self) -> None:
@@ -126,7 +126,7 @@ class NodeProcess:
         while line := _line_before(output, deadline_s):
             if _READY in line:
                 return line.partition(_READY)[2].strip().decode()
-        raise BenchError(f"the node did not start: {self._last_words()}")
+        raise BenchError(f"the node did not start: {self._stderr_tail()}")
 
     def _stderr_tail(self) -> str:
         lines = self._errors.read_text(errors="replace").splitlines()
