@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import click
 import trio
 
+from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.standard_streams import open_closed_streams
 from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, ConfigError, node_command
@@ -95,7 +96,7 @@ def run_service(
         with _record_signals() as early:
             trio.run(_run, make, announcement, early)
     except BaseException as error:  # Unexpected errors are re-raised.
-        leaves = list(_leaves(error))
+        leaves = list(leaf_exceptions(error))
         if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in leaves):
             raise
         for leaf in leaves:
@@ -154,14 +155,6 @@ class _Announcement:
         assert value is not None
         gc_tuning.freeze_heap()
         click.echo(f"chronos-node {value.name} ready on {value.address}")
-
-
-def _leaves(error: BaseException) -> Iterator[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from _leaves(inner)
-    else:
-        yield error
 
 
 class _JsonLines(logging.Formatter):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from chronosdb.client.arguments import check_count, check_name, check_text, span_ms
 from chronosdb.client.meta import decode_meta, encode_meta
@@ -20,8 +20,6 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_NAME_CHARS,
     MAX_SCHEDULE_PAYLOAD_BYTES,
 )
-
-R = TypeVar("R", bound=m.Message)
 
 #: Only keeps values encodable; the node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62

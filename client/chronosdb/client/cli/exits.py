@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final
 
 import click
 
+from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.wire.errors import ChronosError
 
 
@@ -51,7 +51,7 @@ _ADVICE: Final[dict[str, tuple[Exit, str]]] = {
 
 def outcome(error: BaseException) -> tuple[Exit, str]:
     """Map an exception to an exit code and a message; an empty message is not printed."""
-    causes = list(_leaves(error))
+    causes = list(leaf_exceptions(error))
     for cause in causes:
         if isinstance(cause, (KeyboardInterrupt, click.Abort)):
             return Exit.INTERRUPTED, ""
@@ -78,12 +78,3 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
             return Exit.ERROR, str(error)
         case _:
             return Exit.ERROR, f"bug in chronos, please report it: {type(error).__name__}: {error}"
-
-
-def _leaves(error: BaseException) -> Iterator[BaseException]:
-    """Yield the individual exceptions inside nested exception groups."""
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from _leaves(inner)
-    else:
-        yield error

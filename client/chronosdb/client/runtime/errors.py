@@ -35,6 +35,15 @@ def stream_errors(operation: str) -> Iterator[None]:
         raise ConnectionLost(f"the connection failed while {operation}: {text}") from error
 
 
+def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
+    """Yield the individual exceptions inside nested exception groups."""
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from leaf_exceptions(inner)
+    else:
+        yield error
+
+
 def to_failed(error: ChronosError, request: int = 0) -> Failed:
     """Convert an exception to a `Failed` message."""
     return Failed(request, error.code, error.message, error.retryable, error.details)

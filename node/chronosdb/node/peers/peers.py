@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 
 import trio
@@ -13,8 +12,6 @@ from chronosdb.node.peers.listener import Handler, Listener, ListenerContext
 from chronosdb.node.peers.membership import PeerInfo, PeerList
 from chronosdb.node.runtime.environment import Listeners, Network
 from chronosdb.node.runtime.random_source import RandomSource
-
-logger = logging.getLogger(__name__)
 
 
 class RemovedFromCluster(Exception):

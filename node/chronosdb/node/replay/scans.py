@@ -61,8 +61,8 @@ class Scan(Protocol):
         ...
 
 
-class PublishScan(Scan):
-    """A scan of the offsets in [at, stop) that were published within `span`."""
+class _RangeScan(Scan):
+    """A scan of the log range [at, stop), limited to the times in `span`."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
         self._history = history
@@ -70,6 +70,10 @@ class PublishScan(Scan):
         self._stop = stop
         self._span = span
         self._follows = follows
+
+
+class PublishScan(_RangeScan):
+    """A scan of the offsets in [at, stop) that were published within `span`."""
 
     @override
     async def next(self) -> Rows | None:
@@ -105,15 +109,8 @@ class PublishScan(Scan):
         return self._span.start_ms <= first.published_ms <= last.published_ms < self._span.end_ms
 
 
-class FireScan(Scan):
+class FireScan(_RangeScan):
     """A scan of the positions in [at, stop) that fired within `span`."""
-
-    def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
-        self._history = history
-        self._at = at
-        self._stop = stop
-        self._span = span
-        self._follows = follows
 
     @override
     async def next(self) -> Rows | None:
