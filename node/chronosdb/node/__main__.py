@@ -1,4 +1,4 @@
-"""`python -m chronosdb.node` is `chronos-node`."""
+"""Lets `python -m chronosdb.node` run the `chronos-node` command."""
 
 from __future__ import annotations
 

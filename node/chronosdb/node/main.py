@@ -85,7 +85,7 @@ def run_service(
 ) -> None:
     """Run a node or supervisor until a stop signal arrives. Exit the process on failure.
 
-    `worker` labels every output line when several processes share standard error.
+    `worker` is the worker process's name. It labels log lines, since workers share standard error.
     """
     _set_up_logging(config, worker)
     faulthandler.enable()  # Print a traceback if native code crashes.
@@ -137,7 +137,7 @@ async def _stop_on_signal(
     service: Runnable, early: list[int], task_status: trio.TaskStatus[None]
 ) -> None:
     def stop(received: int) -> None:
-        logger.info("stopping on %s", signal.Signals(received).name)
+        logger.info("stopping on %s (signal received)", signal.Signals(received).name)
         service.stop()
 
     with trio.open_signal_receiver(*_STOP) as signals:

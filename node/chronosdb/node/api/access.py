@@ -75,5 +75,5 @@ class Policy:
         """Raise AuthError unless the principal has every permission. Called once per operation."""
 
     def allows(self, principal: Principal, permission: Permission) -> bool:  # noqa: ARG002
-        """Return whether a listing may include an entry. Omitting an entry is not a denial."""
+        """Return whether the principal has a permission. Filters listings without raising."""
         return True

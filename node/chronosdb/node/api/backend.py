@@ -18,7 +18,7 @@ from chronosdb.node.schedules.schedules import Schedules
 
 @dataclass(frozen=True, slots=True)
 class Administration:
-    """The components behind cluster status, cluster changes and upgrades."""
+    """The components that serve requests for cluster status, membership changes and upgrades."""
 
     overview: Overview
     #: None on a standalone node.

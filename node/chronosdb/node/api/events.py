@@ -51,7 +51,7 @@ class Forwarder:
         fanout.serve(m.Get, self._serve_get)
 
     async def publish(self, request: ForwardPublish, batch: EventBatch) -> PublishResult:
-        """Store `batch`, the decoded form of `request.batch`."""
+        """Store a batch of events on the partition's leader. `batch` is `request.batch` decoded."""
         if (partition := await self._local(request)) is not None:
             response = await _publish(partition, batch, request.acks)
         else:
@@ -71,7 +71,7 @@ class Forwarder:
         return await self._router.forward(request, m.GetReply)
 
     async def change(self, request: m.Change) -> Change:
-        """Cancel or reschedule an event. Peers of every feature level serve this request."""
+        """Cancel or reschedule an event on the partition's leader, even one of an older version."""
         if (partition := await self._local(request)) is not None:
             submit = partial(partition.change, request.message_id, request.due_ms)
             return await await_callback_in_time(submit)
@@ -110,7 +110,7 @@ async def _get(partition: Partition, message_id: bytes) -> m.GetReply:
 
 
 def encode_placement(placement: Placement) -> m.Published:
-    """Encode the offsets and duplicate flags of a stored batch as columns."""
+    """Build the response to a publish: each event's offset, and whether it was a duplicate."""
     if placement.offsets is None:
         return m.Published(NO_REQUEST, placement.first_offset)
     assert placement.duplicates is not None
@@ -119,7 +119,7 @@ def encode_placement(placement: Placement) -> m.Published:
 
 
 def encode_event(found: Found, event: Slice) -> m.GetReply:
-    """Encode an event with its state and its current due time."""
+    """Build the response to an event lookup: the event, its state and its current due time."""
     batch = event.stored.batch.select([event.start])
     if found.moved_ms is not None:
         batch = batch.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
@@ -128,7 +128,7 @@ def encode_event(found: Found, event: Slice) -> m.GetReply:
 
 
 async def read_page(partition: Partition, page: Page, page_bytes: int) -> m.PendingPage:
-    """Read the events of a page up to the size limit, leaving the rest for the next page."""
+    """Build one page of a pending-event listing. Events beyond `page_bytes` go on the next page."""
     nbytes = min(page_bytes or _PAGE_BYTES, _PAGE_BYTES)
     builder = BatchBuilder()
     published: list[bytes] = []

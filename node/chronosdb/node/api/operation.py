@@ -24,7 +24,7 @@ Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """The declaration of one session method."""
+    """The kind of access that a `Session` method needs, and the schema of its arguments."""
 
     action: Action
     schema: type[m.Message]
@@ -81,7 +81,7 @@ def client_error(error: ChronosError | WalError) -> ChronosError:
     """Return the error to report to the client. Storage errors are logged and translated."""
     if isinstance(error, ChronosError):
         return error
-    logger.warning("a request failed in the log: %s", error)
+    logger.warning("a client request failed with a storage error: %s", error)
     return errors.from_log_error(error)
 
 

@@ -5,7 +5,7 @@ Operations raise only `ChronosError`. Results with several fields reuse the resp
 
 The `submit_*` operations are for pipelining. They queue a request and return, suspending only to
 open a partition on first use, so awaiting them in turn preserves request order and needs no task.
-Each either raises, or later calls `done` once with the result or error.
+Each either raises, or later calls its `done` callback once with the result or error.
 
 `publish`, `get`, `cancel` and `reschedule` work on any node. Other operations on a partition
 raise `NotLeader` unless this node leads the partition. An optional `partitions` argument is the
@@ -68,7 +68,7 @@ _SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason
 
 @dataclass(frozen=True, slots=True)
 class Sink:
-    """The front end's destination for the output of subscriptions and replays."""
+    """The client connection to which a session sends delivered and replayed events."""
 
     #: Takes a `Deliver`, `Replayed`, `ReplayEnd` or `Closing` message without blocking.
     send: Callable[[m.Message], None]
@@ -88,9 +88,9 @@ class Service:
     def session(
         self, principal: Principal, sink: Sink | None = None, *, prevalidated: bool = False
     ) -> Session:
-        """Open a session. Subscriptions and replays need a `sink`, and end on `Session.close`.
+        """Open a client session. `sink` receives the events of its subscriptions and replays.
 
-        Set `prevalidated` only if all arguments come from the wire decoder, which checks bounds.
+        `prevalidated` skips argument checks. Set it only if the wire decoder has already made them.
         """
         return Session(self._backend, self.policy, principal, sink, prevalidated=prevalidated)
 
@@ -179,7 +179,7 @@ class Session:
         )
 
     def wake(self) -> None:
-        """Resume subscriptions and replays after the sink has regained capacity."""
+        """Resume subscriptions and replays once the client's connection can take more output."""
         for subscription in self._subscriptions.values():
             subscription.wake()
         if self._replays is not None:
@@ -246,7 +246,7 @@ class Session:
         partitions: int = 0,
         done: Done[m.Published],
     ) -> None:
-        """Queue an encoded batch on a partition that this node leads."""
+        """Queue a batch of events for writing to a partition that this node leads."""
 
         def stored(result: Placement | ChronosError) -> None:
             done(result if isinstance(result, ChronosError) else events.encode_placement(result))
@@ -264,7 +264,10 @@ class Session:
         partitions: int = 0,
         done: Done[m.GetReply],
     ) -> Work | None:
-        """Look up an event. Return the remaining work if the event must be read from disk."""
+        """Look up an event by message id and pass the result to the `done` callback.
+
+        If that needs a disk read, return an async function that the caller must run to finish.
+        """
         leader = await self._partition(topic, partition, partitions)
         found = leader.find(message_id)
         if found is None:
@@ -311,7 +314,10 @@ class Session:
         limit: int,
         page_bytes: int = 0,
     ) -> m.PendingPage:
-        """Return a page of the events due in [start_ms, end_ms). Pass its `next` as `after`."""
+        """Return a page of the pending events due in [start_ms, end_ms).
+
+        To continue, pass the page's `next` field as the `after` argument.
+        """
         leader = await self._partition(topic, partition)
         page = await pending.page(leader, pending.Range(start_ms, end_ms, key), after, limit)
         return await events.read_page(leader, page, page_bytes)
@@ -349,7 +355,7 @@ class Session:
     # Subscriptions
 
     async def subscribe(self, request: m.Subscribe, *, client: str = "") -> None:
-        """Call `submit_subscribe` and wait until the subscription has joined its group."""
+        """Subscribe to a topic and wait until the subscription has joined its consumer group."""
         joined = Future[ChronosError | None]()
         join = await self.submit_subscribe(request, client=client, done=joined.set)
         await join()
@@ -358,7 +364,7 @@ class Session:
     async def ack(
         self, subscription: int, partition: int, runs: memoryview, since_ms: int = 0
     ) -> None:
-        """Call `submit_ack` and wait until the acknowledgement is committed."""
+        """Acknowledge delivered events and wait until the acknowledgement is committed."""
         acked = Future[ChronosError | None]()
         await self.submit_ack(subscription, partition, runs, since_ms, done=acked.set)
         await _succeeded(acked)
@@ -373,7 +379,7 @@ class Session:
         delay_ms: int | None = None,
         reason: str = "",
     ) -> None:
-        """Call `submit_nack` and wait for the result."""
+        """Reject a delivered event so that it is retried, and wait for the result."""
         nacked = Future[ChronosError | None]()
         await self.submit_nack(
             subscription,
@@ -390,14 +396,14 @@ class Session:
     async def submit_subscribe(
         self, request: m.Subscribe, *, client: str = "", done: Done[None]
     ) -> Work:
-        """Register a subscription and return the work of joining its group.
+        """Register a subscription; return an async function that joins it to its consumer group.
 
-        `client` is the name shown in group descriptions. `done` precedes the first delivery.
+        `client` names the client in group descriptions. `done` is called before the first delivery.
         """
         assert self._sink is not None, "a subscription needs a session with a sink"
         number, consumers, sink = request.subscription, self._backend.consumers, self._sink
         if number in self._subscriptions:
-            raise Conflict(f"subscription {number} already exists; choose another number")
+            raise Conflict(f"subscription {number} already exists; subscribe with an unused id")
         member = Subscription(
             consumers.next_member_id(), request, client, sink.send, sink.has_capacity
         )
@@ -425,7 +431,7 @@ class Session:
         *,
         done: Done[None],
     ) -> None:
-        """Queue the acknowledgement of encoded runs of positions."""
+        """Queue an acknowledgement of events, given as encoded ranges of delivery positions."""
         member = self._member(subscription)
         dispatcher = self._broker.partition(member.topic, partition).dispatcher
         dispatcher.ack(member.group, decode_runs(runs), done, since_ms)
@@ -452,26 +458,26 @@ class Session:
     async def extend(
         self, subscription: int, partition: int, runs: memoryview, attempt: int, extend_ms: int
     ) -> None:
-        """Extend the delivery leases of encoded runs of positions."""
+        """Extend the ack deadline of events, given as encoded ranges of delivery positions."""
         member = self._member(subscription)
         dispatcher = self._broker.partition(member.topic, partition).dispatcher
         dispatcher.extend(member.group, member, decode_runs(runs), attempt, extend_ms)
 
     @operation(Action.CONSUME, _session, m.Credit)
     async def grant_credits(self, subscription: int, credits: int) -> None:  # noqa: A002
-        """Allow more deliveries. Credits for a subscription that has ended are ignored."""
+        """Let a subscription receive `credits` more events. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
             member.grant(credits)
 
     @operation(Action.CONSUME, _session, m.Recall)
     async def recall_credits(self, subscription: int, credits: int) -> int:  # noqa: A002
-        """Take back up to `credits` unused credits and return the number taken."""
+        """Take back up to `credits` unused flow-control credits; return the number taken."""
         member = self._subscriptions.get(subscription)
         return 0 if member is None else member.recall(credits)
 
     @operation(Action.CONSUME, _session, m.Unsubscribe)
     async def unsubscribe(self, subscription: int) -> None:
-        """End a subscription, if it exists, and release its delivery leases."""
+        """End a subscription, if it exists, so that its unacked events can be redelivered."""
         if (member := self._subscriptions.pop(subscription, None)) is not None:
             self._backend.consumers.leave(member)
 
@@ -479,14 +485,17 @@ class Session:
 
     @operation(Action.READ, _replayed_topic, m.Replay)
     async def open_replay(self, request: m.Replay) -> m.ReplayPlace:
-        """Start a replay and return its starting place, before any event reaches the sink."""
+        """Start streaming a partition's stored events to the client.
+
+        Returns the point at which the stream starts, before the first event is sent.
+        """
         assert self._replays is not None, "a replay needs a session with a sink"
         await self._open(request.topic, request.partition)
         return self._replays.open(request)
 
     @operation(Action.READ, _session, m.ReplayCredit)
     async def grant_replay_credit(self, stream: int, credit: int) -> None:
-        """Allow a replay to send `credit` more bytes."""
+        """Allow a replay stream to send `credit` more bytes of events to the client."""
         if self._replays is not None:
             self._replays.credit(stream, credit)
 
@@ -566,7 +575,7 @@ class Session:
     async def list_dead_letters(
         self, topic: str, partition: int, position: int, limit: int
     ) -> m.DeadLettersPage:
-        """Return a page of unsettled dead letters, starting at `position`."""
+        """Return a page of the dead letters not yet redriven or purged, starting at `position`."""
         await self._open(topic, partition)
         return await self._redrive.page(NO_REQUEST, topic, partition, position, limit)
 
@@ -574,7 +583,7 @@ class Session:
     async def settle_dead_letters(
         self, topic: str, partition: int, runs: memoryview, outcome: str
     ) -> None:
-        """Mark dead letters as "redriven" or "purged". Republishing is a separate operation."""
+        """Mark dead letters as "redriven" (sent again) or "purged". Does not republish them."""
         await self._open(topic, partition)
         await self._redrive.settle(topic, partition, decode_runs(runs), _SETTLE_REASONS[outcome])
 
@@ -595,7 +604,7 @@ class Session:
 
     @operation(Action.READ, _session, m.ListSchedules)
     async def list_schedules(self, after: str = "") -> m.SchedulesPage:
-        """Return a page of the readable schedules whose names sort after `after`."""
+        """Return a page of the schedules that the principal may read, after the name `after`."""
         while True:
             page, more = self._backend.schedules.page(after)
             visible = [s for s in page if self._may(Action.READ, Kind.SCHEDULE, s.name)]
@@ -619,7 +628,7 @@ class Session:
     async def preview_schedule(
         self, what: str | m.Timetable, *, after_ms: int | None = None, count: int
     ) -> list[int]:
-        """Return the next occurrence times of a named schedule or of a timetable."""
+        """Return the next occurrence times of a stored schedule or an unsaved recurrence rule."""
         return await self._backend.schedules.preview(what, after_ms, count)
 
     # Cluster
@@ -688,12 +697,12 @@ class Session:
 
     @operation(Action.DESCRIBE, _cluster, m.DescribeUpgrade)
     async def describe_upgrade(self) -> m.UpgradeStatus:
-        """Return the cluster's feature level and the level that each node supports."""
+        """Return the cluster's feature level (format version) and each node's highest level."""
         return self._backend.admin.finalizer.status()
 
     @operation(Action.OPERATE, _cluster, m.FinalizeUpgrade)
     async def finalize_upgrade(self) -> m.UpgradeStatus:
-        """Raise the cluster's feature level. This cannot be undone."""
+        """Finish a rolling upgrade by enabling the new version's formats. Cannot be undone."""
         await self._backend.admin.finalizer.finalize()
         return self._backend.admin.finalizer.status()
 
@@ -701,12 +710,12 @@ class Session:
 
     @operation(Action.OPERATE, _cluster, m.ReadMetadata)
     async def read_metadata(self, version: int | None = None, skip: int = 0) -> m.MetadataPage:
-        """Return a page of a metadata snapshot. Take a new snapshot if `version` is None."""
+        """Return a page of the metadata snapshot `version`, or of a new snapshot if None."""
         return await self._backend.exporter.read_metadata(m.ReadMetadata(NO_REQUEST, version, skip))
 
     @operation(Action.OPERATE, _cluster, m.DescribeLog)
     async def describe_log(self, log: m.LogName) -> m.LogRange:
-        """Return the committed range of a partition's log, without opening an unused partition."""
+        """Return the start and end of a partition's committed log. Opens no unused partition."""
         return await self._backend.exporter.describe_log(m.DescribeLog(NO_REQUEST, log))
 
     @operation(Action.OPERATE, _cluster, m.ReadLog)
@@ -718,7 +727,7 @@ class Session:
         return await self._backend.exporter.read_log(request)
 
     async def _open(self, topic: str, index: int | None = None) -> None:
-        """Open partitions on first use. After a failure, accessing the partition raises."""
+        """Open a topic's partitions on first use. Errors are left for the next access to raise."""
         with suppress(ChronosError):
             await self._broker.ensure_open(topic, index)
 

@@ -67,7 +67,7 @@ _TRANSFER_TIMEOUT_S: Final = 3.0
 
 
 class ClusterMode:
-    """The `NodeMode` of a node in a cluster."""
+    """The components and the startup and shutdown steps specific to a node in a cluster."""
 
     def __init__(
         self,
@@ -208,15 +208,15 @@ class ClusterMode:
             task_status.started()
 
     async def register_incarnation(self, address: str) -> None:
-        """Register this start, which lets other nodes take over the node's former leaderships."""
+        """Record this node's restart in the metadata, so the partitions it led can fail over."""
         self._incarnation = await self._register(address)
         data_dir = DataDir(self._config.data_dir)
         await self._guard.finish(self._me, data_dir, self._departures.preserve)
 
     async def start_heartbeats(self) -> None:
-        """Start heartbeats and wait briefly for the node lease.
+        """Start heartbeats to the controller, and wait briefly for the lease to lead partitions.
 
-        The replicas must be open, because the controller includes every live node in elections.
+        Open the replicas first: the controller may elect any node that sends heartbeats.
         """
         assert self._nursery is not None
         leased = trio.Event()
@@ -270,7 +270,7 @@ class ClusterMode:
             nursery.start_soon(self._quarantine.run)
 
     async def transfer_leadership(self) -> None:
-        """Resign all leaderships. The timeout is short, because failover is the fallback."""
+        """Hand leadership to other nodes before shutdown. On timeout, rely on failover."""
         with trio.move_on_after(_TRANSFER_TIMEOUT_S) as timeout:
             await self.heartbeats.resign()
         if timeout.cancelled_caught:
@@ -279,7 +279,7 @@ class ClusterMode:
             )
 
     async def _register(self, address: str) -> int:
-        """Retry registration until it succeeds, and return the new incarnation number."""
+        """Register with the cluster, with retries; return the number that identifies this start."""
         of_workers = self._cluster.of_workers
         while True:
             try:
@@ -344,7 +344,7 @@ class ClusterMode:
         return await unserved_partitions(self._me, self.metadata.view, self.partition_manager)
 
     def _lags(self, topic: TopicInfo) -> list[f.Lag]:
-        """Return the lag of each replica of the topic's partitions that this node leads."""
+        """Return each replica's lag in bytes, for the topic's partitions that this node leads."""
         found = (
             (p, self.replica_manager.status(PartitionId(topic.name, topic.id, p)))
             for p in range(topic.partitions)

@@ -33,7 +33,7 @@ class NodeMode(Protocol):
 
     @property
     def fanout(self) -> Fanout:
-        """Requests to all nodes, including this one."""
+        """The component that sends requests to all nodes, including this one."""
         ...
 
     @property
@@ -43,7 +43,7 @@ class NodeMode(Protocol):
 
     @property
     def scheduler_leadership(self) -> SchedulerLeadership:
-        """Whether this node publishes the events of recurring schedules."""
+        """The tracker of whether this node publishes the events of recurring schedules."""
         ...
 
     def administration(self) -> Administration:
@@ -51,7 +51,7 @@ class NodeMode(Protocol):
         ...
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Run until cancelled. Report started once the committed metadata is loaded."""
+        """Run the core components until cancelled; signal startup once the metadata is loaded."""
         ...
 
     async def register_incarnation(self, address: str) -> None:
@@ -67,15 +67,15 @@ class NodeMode(Protocol):
         ...
 
     async def metrics(self) -> Sequence[Metric]:
-        """Return the metrics specific to this mode."""
+        """Return the metrics that only this kind of node (standalone or clustered) has."""
         ...
 
     def scrub_targets(self) -> Sequence[ScrubTarget]:
-        """List the partitions stored on this node, by topic id and number."""
+        """List the local partitions to scan for corruption, by topic id and partition number."""
         ...
 
     async def run_services(self, consumers: Consumers, /) -> None:
-        """Run this mode's background tasks until cancelled."""
+        """Run the background tasks specific to a standalone or clustered node until cancelled."""
         ...
 
     async def transfer_leadership(self) -> None:

@@ -258,7 +258,7 @@ class Node:
         )
 
     def _server(self, identity: Identity, address: str) -> Server:
-        """Build the native listener. An empty `address` tells clients the node is standalone."""
+        """Build the client server. It advertises `address`, which is empty on a standalone node."""
         config = self._config
         options = ConnectionOptions(
             config.max_inflight_bytes,

@@ -26,7 +26,7 @@ from chronosdb.raft import BumpEpochs, RegisterNode
 
 
 class StandaloneMode:
-    """The `NodeMode` of a node that has no peers and leads every partition."""
+    """The components and lifecycle of a node that has no peers and leads every partition."""
 
     def __init__(
         self,

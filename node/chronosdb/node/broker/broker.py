@@ -73,7 +73,7 @@ class Broker:
         return self._partition_manager.hooks
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Serve this node's partitions until `stop`; report started once they are open."""
+        """Serve this node's partitions until stopped; signal startup once they are open."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             await nursery.start(self._partition_manager.run)
@@ -98,7 +98,7 @@ class Broker:
         return info
 
     async def lookup(self, find: Callable[[], T]) -> T:
-        """Return `find()`; on NotFound, catch up with the Raft leader and try once more.
+        """Run the metadata lookup `find`; on NotFound, catch up with the Raft leader and retry.
 
         Raises:
             NotFound: the object is not in the latest metadata either.
@@ -137,12 +137,12 @@ class Broker:
         )
 
     def unopened(self, topic: str, index: int | None = None) -> Sequence[int]:
-        """Return the topic's partitions (or only `index`) that need `ensure_open` before use."""
+        """Return the topic's partitions that are not open yet. `index` limits the check to one."""
         info = self._metadata.view.topics.get(topic)
         return () if info is None else self._partition_manager.unopened(info, index)
 
     async def ensure_open(self, topic: str, index: int | None = None) -> None:
-        """Open the topic's partitions (or only `index`) if this is their first use.
+        """Open all of a topic's partitions, or only partition `index`, unless already open.
 
         Raises:
             ChronosError: a partition cannot be opened now.
@@ -162,7 +162,7 @@ class Broker:
 
     @property
     def version(self) -> int:
-        """The metadata version, by which clients order topic responses; 0 on a standalone node."""
+        """The metadata version, which lets clients detect stale topic data; 0 if standalone."""
         return 0 if self._standalone else self._metadata.view.version
 
     def led_partitions(self, topic: str) -> list[Partition]:
@@ -218,8 +218,8 @@ class Broker:
     ) -> TopicInfo:
         """Change a topic's settings; return once the reachable nodes know them.
 
-        `check_max_delay(topic, ms)` may reject a new limit. Raises the errors of
-        `topic_updates.update_topic`.
+        The `check_max_delay` callback validates a changed `max_delay_ms` setting. Raises the errors
+        of `topic_updates.update_topic`.
         """
 
         def validate(settings: Mapping[str, int]) -> None:
@@ -232,7 +232,12 @@ class Broker:
         await self.run_shielded(
             partial(update_topic, self._metadata, name, changes, reset, validate)
         )
-        logger.info("topic %s was updated: set %s, reset %s", name, dict(changes), list(reset))
+        logger.info(
+            "topic %s was updated: new settings %s, reset to defaults %s",
+            name,
+            dict(changes),
+            list(reset),
+        )
         await self._metadata.propagate()
         return self.topic(name)
 
@@ -266,7 +271,7 @@ class Broker:
         """Create a group in the metadata unless it exists; return whether it was created.
 
         Raises:
-            Conflict: the group exists with the other mode.
+            Conflict: the group exists with a different mode (ordered or shared).
         """
         known = self._metadata.view.groups.get((topic, group))
         if known is not None and known.mode == mode:
@@ -309,7 +314,7 @@ class Broker:
     async def _create_topic(
         self, command: CreateTopic, replicas: int = 0
     ) -> tuple[TopicInfo, bool]:
-        """Create a topic. `replicas` applies if its settings name none (0: the node's default)."""
+        """Create a topic. `replicas` is the fallback replication factor (0: the node's default)."""
         check_topic(command, self._defaults)
         async with self._changing.exclusive(command.name):
             if self._standalone:

@@ -27,7 +27,7 @@ class NodeCounters:
         return counters
 
     def leave(self, identity: PartitionId) -> None:
-        """Unregister a partition, if it is registered."""
+        """Record that this node no longer hosts a partition. Unknown partitions are ignored."""
         if identity.topic_id in self._topics:
             _, hosted = self._topics[identity.topic_id]
             hosted.discard(identity.partition)

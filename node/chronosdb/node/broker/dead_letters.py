@@ -1,12 +1,12 @@
 """Moves events that exhausted their delivery attempts to the topic `<topic>.dlq`.
 
-The copy is made durable before the original is settled, so an event is never lost. A crash in
-between repeats the copy, which is deduplicated: its id derives from the group's incarnation and the
-event's position.
+The copy is made durable before the original is marked as done, so an event is never lost. A crash
+in between repeats the copy, which is deduplicated: its id derives from the consumer group's
+identity and the event's delivery position.
 
 Letters wait in *lanes*: queues with their own task, one per source partition, group and target
-partition. An unreachable target therefore delays only its own letters. Their memory is charged to
-the group, which the dispatcher pauses at a limit.
+partition. An unreachable target therefore delays only its own letters. Deliveries to a group pause
+while its queued letters use too much memory.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class _Lane:
     charged_bytes: int = 0
 
     def charge(self) -> None:
-        """Report the change in memory to the group's dispatcher."""
+        """Count this queue's current size in bytes against its consumer group's memory limit."""
         source, group, since_ms, _ = self.route
         source.dispatcher.charge_letters(group, since_ms, self.letters.nbytes - self.charged_bytes)
         self.charged_bytes = self.letters.nbytes
@@ -94,16 +94,19 @@ class DeadLetterPublisher:
         self._stopping = False
 
     def post(self, partition: Partition, letters: Sequence[DeadLetter]) -> None:
-        """Queue one group's dead letters; each is settled once its copy is stored."""
+        """Queue a group's failed events for copying to the dead-letter topic.
+
+        Each event is marked as done for the group once its copy is stored.
+        """
         self._enqueue(_Route(partition, letters[0].group, letters[0].since_ms, None), letters)
 
     def stop(self) -> None:
-        """Make `run` return. The events of queued letters are redelivered after a restart."""
+        """Stop publishing. Events still awaiting dead-lettering are redelivered after a restart."""
         self._stopping = True
         self._wake.set()
 
     async def run(self) -> None:
-        """Publish queued letters until stopped."""
+        """Publish queued dead letters to their dead-letter topics until stopped."""
         async with trio.open_nursery() as nursery:
             while not self._stopping:
                 while self._unstarted:
@@ -122,7 +125,10 @@ class DeadLetterPublisher:
         lane.charge()
 
     async def _drain(self, lane: _Lane) -> None:
-        """Empty a lane. If its source stops first, the next leader delivers the events again."""
+        """Publish one queue of dead letters until it is empty or its source partition stops.
+
+        In the latter case, the partition's next leader redelivers the remaining events.
+        """
         source = lane.route.source
         while lane.letters and not source.stopping:
             try:
@@ -144,10 +150,10 @@ class DeadLetterPublisher:
         del self._lanes[lane.route]
 
     async def _send_batch(self, lane: _Lane) -> list[DeadLetter]:
-        """Publish the next letters of a lane and return those that were stored.
+        """Publish the next batch from a queue of dead letters, and return those that were stored.
 
         Raises:
-            ChronosError: the publish failed; the letters stay in the lane.
+            ChronosError: the publish failed; the letters stay in the queue.
         """
         source, _, _, target = lane.route
         if source.stopping:  # Its topic may be deleted: do not create a dead-letter topic for it.
@@ -179,10 +185,12 @@ class DeadLetterPublisher:
         return letters
 
     async def _take_batch(self, lane: _Lane, partitions: int) -> dict[DeadLetter, Row]:
-        """Return the next letters for this lane's target; move the others to their own lanes.
+        """Take the next batch of dead letters bound for this queue's target partition.
+
+        Dead letters that belong to another partition move to that partition's queue.
 
         Raises:
-            ChronosError: the first event cannot be read; its letter is now the last of the lane.
+            ChronosError: the first event cannot be read; it was moved to the back of the queue.
         """
         route, letters = lane.route, lane.letters.take(lane.batch_size)
         if route.target is None and partitions == 1:  # No need to read the keys.
@@ -207,7 +215,8 @@ class DeadLetterPublisher:
 
 def _log(source: Partition, letter: DeadLetter, name: str) -> None:
     logger.info(
-        "%s/%d position %d of group %s went to %s after %d attempts: %s",
+        "partition %s/%d: moved the event at position %d of group %s to dead-letter topic %s"
+        " after %d delivery attempts: %s",
         source.id.topic,
         source.id.partition,
         letter.position,
@@ -219,7 +228,9 @@ def _log(source: Partition, letter: DeadLetter, name: str) -> None:
 
 
 async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row | None]:
-    """Build the dead-letter rows for a prefix of `letters`, with None for events acked since.
+    """Build the events to publish to the dead-letter topic, for as many `letters` as fit a batch.
+
+    The result holds None in place of an event that a consumer has acked in the meantime.
 
     Raises:
         ChronosError: the first event cannot be read.
@@ -244,7 +255,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
 def _copy(
     source: Partition, letter: DeadLetter, event: tuple[EventBatch, int], offset: int, due_ms: int
 ) -> Row:
-    """Build an event's dead-letter row: the same key and payload, with extra headers."""
+    """Copy an event for the dead-letter topic: the same key and payload, with extra headers."""
     batch, index = event
     failure = FailureInfo(
         reason=letter.reason,

@@ -15,7 +15,10 @@ logger = logging.getLogger(__name__)
 
 
 class LiveSettings:
-    """Watches topic settings. Calls `on_retention` after giving a partition retention limits."""
+    """Applies changes of topic settings to running partitions.
+
+    Calls the `on_retention` callback whenever it gives a partition retention limits.
+    """
 
     def __init__(
         self, metadata: Metadata, defaults: PartitionDefaults, on_retention: Callable[[], None]
@@ -27,12 +30,12 @@ class LiveSettings:
         self._applied: dict[Partition, Settings | None] = {}
 
     def add(self, partition: Partition) -> None:
-        """Track a newly led partition and apply its settings, which may have just changed."""
+        """Apply current and future topic settings to a partition that this node now leads."""
         self._applied[partition] = None
         self._apply(partition)
 
     def remove(self, partition: Partition) -> None:
-        """Stop tracking a partition."""
+        """Stop applying topic setting changes to a partition."""
         self._applied.pop(partition, None)
 
     async def run(self) -> None:
@@ -60,4 +63,8 @@ class LiveSettings:
         try:
             partition.dispatcher.set_policy(policy_for(defaults.retry, topic.name, settings))
         except InvalidArgument as error:
-            logger.warning("topic %s contradicts this node's defaults: %s", topic.name, error)
+            logger.warning(
+                "the retry settings of topic %s conflict with this node's defaults: %s",
+                topic.name,
+                error,
+            )

@@ -76,22 +76,23 @@ class PartitionOpener:
         plan.retention = retention_for(self.defaults.retention, info.name, info.settings)
 
     def check_capacity(self) -> None:
-        """Check that the disk has space for a new partition. Blocks.
+        """Check that the disk has space for a new partition. Does blocking I/O.
 
         Raises:
-            DiskFull: the first write would stall, and so would the request that opens it.
+            DiskFull: there is too little space for the partition's first write.
         """
         log = self.defaults.log
         free = self._env.disk.free_bytes(self._data_dir.partitions)
         if free < log.disk_floor_bytes + log.allocate_min_bytes:
             raise DiskFull(
-                f"only {free} bytes are free, too few for a new partition; free disk space"
+                f"cannot create a new partition: the data disk has only {free} bytes free;"
+                " delete files or enlarge the disk"
             )
 
     def used(self, cluster: ClusterView) -> list[tuple[TopicInfo, int]]:
-        """Return the partitions that have a log or views on disk. Blocks.
+        """Return the partitions that have a log or derived indexes on disk. Does blocking I/O.
 
-        Views without a log mean that the log is lost; opening the partition reports that.
+        Indexes without a log mean that the log is lost; opening the partition reports that.
         """
         folders = set(self._env.disk.listdir(self._data_dir.partitions))
         every = (
@@ -114,5 +115,5 @@ class PartitionOpener:
         self.node_counters.leave(identity)
 
     def remove_orphans(self, cluster: ClusterView, node_id: str | None = None) -> None:
-        """Delete leftover partitions that no topic has, or that `node_id` does not host. Blocks."""
+        """Delete the data of partitions that were deleted or reassigned. Does blocking I/O."""
         remove_orphans(self._env.disk, self._data_dir, self._views, cluster, node_id)

@@ -34,7 +34,7 @@ class PartitionManager(Protocol):
     hooks: PartitionHooks
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Host partitions until `stop`; report started once the existing ones are open."""
+        """Host partitions until stopped; signal startup once the existing ones are open."""
         ...
 
     def stop(self) -> None:
@@ -56,7 +56,7 @@ class PartitionManager(Protocol):
     def leaders(self, info: TopicInfo) -> list[str]:
         """Return the client address of each partition's leader.
 
-        An empty address means this node if it is standalone, and no leader in a cluster.
+        In a cluster, an empty address means no leader. On a standalone node, it means this node.
         """
         ...
 
@@ -65,7 +65,7 @@ class PartitionManager(Protocol):
         ...
 
     def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
-        """Return the topic's partitions (or only `index`) that will open on first use."""
+        """Return the topic's partitions that are not open yet. `index` limits the check to one."""
         ...
 
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:

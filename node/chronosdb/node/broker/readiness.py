@@ -42,7 +42,7 @@ _NO: Final = b"\xc2"
 
 
 class LeaderReadiness:
-    """Asks leaders whether they serve their partitions, and responds to such requests."""
+    """Asks partition leaders whether they are ready for clients, and answers for this node."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class LeaderReadiness:
         """
         with trio.move_on_after(_TIMEOUT_S):
             while waiting := await self._not_served(topic):
-                logger.debug("topic %s: partitions %s are not served yet", topic, waiting)
+                logger.debug("topic %s: waiting for the leaders of partitions %s", topic, waiting)
                 await trio.sleep(_RETRY_S)
             return
         raise Overloaded(
@@ -91,7 +91,7 @@ class LeaderReadiness:
     async def _check_leader(
         self, leader: str, info: TopicInfo, indices: list[int], missing: list[int]
     ) -> None:
-        """Add `indices` to `missing` unless the leader confirms that it serves them all."""
+        """Ask a leader if the partitions `indices` are all ready; if not, add them to `missing`."""
         request = msgspec.msgpack.encode(_Request(info.id, indices))
         if leader == self._node_id:
             response = await self._respond(leader, request)

@@ -89,7 +89,7 @@ class ReplicatedPartitions(PartitionManager):
 
     @override
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Host replicas until `stop`; report started once all assigned replicas are open."""
+        """Host replicas until stopped; signal startup once all assigned replicas are open."""
         replica_manager = self._replica_manager
         replica_manager.on_opened, replica_manager.on_deposed = (
             self.hooks.on_opened,
@@ -164,7 +164,7 @@ class ReplicatedPartitions(PartitionManager):
 
     @override
     async def deleted(self, info: TopicInfo) -> None:
-        """Wait for the local replicas only; other nodes drop theirs when they see the deletion."""
+        """Wait until this node has removed its replicas of a deleted topic. Ignores other nodes."""
         await self._wait_reconciled(info.id)
 
     def _address(self, node: str) -> str:
@@ -239,7 +239,7 @@ class ReplicatedPartitions(PartitionManager):
                     self._reconcile_replica(state)
 
     def _reconcile_replica(self, state: _ReplicaState) -> None:
-        """Start reconciling one replica. A busy one rechecks its desired state when it finishes."""
+        """Start bringing one replica to its desired state, unless a task is already doing so."""
         assert self._nursery is not None
         if state.busy:
             return

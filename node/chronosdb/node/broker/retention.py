@@ -1,8 +1,8 @@
 """Periodic retention checks, one partition at a time.
 
 `partition/trimming/trimmer.py` deletes the segments. Partitions without retention limits are never
-checked. A partition that lacks replicas cannot commit, so its pass may stall indefinitely; the
-others continue after a timeout.
+checked. The check of a partition with too few in-sync replicas can stall, so the next partition's
+check starts after a timeout.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Retention:
                 await self._env.clock.wait(self._wake, next_ms)
 
     def wake(self) -> None:
-        """Check now, because a partition may have new retention limits."""
+        """Trigger a retention check now, because a partition's limits may have changed."""
         self._wake.set()
 
     async def _trim(self, trimmer: LogTrimmer, ended: trio.Event) -> None:
@@ -55,7 +55,7 @@ class Retention:
         ended.set()
 
     def _limited(self) -> list[LogTrimmer]:
-        """Return the trimmers of the partitions that have retention limits."""
+        """Return the objects that delete old log segments, for partitions with retention limits."""
         trimmers = (partition.trimmer for partition in self._broker.open_partitions())
         return [trimmer for trimmer in trimmers if trimmer.limits]
 

@@ -59,7 +59,7 @@ class Router:
         """Return the partition if this node leads it, or None if another node does.
 
         Raises:
-            NotFound: no such topic or partition, or the count differs from `expected_count`.
+            NotFound: no such topic or partition, or the partition count is not `expected_count`.
             Overloaded: the partition has no leader.
         """
         try:
@@ -68,7 +68,7 @@ class Router:
             return None
 
     async def publish(self, topic: str, index: int, batch: EventBatch) -> None:
-        """Store an internal batch on at least a quorum, regardless of the topic's `acks`.
+        """Store node-generated events on at least a quorum of replicas, whatever the topic's acks.
 
         Raises:
             ChronosError: the batch may or may not have been stored.
@@ -84,13 +84,13 @@ class Router:
     def publish_here(
         self, partition: Partition, batch: EventBatch, outcome: PublishOutcome
     ) -> None:
-        """Queue an internal batch on a local partition, and pass the result to `outcome`."""
+        """Queue node-generated events on a local partition; call `outcome` with the result."""
         settings = self._topics.topic(partition.id.topic).settings
         leader_only = settings.get("acks") == Acks.LEADER
         partition.publish(batch, outcome, Acks.QUORUM if leader_only else None)
 
     async def published(self, partition: Partition, batch: EventBatch) -> Placement:
-        """Call `publish_here` and wait for the batch's offsets. Raises ChronosError."""
+        """Store node-generated events locally and return their offsets, or raise ChronosError."""
         return await await_callback_in_time(partial(self.publish_here, partition, batch))
 
     async def change(self, topic: str, index: int, message_id: bytes, due_ms: int | None) -> Change:
@@ -141,9 +141,9 @@ class Router:
 
 
 async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
-    """Await a local partition's callback, with the same timeout as a request to a peer.
+    """Start a callback-based operation on a local partition; await its result with a timeout.
 
-    A partition that lacks replicas would otherwise block the caller until they return.
+    Without the timeout, a partition with too few in-sync replicas could block the caller forever.
 
     Raises:
         Timeout: the request may still complete later.

@@ -45,7 +45,7 @@ class StandalonePartitions(PartitionManager):
 
     @override
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Host partitions until `stop`; report started once all previously used ones are open."""
+        """Host partitions until stopped; signal startup once all those with data are open."""
         view = self._metadata.view
         await self._env.threads.run(self._opener.remove_orphans, view)
         used = await self._env.threads.run(self._opener.used, view)
@@ -106,7 +106,7 @@ class StandalonePartitions(PartitionManager):
 
     @override
     async def created(self, info: TopicInfo) -> None:
-        """Do nothing: partitions open on first use."""
+        """Do nothing when a topic is created: its partitions open on first use."""
 
     @override
     async def deleted(self, info: TopicInfo) -> None:
@@ -119,7 +119,7 @@ class StandalonePartitions(PartitionManager):
                 await self._opener.remove(partition.id)
 
     async def _serve(self, info: TopicInfo, index: int, task_status: trio.TaskStatus[None]) -> None:
-        """Open a partition and run it until it is stopped; report started once it serves."""
+        """Open a partition, signal that it is ready, and run it until it is stopped."""
         identity = PartitionId(info.name, info.id, index)
         async with self._opening:
             partition = await self._env.threads.run(self._opener.opening(identity, info).open)

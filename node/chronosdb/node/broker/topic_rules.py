@@ -20,7 +20,7 @@ DEFAULT_REPLICATION: Final = 3
 
 
 def check_topic(command: CreateTopic, defaults: PartitionDefaults) -> None:
-    """Raise InvalidArgument if a new topic's name or settings are invalid on any node."""
+    """Raise InvalidArgument for a bad topic name or setting, whether standalone or clustered."""
     _check_name(command.name)
     check_settings(command.name, command.settings, defaults)
 
@@ -36,12 +36,13 @@ def check_standalone(settings: Mapping[str, int]) -> None:
     for setting in ("replication", "min_insync"):
         if settings.get(setting, 1) > 1:
             raise InvalidArgument(
-                f"{setting}: a single node keeps only one replica; set it to 1 or run a cluster"
+                f"{setting}: a single node keeps only one replica;"
+                f" set {setting} to 1 or run a cluster"
             )
 
 
 def with_replication(command: CreateTopic, cluster: ClusterView, replication: int) -> CreateTopic:
-    """Return the command with an explicit replication factor, as a cluster requires.
+    """Return the create-topic command with its replication factor filled in, as clusters require.
 
     `replication` is the node's default; 0 means one replica per node, up to 3.
 
@@ -72,8 +73,8 @@ def with_replication(command: CreateTopic, cluster: ClusterView, replication: in
 def exists_as_requested(command: CreateTopic, cluster: ClusterView) -> bool:
     """Return whether an existing topic already satisfies a create request.
 
-    Applies only to topics that were updated, or created on a standalone node. A request without a
-    replication factor accepts the current one.
+    Always False for a topic that was created in a cluster and never updated: the metadata state
+    machine compares those. A request without a replication factor accepts the current one.
     """
     known = cluster.topics.get(command.name)
     if known is None or ("replication" in known.settings and not known.former_settings):
@@ -88,7 +89,7 @@ def _default_replication(cluster: ClusterView) -> int:
 
 
 def _check_retention(settings: Mapping[str, int], defaults: PartitionDefaults) -> None:
-    """Require retention to cover the dedup window, because dedup compares stored events."""
+    """Reject retention shorter than the deduplication window, which needs the original events."""
     retention_ms = settings.get("retention_ms", defaults.retention.ms)
     window_ms = settings.get("dedup_window_ms", defaults.commit.dedup_window_ms)
     if 0 < retention_ms < window_ms:
@@ -104,6 +105,6 @@ def _check_name(name: str) -> None:
     longest = MAX_NAME_CHARS - len(SUFFIX)
     if len(name) > longest and not name.endswith(SUFFIX):
         raise InvalidArgument(
-            f"a topic name of {len(name)} characters leaves no room for {SUFFIX!r};"
-            f" at most {longest} are allowed"
+            f"a topic name of {len(name)} characters leaves no room for the dead-letter suffix"
+            f" {SUFFIX!r}; at most {longest} are allowed"
         )

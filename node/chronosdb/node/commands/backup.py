@@ -59,7 +59,11 @@ def backup() -> None:
     show_default=True,
     help="Keep the newest N backups in DIR and delete older ones.",
 )
-@click.option("--quick", is_flag=True, help="Check reused files by size, not by checksum.")
+@click.option(
+    "--quick",
+    is_flag=True,
+    help="Check files shared with earlier backups by size, not by checksum.",
+)
 @pass_app
 def create(app: App, directory: str, *, keep: int, quick: bool) -> None:
     """Back up the running node or cluster to the local directory DIR.
@@ -195,7 +199,9 @@ def restore(app: App, /, directory: str, number: int | None, **settings: Any) ->
     required=True,
     help="Data directory of the surviving node, which must be stopped.",
 )
-@click.option("--dry-run", is_flag=True, help="Only report what may be missing.")
+@click.option(
+    "--dry-run", is_flag=True, help="Change nothing; only report which data the recovery may lose."
+)
 @yes_option
 @pass_app
 def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> None:
@@ -294,7 +300,7 @@ def _warn(app: App, warnings: Iterable[str]) -> None:
 
 @contextmanager
 def _reported(directory: str) -> Iterator[None]:
-    """Turn the expected errors of work on a directory into command failures."""
+    """Turn expected backup, storage and configuration errors into CLI error messages."""
     try:
         with full_disk_is_clean(f"write to {directory}"):
             yield

@@ -109,12 +109,16 @@ def dump(
 
 @log.command()
 @click.argument("directory", metavar="DIR", type=_DIRECTORY)
-@click.option("--topic", help="Publish to this topic. Needed for a log that is not quarantined.")
+@click.option(
+    "--topic",
+    help="Topic to publish to. Defaults to the topic recorded when the log was quarantined.",
+)
 @pass_app
 def republish(app: App, directory: str, topic: str | None) -> None:
-    """Republish quarantined events and clear the alert.
+    """Republish the events of quarantined logs.
 
-    DIR is one log, or a node's data directory to process all logs in it that await republishing.
+    A node quarantines (sets aside) a log that may hold events which the cluster lost, and raises an
+    alert until they are republished. DIR is one such log, or a data directory to process them all.
     The node may be running. Events keep their ids, keys, headers and due times; lost cancellations
     and reschedules are reapplied. It is safe to rerun after an interruption. Exits with code 1 if
     the cluster rejects an event.
@@ -127,7 +131,9 @@ def republish(app: App, directory: str, topic: str | None) -> None:
     for path, manifest in chosen.items():
         target = topic or manifest.topic
         if not target:
-            raise click.UsageError(f"{path} does not name its topic: give that path and --topic.")
+            raise click.UsageError(
+                f"the topic of log {path} is unknown: rerun with that path and --topic."
+            )
         try:
             report = _republish(app, disk, path, target, manifest.from_lsn)
             if not report.rejected and read_manifest(disk, path) is not None:
@@ -145,8 +151,9 @@ def republish(app: App, directory: str, topic: str | None) -> None:
             app.output.text([summary, *(f"  rejected: {reason}" for reason in report.reasons)])
     if rejected:
         raise Failure(
-            f"{counted(rejected, 'event')} rejected; see them with `chronos log dump --payload`."
-            " Moving the quarantined directory away clears the alert"
+            f"{counted(rejected, 'event')} rejected by the cluster; inspect the log with"
+            " `chronos log dump --payload`. To give up on these events and clear the node's alert,"
+            " move the quarantined log out of the data directory"
         )
 
 
@@ -191,7 +198,7 @@ def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:
 
 
 def find_live_logs(disk: Disk, directory: str) -> list[str]:
-    """Return the logs of `find_logs` that are neither quarantined nor saved tails."""
+    """Return the log directories in use, omitting quarantined logs and copies of truncated data."""
     names = {path: path.rpartition("/")[2] for path in find_logs(disk, directory)}
     return [path for path, name in names.items() if ASIDE not in name and TAIL not in name]
 

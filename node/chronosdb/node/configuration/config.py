@@ -395,7 +395,7 @@ class Config:
 
     @property
     def in_cluster(self) -> bool:
-        """Whether the settings name a cluster. The data directory may belong to one regardless."""
+        """Whether the settings configure a cluster. Does not consult the data directory."""
         return bool(self.initial_cluster or self.join)
 
     def __post_init__(self) -> None:

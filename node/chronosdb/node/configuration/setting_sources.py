@@ -1,4 +1,4 @@
-"""The sources of settings: flags, `CHRONOS_*` variables and a TOML file, each read as a `Layer`."""
+"""Reads settings from their sources: command-line flags, `CHRONOS_*` variables and a TOML file."""
 
 from __future__ import annotations
 

@@ -112,9 +112,9 @@ def settings_of(config: type) -> tuple[Setting, ...]:
 def resolve(
     settings: Iterable[Setting], layers: Sequence[Layer]
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return all values by field name, and the sources of explicitly set values by key.
+    """Merge the sources of settings in `layers`; the first source that sets a key wins.
 
-    The first layer that contains a key wins.
+    Returns every setting's value by field name, and the source of each explicit value by key.
 
     Raises:
         ConfigError: one or more values are invalid; all are listed.

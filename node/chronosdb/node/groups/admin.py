@@ -1,4 +1,4 @@
-"""Group administration: list, describe, reset and delete groups, and delete consumed topics.
+"""Group administration: list, describe, reset and delete groups, and delete topics.
 
 Any node accepts a request. It asks every node about the partitions that it leads and merges the
 responses; a standalone node asks only itself.
@@ -67,7 +67,9 @@ class GroupAdmin:
         fanout.serve(f.EndGroup, self._serve_end)
 
     async def summaries(self, topic: str) -> list[m.GroupSummary]:
-        """List a topic's groups by name. Partitions with no reachable leader count as unknown.
+        """List a topic's consumer groups with their members and lag, sorted by name.
+
+        Partitions whose leader is unreachable are reported as unknown.
 
         Raises:
             NotFound: no such topic.
@@ -164,7 +166,7 @@ class GroupAdmin:
     async def _reset_cursors(
         self, topic: str, name: str, to: str | int, lock: f.LockGroup | None
     ) -> list[m.GroupMove]:
-        """Reset the group's cursor in every partition. Without `lock`, do a dry run."""
+        """Reset a group's cursor in every partition. If `lock` is None, only preview the result."""
         token, dry_run = ("none", True) if lock is None else (lock.token, False)
         replies = await self._request_leaders(
             topic,
@@ -183,7 +185,7 @@ class GroupAdmin:
         """Lock a group against joins and other changes on every node.
 
         Raises:
-            Conflict: the group has members and `force` is false; `hint` ends the message.
+            Conflict: the group has members and `force` is false; `hint` is appended to the error.
             ChronosError: another request holds the lock, or a partition leader is unreachable.
         """
         self._locks_taken += 1
@@ -218,7 +220,10 @@ class GroupAdmin:
 
     @asynccontextmanager
     async def _under_lock(self, key: GroupKey, token: str) -> AsyncIterator[None]:
-        """Block local joins during a change; raise Overloaded if the requester's lock expired."""
+        """Keep consumers from joining a group on this node while it is being reset or deleted.
+
+        Raises Overloaded if the group lock identified by `token` has expired.
+        """
         if self._fanout.standalone:  # `_locked` already holds the mutex.
             yield
             return

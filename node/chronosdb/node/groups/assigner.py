@@ -1,6 +1,6 @@
 """Assignment of ordered groups' partitions to their members, run by the Raft leader.
 
-Every node reports its attached members, and each changed group costs one metadata command. A new
+Every node reports the consumers connected to it, and each new assignment is one Raft write. A new
 Raft leader assigns nothing until all nodes have reported or timed out; otherwise it would take
 partitions from members it has not seen yet. Without a Raft leader, assignments do not change.
 """
@@ -46,7 +46,7 @@ _Inputs = tuple[frozenset[str], GroupInfo, tuple[str, ...], tuple[tuple[str, fro
 
 
 class Assigner:
-    """Assigns partitions while `is_active()`: this node is the Raft leader and has a node lease."""
+    """Assigns partitions to consumer group members while this node is the active Raft leader."""
 
     def __init__(
         self, metadata: Metadata, calls: RpcEndpoint, is_active: Callable[[], bool]
@@ -63,7 +63,7 @@ class Assigner:
         calls.serve(METHOD, self._serve)
 
     def take(self, node: str, report: Report) -> ReportStatus:
-        """Record a node's report of its attached members."""
+        """Record a node's report of the consumer group members connected to it."""
         if not self._is_active():
             return ReportStatus.NOT_LEADER
         status = self._registry.take(node, report, trio.current_time())
@@ -88,7 +88,7 @@ class Assigner:
             await trio.sleep(_BATCH_S)
 
     async def _rebalance(self) -> None:
-        """Reassign every group whose members, or the leaders they reach, have changed."""
+        """Reassign a group's partitions when its members or their connections to leaders change."""
         if self._since_s is None:
             await self._metadata.read()  # Load the previous leader's assignments.
             self._since_s = trio.current_time()
@@ -113,7 +113,7 @@ class Assigner:
                     nursery.start_soon(self._submit, command)
 
     def _command(self, key: GroupKey, now_s: float) -> PutAssignment | None:
-        """Return the command that updates a group's assignment, or None if none is needed."""
+        """Return the Raft command that reassigns a group's partitions, or None if not needed."""
         view = self._metadata.view
         topic, group = view.topics.get(key[0]), view.groups.get(key)
         if topic is None or group is None or group.mode != "ordered":
@@ -159,7 +159,10 @@ class Assigner:
 
 
 def _members_that_fit(members: Collection[str], owners: Collection[str]) -> set[str]:
-    """Return as many members as fit in one command, current owners first; the rest stay idle."""
+    """Return the group members whose names fit within the size limit of one Raft command.
+
+    Members that already own partitions are preferred. Those left out get no partitions.
+    """
     free_bytes, named = _NAMES_BYTES, set()
     for member in sorted(members, key=lambda name: (name not in owners, name)):
         free_bytes -= len(member.encode()) + 3  # Including the length prefix.

@@ -56,7 +56,7 @@ class _Group:
 
 
 class Consumers:
-    """The groups with members on this node."""
+    """The consumer groups that have members connected to this node."""
 
     def __init__(self, broker: Broker, owners: Owners) -> None:
         self._broker = broker
@@ -82,12 +82,12 @@ class Consumers:
     async def join(self, member: Subscription, joined: Outcome) -> None:
         """Add a member to its group, creating the group if necessary.
 
-        `joined` is called before the first delivery. An existing member of the same name is
+        The `joined` callback runs before the first delivery. An existing member of the same name is
         replaced: its client reconnected before the old connection was found dead.
 
         Raises:
             NotFound: no such topic, or the member left before it had joined.
-            Conflict: the group has the other mode.
+            Conflict: the group has a different mode (ordered or shared).
             Overloaded: the group is being reset or deleted, or the topic deleted.
         """
         if member.topic.endswith(SUFFIX):
@@ -119,7 +119,7 @@ class Consumers:
                     self._open_in(key, group, partition)
 
     def _group(self, member: Subscription, opened: Iterable[Partition]) -> _Group:
-        """Return the member's local group, creating it if necessary, and add `opened` to it."""
+        """Get or create the local state of a member's group, and add the `opened` partitions."""
         key = (member.topic, member.group)
         topic_id = self._broker.topic(member.topic).id
         group = self._groups.get(key)
@@ -132,8 +132,8 @@ class Consumers:
     async def open(self, topic: str, group: str, mode: str, start: str | int) -> list[Partition]:
         """Create a group in every local partition that lacks it, and enable deliveries.
 
-        Returns the partitions that have the group; those waiting for replicas are left out after a
-        timeout. Raises the same errors as `join`.
+        Returns the partitions that have the group, omitting any that could not commit it in time.
+        Raises the same errors as `join`.
         """
         await self._broker.ensure_open(topic)
         led = self._led_of(topic)
@@ -160,7 +160,7 @@ class Consumers:
 
     @contextmanager
     def closed(self, topic: str) -> Iterator[None]:
-        """Reject joins to this topic's groups on this node while the block runs."""
+        """Keep consumers from joining this topic's groups on this node during the `with` block."""
         self._closed.add(topic)
         try:
             yield
@@ -173,12 +173,12 @@ class Consumers:
         return {} if found is None else dict(sorted(found.members.items()))
 
     def generation(self, topic: str, group: str) -> int:
-        """Return the group's local generation, or 0 if it has no local members."""
+        """Return the group's generation (assignment counter) on this node; 0 without members."""
         found = self._groups.get((topic, group))
         return 0 if found is None else found.generation
 
     def advance_generation(self, topic: str, group: str) -> None:
-        """Advance the group's generation after a reset."""
+        """Increment a group's generation (assignment counter) after its cursors were reset."""
         found = self._groups.get((topic, group))
         if found is not None:
             found.generation = self._next_generation()
@@ -207,7 +207,7 @@ class Consumers:
             member.end(f"topic {key[0]!r} was deleted while being consumed")
 
     def leave(self, member: Subscription) -> None:
-        """Remove a member, if it has joined, and release its deliveries to the other members."""
+        """Remove a member from its group, so that its unacked events go to the other members."""
         member.gone = True
         key = (member.topic, member.group)
         group, name = self._groups.get(key), self._owners.name(member)
@@ -221,7 +221,7 @@ class Consumers:
             del self._groups[key]
 
     def led(self, partition: Partition) -> None:
-        """Start serving local groups from a partition that this node now leads."""
+        """Start delivering to connected consumers from a partition that this node now leads."""
         self._led[partition.id.topic_id, partition.id.partition] = partition
         for key, group in list(self._groups.items()):
             if key[0] == partition.id.topic and group.topic_id == partition.id.topic_id:
@@ -254,8 +254,8 @@ class Consumers:
     def _apply_metadata(self, view: ClusterView) -> list[tuple[GroupKey, str, str | int]]:
         """Drop the groups of deleted topics and apply new assignments.
 
-        Returns the key, mode and start position of each deleted group that still has local members
-        and must be recreated.
+        Returns the groups to recreate, as (key, mode, start position): those that were deleted but
+        still have members connected to this node.
         """
         orphans = []
         for key, group in list(self._groups.items()):
@@ -272,9 +272,9 @@ class Consumers:
         return orphans
 
     def _evict_members(self, key: GroupKey, group: _Group) -> None:
-        """Disconnect the members of a group that was deleted and recreated with the other mode.
+        """Disconnect the members of a group recreated with a different mode (ordered or shared).
 
-        Otherwise members of the new group would join them on this node in the old mode.
+        Otherwise this node would keep using the old mode, even for the new group's members.
         """
         for member in list(group.members.values()):
             self.leave(member)
@@ -290,7 +290,7 @@ class Consumers:
         return [partition for partition in found if partition is not None]
 
     def _open_in(self, key: GroupKey, group: _Group, partition: Partition) -> None:
-        """Serve a group from a partition, creating it there if the previous leader did not."""
+        """Start delivering a partition's events to a group, creating its cursor if needed."""
 
         def on_created(error: ChronosError | None) -> None:
             if error is not None:
@@ -310,10 +310,10 @@ class Consumers:
             on_created(error)
 
     def _start(self, partition: Partition, group: str, start: str | int) -> str | int:
-        """Return the start position for a group that may already exist in other partitions.
+        """Return where an existing group starts consuming a partition in which it has no cursor.
 
-        "latest" means since the group's creation, because members may find a new leader later than
-        publishers do.
+        "latest" is taken as the group's creation time, so that the group does not miss events
+        published before its members found the partition's leader.
         """
         if start == "latest":
             with suppress(NotFound):  # The group was deleted and is being recreated.

@@ -61,7 +61,7 @@ class LocalGroups:
     def moves(
         self, topic: str, name: str, to: str | int, partitions: Collection[int]
     ) -> list[tuple[Partition, GroupMove]]:
-        """Return the cursor changes that a reset would make in the locally led `partitions`."""
+        """Preview a group reset: return the old and new cursor in each locally led partition."""
         moves = []
         for partition in self._led(topic, partitions):
             at = partition.dispatcher.progress(name)
@@ -75,7 +75,10 @@ class LocalGroups:
     async def reset(
         self, topic: str, name: str, to: str | int, partitions: Collection[int]
     ) -> list[GroupMove]:
-        """Durably reset the group in the locally led `partitions`. The caller must block joins."""
+        """Durably reset a group's cursors in those of `partitions` that this node leads.
+
+        The caller must keep consumers from joining the group meanwhile.
+        """
         moves = self.moves(topic, name, to, partitions)
         for partition, move in moves:
             await await_callback(partial(partition.reset_group, name, move.new_position))
@@ -83,9 +86,9 @@ class LocalGroups:
         return [move for _, move in moves]
 
     async def end(self, topic: str, name: str, partitions: Collection[int]) -> list[int]:
-        """Durably delete the group from the locally led `partitions`, and return their indices.
+        """Durably delete a group from those of `partitions` that this node leads.
 
-        The caller must block joins.
+        Returns their partition numbers. The caller must keep consumers from joining meanwhile.
         """
         led = self._led(topic, partitions)
         for partition in led:

@@ -1,4 +1,4 @@
-"""Expiring group locks, which block joins across the cluster during a reset or deletion.
+"""Expiring locks that keep consumers from joining a group while it is being reset or deleted.
 
 The coordinating node locks the group on every node with a unique token. A lock ends when it is
 released, when its owner leaves the cluster, or when it expires, in case the owner crashed.
@@ -38,7 +38,7 @@ class GroupLocks:
         """Raise Overloaded unless the group is locked with `token`."""
         lock = self._held(key)
         if lock is None or lock.token != token:
-            raise Overloaded(f"the change of group {key[1]!r} took too long; try again")
+            raise Overloaded(f"resetting or deleting group {key[1]!r} took too long; try again")
 
     def put(
         self, key: tuple[str, str], token: str, for_s: float, owner_exists: Callable[[], bool]

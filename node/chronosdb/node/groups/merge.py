@@ -12,7 +12,7 @@ from chronosdb.wire.messages import GroupInfo, GroupMember, GroupSummary
 def summaries(
     groups: Iterable[GroupMetadata], partitions: int, parts: Collection[GroupParts]
 ) -> list[GroupSummary]:
-    """Sum each group's members and lag over all nodes. `partitions` is the topic's total."""
+    """Sum each group's members and lag over all nodes. `partitions` is the partition count."""
     led = {index for part in parts for index in part.partitions}
     members: dict[str, set[str]] = {}
     lags: dict[str, int] = {}
@@ -57,7 +57,7 @@ def group(info: GroupMetadata, partitions: int, parts: Mapping[str, GroupInfo]) 
 
 
 def _members(parts: Mapping[str, GroupInfo]) -> list[GroupMember]:
-    """Return one row per member, merging its subscriptions on all nodes."""
+    """Return one description per group member, merging its subscriptions on all nodes."""
     rows: dict[tuple[str, ...], list[GroupMember]] = {}
     for node, part in parts.items():
         for member in part.members:

@@ -28,14 +28,14 @@ class Owners(Protocol):
         members: Collection[str],
         current: Mapping[int, str],
     ) -> Mapping[int, str]:
-        """Return the owner of each partition whose owner is among the local `members`.
+        """Map partitions to the group members that own them, for members connected to this node.
 
-        A partition whose owner has not attached to this node yet delivers to no other member.
+        A partition whose owner has not connected yet is omitted, and delivers nothing meanwhile.
         """
         ...
 
     def members_changed(self) -> None:
-        """Handle a change of the local members."""
+        """React to a consumer joining or leaving a group on this node."""
         ...
 
 
@@ -44,7 +44,10 @@ class StandaloneOwners(Owners):
 
     @override
     def name(self, member: Subscription) -> str:
-        """Prefer the client's member name, so that a reconnect replaces its stale subscription."""
+        """Return the member's name, preferring the one that its client chose.
+
+        A stable name lets a reconnecting client replace its stale subscription.
+        """
         return member.member or f"{member.id:020d}"
 
     @override

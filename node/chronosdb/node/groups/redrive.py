@@ -1,8 +1,8 @@
-"""Listing and settling of open dead letters: those that the redrive group has not settled.
+"""Lists dead letters and marks them as redriven (sent again) or purged.
 
-The redrive group is an ordinary group without members, created when the first letter is settled. A
-letter counts as redriven or purged once its SETTLE record is on disk. Resetting the group reopens
-all letters.
+A consumer group without members, the redrive group, tracks which dead letters have been handled. It
+is created on first use. Marking a dead letter writes a SETTLE log record for that group, and
+resetting the group makes all dead letters unhandled again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _LETTERS_MAX: Final = 256
 
 
 class Redrive:
-    """Lists and settles the letters in this node's dead-letter partitions."""
+    """Lists this node's dead letters, and marks them as redriven (sent again) or purged."""
 
     def __init__(self, broker: Broker, consumers: Consumers) -> None:
         self._broker = broker
@@ -37,7 +37,7 @@ class Redrive:
     async def page(
         self, request: int, topic: str, partition: int, position: int, limit: int
     ) -> DeadLettersPage:
-        """Return one page of at most `limit` open dead letters, starting at `position`.
+        """Return up to `limit` dead letters not yet redriven or purged, starting at `position`.
 
         Raises:
             NotFound: no such topic or partition.
@@ -71,12 +71,12 @@ class Redrive:
     async def settle(
         self, topic: str, partition: int, runs: Iterable[Run], reason: SettleReason
     ) -> None:
-        """Durably mark dead letters as redriven or purged.
+        """Durably mark dead letters as redriven (sent again) or purged.
 
         Raises:
             NotFound: no such topic or partition.
             NotLeader: another node leads the partition.
-            Overloaded: the redrive group is being reset or deleted.
+            Overloaded: the consumer group that tracks these marks is being reset or deleted.
         """
         self._broker.partition(topic, partition)
         async with self._consumers.changing.exclusive((topic, REDRIVE_GROUP)):
@@ -91,7 +91,7 @@ class Redrive:
 
 
 def _open(partition: Partition, position: int) -> list[Run]:
-    """Return the positions at or after `position` that the redrive group has not settled."""
+    """Return the positions of dead letters not yet redriven or purged, from `position` on."""
     end = partition.committer.end_position
     position = max(position, partition.state.first_position)
     if position >= end:
@@ -101,7 +101,7 @@ def _open(partition: Partition, position: int) -> list[Run]:
 
 
 def _first(limit: int, runs: Sequence[Run]) -> list[Run]:
-    """Truncate `runs` to their first `limit` positions."""
+    """Truncate a list of ranges so that they cover at most `limit` dead-letter positions in all."""
     taken: list[Run] = []
     for start, stop in runs:
         if limit <= 0:

@@ -36,7 +36,7 @@ class MemberRegistry:
         self.changed: set[GroupKey] = set()
 
     def take(self, node: str, report: Report, now_s: float) -> ReportStatus:
-        """Record a node's report of its attached members."""
+        """Record a node's report of the consumer group members connected to it."""
         known = self._nodes.get(node)
         if report.attached is None:
             if known is None or (known.incarnation, known.number) != (
@@ -61,14 +61,14 @@ class MemberRegistry:
         return ReportStatus.KNOWN
 
     def expire_reports(self, now_s: float, gone: Collection[str] = ()) -> None:
-        """Drop the members of nodes whose report has expired or that are listed in `gone`."""
+        """Forget the consumers of nodes that stopped reporting or are among the `gone` nodes."""
         expired = [n for n, known in self._nodes.items() if now_s - known.reported_s > EXPIRY_S]
         for node in sorted({*expired, *gone} & self._nodes.keys()):
             for key in self._nodes.pop(node).groups:
                 self._put(key, node, frozenset())
 
     def has_reports_from(self, nodes: Iterable[str]) -> bool:
-        """Return whether every given node has a current report."""
+        """Return whether every given node has recently reported its consumer group members."""
         return all(node in self._nodes for node in nodes)
 
     def groups(self) -> list[GroupKey]:
@@ -82,7 +82,7 @@ class MemberRegistry:
     def missing(
         self, key: GroupKey, leaders: Collection[str], now_s: float
     ) -> Mapping[str, set[str]]:
-        """Return, per leader, the members that did not attach to it within the grace period."""
+        """Return, per partition leader, the group members that failed to connect to it in time."""
         by_node = self._groups.get(key, {})
         all_members = self.members(key)
         absent = [

@@ -33,7 +33,7 @@ _BYTES_MAX: Final = FRAME_BYTES_MAX // 2
 
 
 class Leadership(Protocol):
-    """The part of the metadata that the reporter needs."""
+    """The interface through which the member reporter finds the current Raft leader."""
 
     @property
     def leader(self) -> str | None:
@@ -42,7 +42,7 @@ class Leadership(Protocol):
 
 
 class Reporter:
-    """Sends one node's member reports."""
+    """Tells the Raft leader which consumer group members are connected to this node."""
 
     def __init__(
         self,
@@ -54,7 +54,11 @@ class Reporter:
         attached: Callable[[], list[AttachedMembers]],
         local: Callable[[str, Report], ReportStatus],
     ) -> None:
-        """`attached` lists the members; `local` takes reports when this node is the Raft leader."""
+        """Set up the reporting of this node's consumer group members to the Raft leader.
+
+        The `attached` callback returns the connected members. If this node is itself the Raft
+        leader, reports go to the `local` callback instead of over the network.
+        """
         self._me = me
         self._metadata = metadata
         self._calls = calls
@@ -68,11 +72,11 @@ class Reporter:
         self._changed = Signal()
 
     def changed(self) -> None:
-        """Schedule a report because the members may have changed."""
+        """Schedule a report to the Raft leader, because consumers may have joined or left."""
         self._changed.set()
 
     async def run(self) -> None:
-        """Send reports until cancelled."""
+        """Report this node's consumer group members to the Raft leader until cancelled."""
         while True:
             received = await self._report()
             with trio.move_on_after(_INTERVAL_S if received else _RETRY_S):
@@ -96,9 +100,9 @@ class Reporter:
         return status is ReportStatus.KNOWN
 
     async def _send_full(self, leader: str, attached: list[AttachedMembers]) -> bool:
-        """Send the full member list; return False if the report should be retried."""
+        """Send the Raft leader all local group members; return False if a retry is needed."""
         if len(encode_report(Report(self._incarnation, self._number, attached))) > _BYTES_MAX:
-            logger.error("cannot report group members to the Raft leader: too many are attached")
+            logger.error("cannot report group members to the Raft leader: the list is too large")
             return True
         status = await self._send(leader, attached)
         self._known_by = leader if status is ReportStatus.KNOWN else None
@@ -113,5 +117,5 @@ class Reporter:
             try:
                 return decode_status(await self._calls.request(leader, METHOD, body))
             except RpcFailed as error:
-                logger.debug("member report failed: %s", error)
+                logger.debug("cannot report group members to the Raft leader: %s", error)
         return ReportStatus.NOT_LEADER

@@ -29,7 +29,7 @@ class AttachedMembers(Struct, frozen=True, array_like=True):
 
 
 class Report(Struct, frozen=True, array_like=True):
-    """A node's attached members. `attached` is None when repeating an earlier report number."""
+    """The group members connected to a node. `attached` is None if the list has not changed."""
 
     #: Distinguishes restarts of a node, after which report numbers start over.
     incarnation: _Number
@@ -38,7 +38,7 @@ class Report(Struct, frozen=True, array_like=True):
 
 
 class ReportStatus(IntEnum):
-    """The response to a member report."""
+    """The Raft leader's response to a node's report of its consumer group members."""
 
     #: The report is recorded until it expires.
     KNOWN = 0

@@ -1,4 +1,4 @@
-"""A client's subscription on one node, as the partition dispatchers see it."""
+"""The node's side of a consumer's subscription: flow control and sending of events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from chronosdb.wire.messages import Closing, Deliver, Subscribe
 
 
 class Subscription(Member):
-    """A group member's attachment to this node."""
+    """One consumer group member's subscription on this node."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Subscription(Member):
 
     @override
     def capacity(self) -> int:
-        """Return the remaining credits, or 0 while the connection applies backpressure."""
+        """Return how many more events the consumer may be sent; 0 while its connection is full."""
         return self.credits if self._has_capacity() else 0
 
     @override
@@ -65,17 +65,17 @@ class Subscription(Member):
         self._send(Closing(reason))
 
     def grant(self, more: int) -> None:
-        """Add credits and resume deliveries."""
+        """Add flow-control credits, each allowing one more event, and resume deliveries."""
         self.credits = min(self.credits + more, MAX_CREDITS)
         self.wake()
 
     def recall(self, most: int) -> int:
-        """Take back up to `most` unspent credits and return the number taken."""
+        """Take back up to `most` unused flow-control credits and return the number taken."""
         taken = min(most, self.credits)
         self.credits -= taken
         return taken
 
     def wake(self) -> None:
-        """Wake the dispatchers because this member may have capacity again."""
+        """Tell the partitions that this consumer may be able to receive events again."""
         for partition in self.partitions:
             partition.dispatcher.wake()

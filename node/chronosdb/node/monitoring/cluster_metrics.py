@@ -35,7 +35,7 @@ class ReplicaCounts:
     wanted: int = 0
 
     def add(self, status: ReplicaStatus, info: TopicInfo, partition: int) -> None:
-        """Count one replica."""
+        """Add one replica's status to this node's totals."""
         self.roles[status.role] += 1
         if status.role != "leader":
             return

@@ -19,7 +19,7 @@ class LoopLag:
         self.seconds = Histogram(DURATION_S)
 
     async def run(self) -> None:
-        """Sample ten times per second until cancelled. Too costly to run under virtual time."""
+        """Measure event loop lag ten times per second until cancelled. Too slow for simulations."""
         while True:
             wanted_s = trio.current_time() + _SLEEP_S
             await trio.sleep_until(wanted_s)

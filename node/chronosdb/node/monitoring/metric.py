@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """The current samples of a gauge, or of a counter if `counts` is set."""
+    """A metric and its current values. The `counts` flag marks a counter, as opposed to a gauge."""
 
     name: str
     text: str

@@ -49,11 +49,11 @@ class Reading:
 
     @property
     def max_lag(self) -> int:
-        """The lag of the slowest group."""
+        """The lag of the slowest consumer group, in events."""
         return max(self.lag.values(), default=0)
 
     def add(self, partition: Partition, now_ms: int) -> None:
-        """Add a partition's current gauges."""
+        """Add one partition's current gauge values to these totals."""
         timers = partition.state.timers
         self.partitions += 1
         self.pending += len(timers.pending)
@@ -88,7 +88,7 @@ class Traffic:
 
 
 async def read_topics(broker: Broker, now_ms: int) -> list[Reading]:
-    """Return a reading for each topic present on this node, in creation order.
+    """Return a snapshot of the metrics of each topic on this node, in order of topic creation.
 
     Each partition is read atomically, but other tasks may run between partitions.
     """
@@ -114,7 +114,7 @@ async def read_topics(broker: Broker, now_ms: int) -> list[Reading]:
 
 
 def combined(readings: Sequence[Reading], topic: str) -> Reading:
-    """Merge several readings into one, labelled `topic`."""
+    """Merge the metrics of several topics into one snapshot, reported under the name `topic`."""
     total = Reading(topic)
     for one in readings:
         total.partitions += one.partitions

@@ -1,1 +1,1 @@
-"""Operating system seams, task primitives and error mapping."""
+"""Replaceable interfaces to the operating system, concurrency helpers and error mapping."""

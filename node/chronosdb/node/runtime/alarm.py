@@ -43,7 +43,7 @@ class Alarm:
             self._set(self._fd)
 
     async def run(self) -> None:
-        """Service the timer until cancelled."""
+        """Wait for the kernel timer and rearm it each time it expires, until cancelled."""
         fd = _libc.timerfd_create(_CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC)
         if fd < 0:
             raise OSError(ctypes.get_errno(), "cannot create a kernel timer (timerfd_create)")
@@ -62,7 +62,7 @@ class Alarm:
             os.close(fd)
 
     def _set(self, fd: int) -> None:
-        """Arm the timer for the earliest deadline, or disarm it; either clears its readability."""
+        """Arm the timerfd for the earliest deadline, or disarm it. Both clear a pending expiry."""
         left_ns = 0
         if self._ticks:
             left_s = self._ticks[0] / _TICKS_PER_S - trio.current_time()

@@ -1,9 +1,9 @@
 """The wall clock, and the only way to wait for a wall-clock time.
 
-Only the wall clock decides when an event fires (never early: I3), but waits use the monotonic
-clock, which cannot be stepped. When the two diverge, after a clock step or a host suspend, every
-waiter wakes and rechecks the wall clock. A step forward therefore fires events at once, and a step
-back only lengthens the wait (I17).
+Only the wall clock decides when an event fires (never early, guarantee I3), but waits use the
+monotonic clock, which cannot be stepped. When the two diverge, after a clock step or a host
+suspend, every waiter wakes and rechecks the wall clock. A step forward therefore fires events at
+once, and a step back only lengthens the wait (guarantee I17).
 """
 
 from __future__ import annotations
@@ -81,7 +81,10 @@ class Clock:
         return self._wall_ns() // 1_000_000
 
     def credible_ms(self) -> int:
-        """Return the time for retention decisions: `now_ms`, ignoring an implausible jump ahead."""
+        """Return the wall time in ms, ignoring a large forward jump of the system clock.
+
+        Retention uses this time, so that a misconfigured clock does not delete data early.
+        """
         now_ms = self.now_ms()
         if self._first_offset_ns is None:
             return now_ms
@@ -116,7 +119,10 @@ class Clock:
             del self._waiting[signal]
 
     async def watch(self) -> None:
-        """Wake waiters near their deadline, and all waiters after a clock step, until cancelled."""
+        """Poll the wall clock until cancelled, and wake the tasks whose deadline is near.
+
+        If the system clock jumps, wake all waiting tasks so that they recheck the time.
+        """
         async with trio.open_nursery() as nursery:
             if self._alarm is not None:
                 nursery.start_soon(self._alarm.run)

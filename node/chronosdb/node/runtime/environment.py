@@ -1,6 +1,6 @@
 """Everything nondeterministic that a node touches, behind one frozen object.
 
-The clock, disk, view store, network, threads and randomness all come from here; a lint check
+The clock, disk, key-value store, network, threads and randomness all come from here; a lint check
 forbids direct access. Replacing them runs a whole node in-process under virtual time.
 """
 
@@ -75,7 +75,7 @@ def bound_address(listener: object, configured: str) -> str:
 
 
 def advertised_address(listener: object, configured: str) -> str:
-    """Return the configured host with the bound port; the host may resolve differently later."""
+    """Return the address to advertise: the configured host, unresolved, with the bound port."""
     host, _, _ = configured.rpartition(":")
     _, _, port = bound_address(listener, configured).rpartition(":")
     return f"{host}:{port}"
@@ -100,13 +100,15 @@ class TcpNetwork(Network):
 def _open_level_kv(path: str, write_buffer_bytes: int) -> KeyValue:
     store = LevelKV.open_or_rebuild(path, write_buffer_bytes=write_buffer_bytes)
     if store.rebuilt:
-        logger.warning("the views in %s were corrupt; they are rebuilt from the logs", path)
+        logger.warning(
+            "the LevelDB indexes in %s were corrupt; they are rebuilt from the logs", path
+        )
     return store
 
 
 @contextmanager
 def _record_crashes(path: str) -> Iterator[None]:
-    """Send faulthandler's report to a file that only a killed process leaves behind."""
+    """Write the traceback of a fatal signal to the file `path`, which a normal exit deletes."""
     with ExitStack() as stack:
         with suppress(OSError):  # The report then goes to standard error.
             faulthandler.enable(stack.enter_context(Path(path).open("wb")))

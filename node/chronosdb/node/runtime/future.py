@@ -37,7 +37,7 @@ class Future(Generic[T]):
 
 
 async def await_callback(start: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
-    """Call `start(callback)` and return the callback's argument, raising it if it is an error."""
+    """Start a callback-based operation and await its result; raise the result if it is an error."""
     reply = Future[T | ChronosError]()
     start(reply.set)
     outcome = await reply.get()

@@ -28,10 +28,10 @@ def raise_limit() -> None:
 
 
 def is_reserved(descriptor: int, *, monitoring: bool = False) -> bool:
-    """Return whether a descriptor is reserved for files, so its new connection must be closed.
+    """Return whether a new connection must be closed to keep file descriptors free for data files.
 
     The system hands out the lowest free number, so a high one means that all below it are in use.
-    `monitoring` connections may use half of the reserve: they must work while clients are refused.
+    Health and metrics connections (`monitoring`) may use half of the reserved descriptors.
     """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:

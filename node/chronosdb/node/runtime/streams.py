@@ -32,7 +32,7 @@ class Stream(trio.abc.HalfCloseableStream):
         return 0
 
     def uses_reserved_descriptor(self) -> bool:
-        """Return whether the connection holds a file descriptor reserved for the node's files."""
+        """Return whether the connection uses one of the last descriptors, kept for data files."""
         return False
 
 
@@ -133,7 +133,7 @@ class TcpListener(trio.abc.Listener[Stream]):
 
 
 async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
-    """Listen on every address of `host`; `::` accepts IPv4 too, which trio would turn off.
+    """Listen on every address of `host`. Unlike in trio, the host `::` also accepts IPv4.
 
     Raises:
         OSError: the address cannot be bound.

@@ -1,8 +1,9 @@
 """Scheduler leadership: the Raft leader publishes the events of recurring schedules.
 
-The Raft leader has the newest metadata and records progress without forwarding. It sends events to
-the partition leaders. If two nodes briefly both act as scheduler, event ids deduplicate their
-output. A schedule change cancels events, so it waits until no former leader can still publish.
+The Raft leader has the newest metadata and can record each schedule's progress in it directly. It
+sends events to the partition leaders. If two nodes briefly both act as scheduler, event ids
+deduplicate their output. A schedule change cancels events, so it waits until no former leader can
+still publish.
 """
 
 from __future__ import annotations

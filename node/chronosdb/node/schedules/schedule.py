@@ -1,7 +1,8 @@
 """One recurring schedule: its definition, its recurrence rule and the events it produces.
 
-An event's id is "name/generation/occurrence". Deduplication therefore stores each occurrence once,
-and never confuses the events of different generations.
+An event's id is "name/generation/occurrence": the schedule's name, its version number and the
+occurrence time. Deduplication therefore stores each occurrence once, and never confuses the events
+of different generations.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Plan:
 
     @classmethod
     def of(cls, info: ScheduleInfo) -> Plan:
-        """Parse a schedule; raise InvalidArgument if this version cannot run it."""
+        """Parse a stored schedule; raise InvalidArgument if this release cannot run it."""
         spec = spec_of(info)
         rule = rule_of(spec.timetable, info.put_ms)
         first = next(rule.after(info.done_ms), None)
@@ -56,21 +57,21 @@ class Plan:
 
     @property
     def mark(self) -> str:
-        """The "name/generation" key used in progress commands and as the prefix of event ids."""
+        """The "name/generation" string that identifies this version of the schedule."""
         return f"{self.info.name}/{self.info.generation}"
 
     @property
     def limit(self) -> int:
-        """The maximum number of occurrences to publish in one round."""
+        """The maximum number of this schedule's events to publish in one pass of the scheduler."""
         row = _ROW_BYTES + len(self.spec.payload) + len(self.spec.meta)
         return max(1, min(_ROUND_OCCURRENCES, _ROUND_BYTES // row))
 
     def is_near(self, now_ms: int) -> bool:
-        """Return whether the next occurrence is at most LEAD_MS after `now_ms`."""
+        """Return whether the next occurrence is due soon enough (within LEAD_MS) to publish now."""
         return self.next_ms is not None and self.next_ms <= now_ms + LEAD_MS
 
     def wanted(self, now_ms: int) -> Wanted:
-        """Return the occurrences to publish now, at most `limit`."""
+        """Return the schedule's occurrences to publish now, up to the limit per scheduler pass."""
         return wanted(
             self.rule,
             self.catch_up,
@@ -101,8 +102,8 @@ class Plan:
     def possibly_pending(self, now_ms: int) -> list[int]:
         """Return the occurrences whose events may be stored but not yet fired.
 
-        No event is published more than LEAD_MS ahead. So everything due before `done_ms - LEAD_MS`
-        has fired, even if the clock was set back since.
+        Events are published at most LEAD_MS early. An event due more than LEAD_MS before the last
+        published occurrence has therefore fired, even if the clock was set back since.
         """
         open_ms = max(now_ms, self.info.done_ms - LEAD_MS) - self.rule.jitter_ms - 1
         until_ms = max(self.info.done_ms, now_ms + LEAD_MS)
@@ -118,7 +119,7 @@ def spec_of(info: ScheduleInfo) -> m.ScheduleSpec:
 
 
 def rule_of(timetable: m.Timetable, put_ms: int) -> Recurrence:
-    """Build the recurrence rule for a timetable that was submitted at `put_ms`.
+    """Build a schedule's recurrence rule. `put_ms` is when the schedule was created or replaced.
 
     An interval without a start time first occurs one interval after `put_ms`.
 
@@ -153,6 +154,6 @@ def catch_up_of(spec: m.ScheduleSpec) -> CatchUp:
             return spec.catch_up
         case other:
             raise InvalidArgument(
-                f"catch_up is {other!r}: it must be 'all', 'latest', 'none', or a time of at most"
+                f"catch_up is {other!r}: it must be 'all', 'latest', 'none', or a maximum age of up to"
                 f" {_CATCH_UP_MAX_MS} ms"
             )

@@ -107,7 +107,9 @@ class Scheduler:
 
     @asynccontextmanager
     async def change(self) -> AsyncIterator[None]:
-        """Suspend publishing across the cluster, with up-to-date metadata, while the block runs.
+        """Pause the scheduler during the `with` block, so that a schedule can be changed safely.
+
+        On entry, the metadata is up to date and no node is publishing schedule events.
 
         Raises:
             Overloaded: another node is the active scheduler.
@@ -122,9 +124,9 @@ class Scheduler:
             yield
 
     async def publish_overdue(self, name: str, now_ms: int) -> None:
-        """Publish a schedule's occurrences up to `now_ms`. Call this inside `change`.
+        """Publish a schedule's overdue occurrences, which pausing or replacing it would lose.
 
-        Otherwise ending the generation would lose its overdue occurrences.
+        Call this only inside the `Scheduler.change` context manager.
 
         Raises:
             ChronosError: publishing or recording progress failed.
@@ -139,19 +141,19 @@ class Scheduler:
                 raise refused
 
     def stop(self) -> None:
-        """Make `run` return."""
+        """Ask the scheduler's main loop to exit."""
         self._stopping = True
         self._wake.set()
 
     def wake(self) -> None:
-        """Start a round because a schedule has changed."""
+        """Wake the scheduler's main loop because a schedule has changed."""
         self._wake.set()
 
     async def load_occurrences(self, partition: Partition) -> None:
-        """Find the upcoming occurrences that a newly opened partition already stores.
+        """Note which schedule events a newly opened partition stores, to avoid publishing twice.
 
-        Call this before the partition commits anything, while its dedup window is still where it
-        was when the node went down.
+        Call this before the partition's first write, which after a long outage would expire the ids
+        of those events from the deduplication window.
         """
         view = self._metadata.view
         topic = view.topics.get(partition.id.topic)
@@ -176,7 +178,7 @@ class Scheduler:
                     self._stored[message_id] = (plan.mark, occurrences[message_id])
 
     async def _round(self, now_ms: int) -> int | None:
-        """Publish the upcoming occurrences and return the time of the next round, if any."""
+        """Publish the upcoming occurrences; return when the scheduler must next run, if ever."""
         ready, since_s = self._ready(now_ms), self._leadership.since_s
         if ready or since_s != self._elected_s:
             try:
@@ -198,7 +200,7 @@ class Scheduler:
         return min(upcoming) - LEAD_MS // 2 if upcoming else None
 
     async def _publish_and_record(self, ready: list[Plan], now_ms: int) -> ChronosError | None:
-        """Publish one round of events and record the progress; return an error if any failed."""
+        """Publish the schedules' upcoming events and record their progress; return any error."""
         jobs = await self._start_publishes(ready, now_ms)
         await self._wait_for_replies(jobs)
         refused = await self._record_progress([job for job in jobs if await job.stored()])
@@ -213,7 +215,7 @@ class Scheduler:
         return refused
 
     async def _wait_for_replies(self, jobs: list[_Job]) -> None:
-        """Wait for local publishes, up to the timeout that applies to remote ones."""
+        """Wait, with a timeout, for local partitions to confirm the published schedule events."""
         replies = {
             job.plan.message_id(occurrence): reply
             for job in jobs
@@ -226,12 +228,12 @@ class Scheduler:
         self._in_flight = {i: reply for i, reply in outstanding.items() if not reply.is_set}
 
     def _ready(self, now_ms: int) -> list[Plan]:
-        """Return the plans that have occurrences to publish now, earliest first."""
+        """Return the schedules that have occurrences to publish now, earliest first."""
         ready = [plan for plan in self.refresh() if plan.is_near(now_ms)]
         return sorted(ready, key=lambda plan: plan.next_ms or 0)
 
     async def _start_publishes(self, ready: list[Plan], now_ms: int) -> list[_Job]:
-        """Start publishing the events of these plans, up to the round's byte limit."""
+        """Start publishing the given schedules' events, up to the byte limit per scheduler pass."""
         jobs: list[_Job] = []
         budget = _ROUND_BYTES
         async with trio.open_nursery() as nursery:
@@ -248,7 +250,7 @@ class Scheduler:
         return jobs
 
     def _publish(self, job: _Job, nursery: trio.Nursery) -> None:
-        """Queue the events of one schedule's round, skipping those already stored."""
+        """Queue one schedule's upcoming events for publishing, skipping those already stored."""
         try:
             plan, topic = job.plan, self._broker.topic(job.plan.info.topic)
         except ChronosError as error:
@@ -288,7 +290,7 @@ class Scheduler:
     async def _publish_remote(
         self, job: _Job, message: PublishOccurrence, reply: Future[_Outcome]
     ) -> None:
-        """Publish through the partition's leader, unless it has already failed in this round."""
+        """Send a schedule's event to a remote partition, unless it just rejected a previous one."""
         if message.partition in job.refusing:
             reply.set(job.error)
             return
@@ -303,9 +305,11 @@ class Scheduler:
             reply.set(None)
 
     async def _serve(self, peer: str, message: PublishOccurrence) -> m.Done:
-        """Store an occurrence for the active scheduler; reject requests from a deposed one."""
+        """Store a schedule event sent by a peer. Reject it unless that peer is the Raft leader."""
         if peer != self._metadata.leader:
-            raise Overloaded(f"occurrence rejected: node {peer} is not the known Raft leader")
+            raise Overloaded(
+                f"rejected a schedule event from node {peer}, which is not the known Raft leader"
+            )
         batch = EventBatch(message.batch)
         batch.check_limits()
         if batch.message_id(0) not in self._stored:
@@ -315,7 +319,7 @@ class Scheduler:
         return m.Done(NO_REQUEST)
 
     def _remember(self, message_id: bytes) -> None:
-        """Remember a stored event until the metadata records its occurrence as done."""
+        """Note that a schedule's event is stored, so that a retry does not publish it again."""
         mark, _, occurrence = message_id.decode().rpartition("/")
         self._stored[message_id] = (mark, int(occurrence))
 
@@ -341,7 +345,7 @@ class Scheduler:
         return None
 
     async def _load_plans(self) -> None:
-        """Parse new schedules, yielding after each one: ten thousand take seconds."""
+        """Parse new schedules, yielding to the event loop after each so as not to stall it."""
         if self._metadata.view.schedules is not self._seen:
             for name in self._metadata.view.schedules:
                 info, known = self._metadata.view.schedules.get(name), self._plans.get(name)
@@ -354,7 +358,7 @@ class Scheduler:
             self.refresh()
 
     def refresh(self) -> list[Plan]:
-        """Update the plans from the metadata and return those of all unpaused schedules."""
+        """Reload the schedules from the metadata and return those that are not paused."""
         schedules = self._metadata.view.schedules
         if schedules is not self._seen:
             for name, before in self._seen.items():
@@ -372,7 +376,7 @@ class Scheduler:
         return list(self._plans.values())
 
     def _is_unrecorded(self, mark: str, occurrence: int) -> bool:
-        """Return whether the metadata has yet to record this occurrence as done."""
+        """Return whether the metadata does not yet record this schedule occurrence as published."""
         plan = self._plans.get(mark.rpartition("/")[0])
         return plan is not None and plan.mark == mark and plan.info.done_ms < occurrence
 
@@ -393,8 +397,8 @@ class Scheduler:
 async def _last_published_ms(partition: Partition, now_ms: int) -> int:
     """Return an upper bound on the time at which the partition's last event was published.
 
-    Later occurrences cannot be stored yet. After a long outage, looking them all up would block the
-    node for minutes.
+    This limits the search for schedule events that are already stored. Without a limit, that search
+    could block the node for minutes after a long outage.
     """
     try:
         last = await partition.events.one(partition.committer.end_offset - 1)
@@ -404,7 +408,7 @@ async def _last_published_ms(partition: Partition, now_ms: int) -> int:
 
 
 class _Job:
-    """One schedule's work in a round."""
+    """The occurrences of one schedule that are being published, and the result for each."""
 
     def __init__(self, plan: Plan, now_ms: int) -> None:
         self.plan = plan

@@ -127,7 +127,7 @@ class Schedules:
     async def preview(
         self, source: str | m.Timetable, after_ms: int | None, count: int
     ) -> list[int]:
-        """Return the next occurrences of a named schedule, or of a timetable starting now.
+        """Return the next occurrence times of a stored schedule or an unsaved recurrence rule.
 
         Raises:
             NotFound: there is no schedule of that name.
@@ -176,7 +176,7 @@ class Schedules:
             )
 
     def check_max_delay(self, topic: str, max_delay_ms: int) -> None:
-        """Raise InvalidArgument if this limit would make a topic reject its schedules' events."""
+        """Raise InvalidArgument if a topic's new `max_delay_ms` is too low for its schedules."""
         for info in self._metadata.view.schedules.values():
             if info.topic == topic:
                 lead_ms = LEAD_MS + spec_of(info).timetable.jitter_ms
@@ -198,10 +198,10 @@ class Schedules:
             )
 
     async def _finish_changes(self) -> None:
-        """Finish the cancellations that the previous scheduler left incomplete.
+        """After a failover, finish cancelling the events of recently changed schedules.
 
-        Skips schedules that have progressed since, whose cancellation must have completed, and old
-        changes, whose events have all fired.
+        A schedule that has published since its change is skipped, because the cancellation came
+        first. Old changes are skipped too, because their events have all fired.
         """
         schedules, from_ms = self._metadata.view.schedules, self._env.clock.now_ms() - _RECENT_MS
         recent = [one for one in self._replaced if one[1] > from_ms and one[0].name in schedules]
@@ -216,10 +216,10 @@ class Schedules:
                 await trio.sleep(_RETRY_S)
 
     async def _cancel_replaced(self, name: str) -> None:
-        """Cancel the events of replaced generations, so that no occurrence fires twice.
+        """Cancel the events of a schedule's previous versions, so that no occurrence fires twice.
 
-        Occurrences that an old generation already fired are recorded as done. Occurrences before
-        the replacement stay with the old generation, even if jitter delays them.
+        If such an event has already fired, the new version skips that occurrence. Events for
+        occurrences before the replacement are kept, even if jitter still delays them.
         """
         for replaced in [one for one in self._replaced if one[0].name == name]:
             before, since_ms = replaced
@@ -231,7 +231,7 @@ class Schedules:
             self._delayed.append(replaced)
 
     async def _cancel_delayed(self, name: str, now_ms: int) -> None:
-        """Cancel the events of replaced generations that jitter still delays."""
+        """Cancel events of a schedule's previous versions that are still pending due to jitter."""
         for replaced in [one for one in self._delayed if one[0].name == name]:
             before, since_ms = replaced
             if since_ms + JITTER_MAX_MS > now_ms:
@@ -271,11 +271,11 @@ class Schedules:
         await self._cancel_events(self._info(name), now_ms)
 
     async def _cancel_events(self, info: ScheduleInfo, now_ms: int, *, delayed: bool = True) -> int:
-        """Cancel a generation's events that would fire after `now_ms`.
+        """Cancel the events of one version of a schedule that would fire after `now_ms`.
 
-        With `delayed` false, keeps earlier occurrences that jitter delays. Returns the last
-        occurrence up to which every event fired before it could be cancelled, or `now_ms` if none
-        did.
+        If `delayed` is false, keeps the events of past occurrences that jitter has postponed. The
+        first few upcoming events may fire before they can be cancelled: returns the occurrence time
+        of the last of those, or `now_ms` if there are none.
         """
         topic, plan = self._metadata.view.topics.get(info.topic), _plan(info)
         if topic is None or plan is None:
@@ -304,7 +304,7 @@ class Schedules:
         return max(fired, default=now_ms)
 
     async def _forward(self, message: m.Message, response: type[A]) -> A | None:
-        """Forward a change to the active scheduler; return None if that is this node.
+        """Forward a schedule change to the Raft leader; return None if this node is the leader.
 
         Raises:
             Overloaded: there is no Raft leader.
@@ -337,7 +337,7 @@ class Schedules:
     async def _change(self, command: Command) -> Result:
         """Commit a metadata command, failing unless this node is the Raft leader.
 
-        A forwarded command could arrive after newer changes that the next leader has accepted.
+        The command is never forwarded to a new leader, where it could overwrite newer changes.
         """
         return await self._metadata.change(command, as_leader=True)
 

@@ -101,7 +101,9 @@ async def fetch(network: Network, address: str, path: str) -> tuple[int, bytes]:
         while chunk := await stream.receive_some(_CHUNK_BYTES):
             response += chunk
             if len(response) > _PAGE_BYTES_MAX:
-                raise ValueError(f"{address}{path} is longer than {_PAGE_BYTES_MAX} bytes")
+                raise ValueError(
+                    f"the response from {address}{path} is longer than {_PAGE_BYTES_MAX} bytes"
+                )
     head, end, body = bytes(response).partition(b"\r\n\r\n")
     words = head.split(maxsplit=2)
     if not end or len(words) < 2:

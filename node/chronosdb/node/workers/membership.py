@@ -17,6 +17,6 @@ async def admit(db: Client, config: Config, numbers: Sequence[int]) -> None:
 
 
 async def retire(db: Client, numbers: Sequence[int]) -> None:
-    """Drain workers that are no longer started, so that no partitions are assigned to them."""
+    """Drain the workers left over after the worker count was lowered, so they get no partitions."""
     for number in numbers:
         await db.cluster.drain(worker_name(number))

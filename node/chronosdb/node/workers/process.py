@@ -53,7 +53,7 @@ class WorkerProcess:
         self.address: str | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run and restart the worker until cancelled; report started when it first serves.
+        """Run and restart the worker until cancelled; signal startup when it is first ready.
 
         Raises:
             WorkerFailed: the worker exited before it ever served, or failed while stopping.
@@ -65,7 +65,10 @@ class WorkerProcess:
             raise _failure(self.name, code)
         while True:
             logger.error(
-                "%s ended (%s); restarting it in %g s", self.name, _describe_exit(code), pause_s
+                "process %s ended (%s); restarting it in %g s",
+                self.name,
+                _describe_exit(code),
+                pause_s,
             )
             await trio.sleep(pause_s)
             self.restarts += 1
@@ -74,7 +77,7 @@ class WorkerProcess:
                 code = await self._run_once(trio.TASK_STATUS_IGNORED)
             except OSError as error:
                 # Low memory or an upgrade in progress must not take down the other workers.
-                logger.warning("%s cannot be started: %s", self.name, error)
+                logger.warning("cannot start worker process %s: %s", self.name, error)
                 code = _NOT_STARTED
             lasted = trio.current_time() - began_s > _STABLE_S
             pause_s = _PAUSE_MIN_S if lasted else min(2 * pause_s, _PAUSE_MAX_S)
@@ -90,12 +93,12 @@ class WorkerProcess:
             process_group=0,
             env=_environment(os.environ),
         )
-        logger.debug("%s is process %d", self.name, process.pid)
+        logger.debug("started worker process %s with pid %d", self.name, process.pid)
         try:
             self.serving = await _read_ready_message(process)
             if self.serving is not None:
                 self.address = self.serving.address
-                logger.info("%s serves on %s", self.name, self.address)
+                logger.info("process %s serves on %s", self.name, self.address)
                 task_status.started()
             return await process.wait()
         finally:
@@ -112,7 +115,7 @@ class WorkerProcess:
             await process.wait()
         if process.returncode is None:
             logger.warning(
-                "%s did not stop in time and is being killed; its data is safe", self.name
+                "process %s did not stop in time and is being killed; its data is safe", self.name
             )
             process.kill()
         code = await process.wait()

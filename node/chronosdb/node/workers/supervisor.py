@@ -109,7 +109,7 @@ class Supervisor:
         workers: dict[int, WorkerProcess],
         identity: worker_identity.WorkersIdentity,
     ) -> None:
-        """Start the existing workers, then admit and start new ones; return when all serve."""
+        """Start the existing workers, then add new ones to their cluster; wait until all serve."""
         config, disk = self._config, self._env.disk
         gone = worker_identity.retired(disk, config)
         new = [n for n in workers if n != FIRST_WORKER and not self._is_admitted(n)]
@@ -130,7 +130,7 @@ class Supervisor:
             worker_identity.write_worker_count(disk, config.data_dir, identity, config.workers)
 
     def _is_admitted(self, number: int) -> bool:
-        """Return whether a worker has a bootstrap record, and so was admitted before."""
+        """Return whether a worker's data directory shows that it has joined the cluster before."""
         directory = DataDir(worker_identity.directory_of(self._config.data_dir, number))
         return self._env.disk.exists(bootstrap_record_path(directory))
 

@@ -40,7 +40,7 @@ class History:
     _ids: dict[str, int] = field(default_factory=dict)
 
     def add(self, record: Record) -> None:
-        """Apply the next log record."""
+        """Update the partition's event history with the next log record."""
         match record.kind:
             case Kind.PUBLISH:
                 for event in _events(record):
@@ -56,7 +56,7 @@ class History:
                     self.cursors[settled.group].settle(start, stop)
 
     def unsettled(self, group: str) -> int:
-        """Count the fired events that the group has not settled."""
+        """Count the fired events that the consumer group has neither acked nor dead-lettered."""
         return self.cursors.get(group, Cursor()).lag(self.fired)
 
     def _add_timers(self, record: Record) -> None:
@@ -116,7 +116,7 @@ class Evidence:
 
 
 def gather(histories: Sequence[History], group: str) -> Evidence:
-    """Combine partition histories, counting unsettled events for `group`."""
+    """Combine the audits of all partitions, and count the events that `group` has not finished."""
     return Evidence(
         logs=len(histories),
         stored={event.message_id: event for history in histories for event in history.stored},

@@ -73,7 +73,9 @@ class ClusterScenario:
     _stopping: bool = False
 
     async def play(self, *, checked: Callable[[Findings], None], stay: bool) -> None:
-        """Run the demo and call `checked`. With `stay`, keep the cluster up until cancelled.
+        """Run the cluster demo and pass its results to the `checked` callback.
+
+        If `stay` is true, keep the cluster running afterwards until cancelled.
 
         Raises:
             NodeDied: a node did not start.

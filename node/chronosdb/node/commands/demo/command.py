@@ -55,14 +55,14 @@ _PHASE_DIVISOR: Final = 6
     type=click.FloatRange(2, 3600),
     default=30,
     show_default=True,
-    help="Compress the records' time span to this many seconds.",
+    help="Speed up the input records so that all fire within this many seconds.",
 )
 @click.option(
     "--limit",
     type=click.IntRange(2, 20_000),
     default=3000,
     show_default=True,
-    help="Use at most this many records.",
+    help="Use at most this many input records as demo events.",
 )
 @click.option("--keep", is_flag=True, help="Keep the node's data directory afterwards.")
 @click.option(

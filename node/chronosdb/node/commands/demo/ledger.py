@@ -13,7 +13,7 @@ Place = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """An event's first delivery."""
+    """The record of an event's first delivery to a consumer."""
 
     due_ms: int
     #: Time from the due time until the node sent the event, on the node's clock.
@@ -28,7 +28,7 @@ class Receipt:
 
     @property
     def early(self) -> bool:
-        """Whether the event was sent or received before it was due (I3)."""
+        """Whether the event was sent or received before it was due, violating guarantee I3."""
         return self.sent_late_ms < 0 or self.late_ms < 0
 
 
@@ -69,7 +69,7 @@ class Ledger:
         return len(self.acked) == len(self.expected)
 
     def deliver(self, event: Delivery, received_ms: int) -> None:
-        """Record a delivery."""
+        """Record that a consumer received an event."""
         message_id = event.message_id
         if self.serving_ms is not None and self.back_ms is None:
             self.back_ms = received_ms
@@ -99,7 +99,7 @@ class Ledger:
             self.acked.setdefault(message_id, now_ms)
 
     def outside_the_gap(self) -> list[Receipt]:
-        """Return the first deliveries that the outage cannot have delayed."""
+        """Return the events' first deliveries, except any that the node's outage could delay."""
         return [receipt for receipt in self.first.values() if not self._in_gap(receipt)]
 
     def _in_gap(self, receipt: Receipt) -> bool:
@@ -109,7 +109,10 @@ class Ledger:
 
 
 def same(expected: Event, payload: bytes, due_ms: int) -> bool:
-    """Check that the payload and, if one was given, the due time match the published event."""
+    """Return whether a payload and due time match the published event.
+
+    The due time is ignored if the event was published without one.
+    """
     return expected.payload == payload and expected.schedule_ts in {None, due_ms}
 
 

@@ -1,4 +1,4 @@
-"""The demo's report, which checks the ledger and the partition logs against the guarantees."""
+"""The demo's report, which checks client observations and partition logs against the guarantees."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Report:
 
 
 def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
-    """Check the ledger, the log audit and the node's exit code against the guarantees."""
+    """Check the client's observations, the logs and the node's exit code against the guarantees."""
     lost = [
         message_id for message_id in ledger.published if not _in_log(ledger, evidence, message_id)
     ]

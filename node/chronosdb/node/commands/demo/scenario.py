@@ -34,7 +34,7 @@ _REFRESH_S: Final = 0.1
 
 
 class Scenario:
-    """One run of the standalone demo, with its results in `ledger`."""
+    """One run of the single-node demo, which records every publish, delivery and ack."""
 
     def __init__(self, node: NodeProcess, screen: Screen, now_ms: Callable[[], int]) -> None:
         self.ledger = Ledger()
@@ -130,7 +130,7 @@ class Scenario:
         await trio.sleep(max(0, time_ms - self._now_ms()) / 1000)
 
     def _deadline(self, timetable: Timetable) -> float:
-        """Return the deadline for the last ack, on trio's clock."""
+        """Return the time on trio's clock by which the demo's events must all be acked."""
         left_ms = timetable.start_ms + timetable.span_ms - self._now_ms()
         return trio.current_time() + max(0, left_ms) / 1000 + _FINISH_S
 

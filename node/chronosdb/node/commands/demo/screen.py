@@ -37,7 +37,7 @@ class Screen(Protocol):
         """Show a status message, highlighted if `alarm` is set."""
 
     def begin(self, start_ms: int) -> None:
-        """Set the origin of displayed times: the due time of the first record."""
+        """Set time zero for the display: the due time of the demo's first event."""
 
     def publishing(self, total: int) -> AbstractContextManager[Advance]:
         """Show how many of `total` events are published."""

@@ -1,4 +1,4 @@
-"""Selection of a window of records, and scaling of their timestamps to due times."""
+"""Selects the demo's input records and compresses their timestamps into event due times."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Timetable:
 
     @property
     def due_ms(self) -> list[int]:
-        """The due time of each record, with the original spacing scaled to `span_ms`."""
+        """Each input record's due time, with the original spacing scaled to the demo's duration."""
         first = self.entries[0].recorded_ms
         scale = self.span_ms / max(1, self.recorded_ms)
         return [

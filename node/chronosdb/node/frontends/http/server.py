@@ -39,7 +39,7 @@ class Endpoints(ABC):
 
     @abstractmethod
     async def respond(self, path: str) -> Response:
-        """Return the response for `path`, or `unknown` if the path does not exist."""
+        """Return the HTTP response for the URL `path`, or a 404 response if it does not exist."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an HTTP request or the ASGI lifespan protocol."""
@@ -57,7 +57,7 @@ class Endpoints(ABC):
 
 
 class NodeEndpoints(Endpoints):
-    """The health and metrics endpoints of one node, which keeps the attributes up to date."""
+    """A node's HTTP health and metrics endpoints. The node updates the state that they report."""
 
     def __init__(self) -> None:
         self.ready = False
@@ -84,7 +84,7 @@ class NodeEndpoints(Endpoints):
 
 
 class _Connection(TCPServer):
-    """An HTTP connection that contains its own errors.
+    """An HTTP connection that catches and logs unexpected errors instead of raising them.
 
     Hypercorn propagates unexpected errors from a request, which would stop the whole node.
     """
@@ -100,7 +100,10 @@ class _Connection(TCPServer):
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
 
     async def protocol_send(self, event: Event) -> None:
-        """Send with a deadline. Hypercorn has none, and shields the send from the node's shutdown."""
+        """Send response data with a timeout, so that a stalled client cannot block shutdown.
+
+        Hypercorn's own send has no timeout and cannot be cancelled.
+        """
         if not isinstance(event, RawData):
             await super().protocol_send(event)
             return

@@ -39,7 +39,7 @@ _TIMED_OUT: Final = "connection timed out: the client stopped sending or reading
 
 @dataclass(frozen=True, slots=True)
 class ConnectionOptions:
-    """Limits of one connection."""
+    """The timeouts and the limit on in-flight request bytes of one client connection."""
 
     max_inflight_bytes: int = 64 * 1024 * 1024
     handshake_timeout_s: float = 5.0
@@ -79,7 +79,7 @@ class Connection:
         return self._requests.inflight_bytes
 
     async def run(self) -> None:
-        """Serve the client until either side closes, then release its delivery leases."""
+        """Serve the client until either side closes, then requeue its unacked events."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -99,12 +99,12 @@ class Connection:
             await trio.aclose_forcefully(self._stream)
 
     def leaders_changed(self, topics: frozenset[str]) -> None:
-        """Announce a leader change for each of `topics` that the client uses."""
+        """Tell the client that partition leaders changed, for each of `topics` that it uses."""
         if self._protocol.state is State.OPEN:
             self._requests.leaders_changed(topics)
 
     def close(self, reason: str) -> None:
-        """Send `Closing` after the queued output, then close the connection."""
+        """Send the queued output and a final `Closing` message, then close the connection."""
         self._send(m.Closing(reason[:MAX_REASON_CHARS]))
 
     async def _write(self, scope: trio.CancelScope) -> None:
@@ -122,13 +122,16 @@ class Connection:
                         await self._wait_for_capacity()
                 self._partial_since_s = self._ping_if_slow() if self._protocol.cut else None
         except ProtocolError as error:
-            logger.info("closing a connection: %s", error)
+            logger.info("closing a client connection after a protocol error: %s", error)
             self.close(f"protocol error: {error}")
         except trio.TooSlowError:
             self.close(_TIMED_OUT)
 
     def _ping_if_slow(self) -> float:
-        """Ping the client while a frame arrives slowly. Return the start of the ping interval."""
+        """Ping a client whose request is arriving slowly, to show that the node is alive.
+
+        Returns the time from which the wait for the next ping is measured.
+        """
         now_s = trio.current_time()
         since_s = now_s if self._partial_since_s is None else self._partial_since_s
         if now_s - since_s < _PROGRESS_PING_S or self._protocol.state is not State.OPEN:
@@ -146,7 +149,7 @@ class Connection:
         return data
 
     async def _watch_idle(self, reading: trio.CancelScope) -> None:
-        """Cancel `reading` when the client has been silent for too long.
+        """Stop reading from the connection when the client has sent nothing for too long.
 
         This is a separate task because a deadline on each read would cost more than most requests.
         """
@@ -176,13 +179,13 @@ class Connection:
 
     @property
     def _pause_s(self) -> float:
-        """The length of the delivery pause that precedes the idle deadline."""
+        """The seconds between pausing deliveries to a silent client and disconnecting it."""
         if self._protocol.state is State.OPENING:
             return 0.0
         return max(0.0, self._options.idle_timeout_s - _PAUSE_AFTER_S)
 
     async def _wait_for_capacity(self) -> None:
-        """Wait until enough requests have completed and the client has read the responses."""
+        """Apply backpressure: wait until in-flight requests and unsent output are within limits."""
         while self._overloaded():
             with trio.fail_after(self._options.idle_timeout_s):
                 await self._progress.wait()

@@ -1,4 +1,4 @@
-"""A connection's output queue. Adding never blocks; bulk producers check `has_capacity`."""
+"""A connection's output queue. Adding never blocks, so event senders check `has_capacity` first."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Outbox:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether deliveries may be added."""
+        """Whether the output queue has room for more event deliveries."""
         return self._nbytes < _DELIVERY_BYTES and not (self.closing or self.held)
 
     @property
@@ -50,14 +50,14 @@ class Outbox:
         self._filled.set()
 
     def close(self) -> None:
-        """Let `pump` return once the queued frames are written."""
+        """Close the queue: its writer task ends once the queued frames are written."""
         self.closing = True
         self._filled.set()
 
     async def pump(self, on_sent: Callable[[bool], None]) -> None:
         """Write frames until the outbox is closed and empty.
 
-        Call `on_sent` after each write, with True if the write freed capacity for deliveries.
+        After each write, call `on_sent` with whether the full queue now has room for events again.
         """
         while self._frames or not self.closing:
             if not self._frames:

@@ -21,7 +21,7 @@ _FOLLOWED_MAX: Final = 1_000
 
 
 class Route(NamedTuple):
-    """An operation whose keyword arguments are the fields of a request."""
+    """The session method that serves a request type, and the function that builds its response."""
 
     operation: Callable[..., Awaitable[Any]]
     #: Wraps a plain result. Not needed if the operation returns None or a response struct.
@@ -97,7 +97,9 @@ class Requests:
         self.pinged = False
 
     async def handle(self, message: m.Message) -> Work | None:
-        """Start a request and return any work that needs a task. Errors become responses.
+        """Start handling a client request. Errors are sent to the client as responses.
+
+        If the request needs a task of its own, return the async function to run in that task.
 
         Raises:
             ProtocolError: the client uses another protocol version.
@@ -115,12 +117,12 @@ class Requests:
             return None
 
     def leaders_changed(self, topics: frozenset[str]) -> None:
-        """Announce a leader change for each of `topics` that the client uses."""
+        """Tell the client that partition leaders changed, for each of `topics` that it uses."""
         for topic in sorted(self._followed & topics):
             self._send(m.LeadersChanged(topic))
 
     async def _notify(self, message: m.Message) -> None:
-        """Handle a message that has no request number."""
+        """Handle a client's handshake, flow-control or end-of-replay message."""
         match message:
             case m.Credit():
                 await self.session.grant_credits(message.subscription, message.credits)

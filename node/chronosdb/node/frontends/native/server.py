@@ -79,7 +79,7 @@ class Server:
 
 
 async def _reject(stream: Stream, reason: str) -> None:
-    logger.warning("a connection was refused: %s", reason)
+    logger.warning("refused a client connection: %s", reason)
     with trio.move_on_after(1):
         with suppress(trio.BrokenResourceError):
             await stream.send_all(Session(Role.SERVER).send(m.Closing(reason)))
