@@ -62,7 +62,7 @@ class Computer(Machine):
         #: The number of times the node was started.
         self.lives = 0
         self._around = around
-        self._process = Process()
+        self._tasks = Process()
         self._workers = self._new_workers()
         self._chance = random
         self.disk.overheard = self._disk_called
@@ -86,16 +86,16 @@ class Computer(Machine):
     def launch(self) -> None:
         self._around.network.power_back(self.name)
         self.lives += 1
-        self._process = Process()
-        with self._process.bearing():
+        self._tasks = Process()
+        with self._tasks.bearing():
             super().launch()
 
     def stand_still(self) -> None:
         """Pause the process, as SIGSTOP does. The host keeps receiving network data."""
-        self._process.stop()
+        self._tasks.stop()
 
     def go_on(self) -> None:
-        self._process.go_on()
+        self._tasks.go_on()
 
     async def lose_power(self, random: Random | None) -> None:
         """Cut the power, losing all unsynced data or, with `random`, a random part of it."""
