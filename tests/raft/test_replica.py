@@ -267,7 +267,7 @@ def test_a_snapshot_of_a_later_version_refuses_to_open():
     file = SnapshotFile(storage, "d/snapshot")
     snapshot = file.load()
     file.save(replace(snapshot, state=[99, *snapshot.state[1:]]))
-    with pytest.raises(StorageCorruptError, match="d/snapshot: state version 99"):
+    with pytest.raises(StorageCorruptError, match=r"d/snapshot: unsupported .* version 99"):
         Single(storage.after_power_cut())
 
 

@@ -89,13 +89,13 @@ def test_dropped_records_are_out_of_range(disk, log):
     start = log.segments()[0].start
     assert 0 < start.offset < log.next_offset
     for reader in (log, open_log(disk), open_log(disk, writable=False)):
-        with pytest.raises(OutOfRange, match=r"is outside the log, [1-9]"):
+        with pytest.raises(OutOfRange, match=r"is outside the log, which spans [1-9]"):
             reader.read(0)
-        with pytest.raises(OutOfRange, match=r"is outside the log, [1-9]"):
+        with pytest.raises(OutOfRange, match=r"is outside the log, which spans [1-9]"):
             reader.scan(start.lsn - 84)
-        with pytest.raises(OutOfRange, match=r"is outside the log, [1-9]"):
+        with pytest.raises(OutOfRange, match=r"is outside the log, which spans [1-9]"):
             reader.at_offset(start.offset - 1)
-        with pytest.raises(OutOfRange, match=r"is outside the log, [1-9]"):
+        with pytest.raises(OutOfRange, match=r"is outside the log, which spans [1-9]"):
             reader.at_position(start.position - 1)
         oldest = above(records, start.lsn)[0]
         assert reader.at_time(0) == reader.read(start.lsn) == oldest

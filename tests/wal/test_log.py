@@ -105,7 +105,7 @@ def test_a_record_larger_than_every_buffer_reads_back(disk):
 def test_read_outside_the_log_is_out_of_range(disk, lsn):
     log = open_log(disk)
     log.append(drafts(0, 3))
-    with pytest.raises(OutOfRange, match="outside the log, 0 to 252"):
+    with pytest.raises(OutOfRange, match="outside the log, which spans 0 to 252"):
         log.read(lsn)
 
 

@@ -68,7 +68,7 @@ class Row(NamedTuple):
 
 
 def encode_batch(rows: Sequence[Row]) -> bytes:
-    """Encode rows as a batch.
+    """Encode events, given as one `Row` of fields each, as a columnar batch.
 
     Raises:
         InvalidArgument: there are no rows, or more than MAX_BATCH_EVENTS.
@@ -97,7 +97,7 @@ def encode_columns(
     flags: Sequence[int],
     expires: Sequence[int | None] = (),
 ) -> bytes:
-    """Encode columns of equal length as a batch.
+    """Encode a batch from parallel sequences, one for each event field.
 
     `keys`, `metas`, `flags` and `expires` may be empty if no event uses them.
     """
@@ -132,7 +132,7 @@ def _expiry(expires_ms: int | None) -> bytes:
 
 
 def _bodies(*columns: Sequence[bytes]) -> Iterable[bytes]:
-    """Interleave the columns row by row, skipping unused ones. The last holds the payloads."""
+    """Return the body fields of each event in turn, omitting fields that no event uses."""
     *others, payloads = columns
     filled = [column for column in others if column and any(column)]
     return chain.from_iterable(zip(*filled, payloads, strict=True)) if filled else payloads
@@ -164,7 +164,7 @@ class EventBatch:
     )
 
     def __init__(self, blob: bytes | memoryview) -> None:
-        """Parse `blob`; raise ProtocolError if its length columns do not match its size."""
+        """Parse the encoded batch `blob`; raise ProtocolError if its lengths are inconsistent."""
         view = memoryview(blob)
         self.blob = view
         self.count = n = int.from_bytes(view[:_COUNT_BYTES], "little")
@@ -195,7 +195,9 @@ class EventBatch:
                 self._body_columns.append(column)
                 end += sum(column)
         if end != len(view):
-            raise ProtocolError(f"a batch's lengths add up to {end} bytes, but it has {len(view)}")
+            raise ProtocolError(
+                f"malformed batch: its field lengths add up to {end} bytes, but it has {len(view)}"
+            )
         self._id_ends: list[int] | None = None
         self._body_ends: list[int] | None = None
 
@@ -218,10 +220,12 @@ class EventBatch:
         # Fast path: the most significant bytes usually prove that all times are in range.
         unusual = bytes(self.due)[7::8].translate(None, _USUAL_TIMES)
         if unusual and max(self.due) > MAX_TIME_MS:
-            raise InvalidArgument(f"schedule_ts {max(self.due)} is after {MAX_TIME_MS} ms")
+            raise InvalidArgument(
+                f"schedule_ts {max(self.due)} is after {MAX_TIME_MS} ms, the latest supported time"
+            )
         if unknown := bytes(self.flags).translate(None, _KNOWN_FLAGS):
             raise InvalidArgument(
-                f"flags {unknown[0]:#x} have a bit that this version does not know"
+                f"event flags {unknown[0]:#x} have a bit that this version does not know"
             )
         self.check_expiries()
 
@@ -237,14 +241,14 @@ class EventBatch:
 
     @property
     def id_ends(self) -> list[int]:
-        """Id boundaries in `blob`: id `i` spans `id_ends[i]` to `id_ends[i + 1]`."""
+        """Byte offsets of the message ids: id `i` spans `id_ends[i]` to `id_ends[i + 1]`."""
         if self._id_ends is None:
             self._id_ends = list(accumulate(self.id_len, initial=self._ids_at))
         return self._id_ends
 
     @property
     def body_ends(self) -> list[int]:
-        """Body boundaries in `blob`: body `i` spans `body_ends[i]` to `body_ends[i + 1]`."""
+        """Byte offsets of event bodies: body `i` spans `body_ends[i]` to `body_ends[i + 1]`."""
         if self._body_ends is None:
             lengths, *others = self._body_columns
             if others:
@@ -292,7 +296,7 @@ class EventBatch:
         return self.blob[self.body_ends[i] : self.body_ends[i + 1]]
 
     def with_due(self, due: bytes) -> EventBatch:
-        """Return a copy whose due column is `due` (i64, little-endian)."""
+        """Return a copy of the batch with the due times `due` (packed little-endian i64)."""
         assert len(due) == 8 * self.count
         rest = self.blob[_COUNT_BYTES + len(due) :]
         return EventBatch(b"".join((self.blob[:_COUNT_BYTES], due, rest)))
@@ -322,7 +326,7 @@ class EventBatch:
     def same_content(self, i: int, other: EventBatch, j: int) -> bool:
         """Return whether event `i` duplicates event `j` of `other`.
 
-        Times are compared only if both events have absolute times.
+        Times are ignored if either event was scheduled relative to the time of its publish call.
         """
         if (self.flags[i] ^ other.flags[j]) & EXPIRES:
             return False
@@ -369,7 +373,7 @@ class BatchBuilder:
         )
 
     def build(self, due: bytes | None = None) -> bytes:
-        """Encode the batch. `due` (i64, little-endian), if given, replaces the due column."""
+        """Encode the batch. `due` (packed little-endian i64), if given, replaces the due times."""
         assert due is None or len(due) == 8 * self.count
         pieces: list[bytes | memoryview] = [self.count.to_bytes(_COUNT_BYTES, "little")]
         columns = _COLUMNS

@@ -89,7 +89,9 @@ def check_time(value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
         raise InvalidArgument(f"a time must be an int (epoch ms), not {type(value).__name__}")
     if not MIN_TIME_MS <= value <= MAX_TIME_MS:
-        raise InvalidArgument(f"time {value} is outside {MIN_TIME_MS} … {MAX_TIME_MS} ms")
+        raise InvalidArgument(
+            f"time {value} is outside the supported range, {MIN_TIME_MS} … {MAX_TIME_MS} ms"
+        )
     if value in _SECONDS:
         raise InvalidArgument(
             f"time {value} looks like seconds; times are epoch milliseconds, so multiply it by 1000"
@@ -106,7 +108,7 @@ def check_expiry(expires_ts: object, schedule_ts: int | None) -> int:
     try:
         checked = check_time(expires_ts)
     except InvalidArgument as error:
-        raise InvalidArgument(f"expires_ts: {error}") from None
+        raise InvalidArgument(f"invalid expires_ts: {error}") from None
     if schedule_ts is not None and checked <= schedule_ts:
         raise InvalidArgument(
             f"expires_ts {checked} is not after schedule_ts {schedule_ts}: the event would never be"

@@ -28,7 +28,7 @@ class FrameDecoder:
         self._wanted: int | None = None
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
-        """Add received bytes."""
+        """Buffer received bytes until `next_frame` splits them into frames."""
         self._buffer += data
 
     def next_frame(self) -> bytes | None:

@@ -53,7 +53,7 @@ def with_failure_info(meta: bytes, failure: FailureInfo) -> bytes:
 
 
 def split_failure_info(meta: bytes) -> tuple[FailureInfo | None, bytes]:
-    """Split a dead letter's headers into the failure details, if any, and the originals."""
+    """Split a dead letter's headers into failure details, if any, and the original headers."""
     try:
         headers = _headers(meta)
         failure = _decode_failure_info(meta)

@@ -12,7 +12,7 @@ from chronosdb.wire.messages import Problem
 
 
 class ProblemKind(Enum):
-    """A severity, the time that a problem must last before its alert fires, and a summary."""
+    """A kind of cluster problem, with its severity, alert delay and summary."""
 
     NO_MAJORITY = "critical", "1m", "A majority of the voters is unreachable."
     NO_METADATA_LEADER = "critical", "1m", "The metadata has no reachable Raft leader."

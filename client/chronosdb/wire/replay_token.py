@@ -47,7 +47,7 @@ def decode_token(raw: bytes) -> Token:
         raise InvalidArgument(f"invalid replay token: {error}") from None
     if token.version != TOKEN_VERSION:
         raise InvalidArgument(
-            f"the replay token has version {token.version}, but this client reads version"
-            f" {TOKEN_VERSION}; restart the replay with start="
+            f"the replay token has version {token.version}, but this client reads version "
+            f"{TOKEN_VERSION}; restart the replay with the start= argument instead of the token"
         )
     return token

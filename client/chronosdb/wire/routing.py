@@ -6,5 +6,5 @@ import zlib
 
 
 def partition_for(key: bytes | None, message_id: bytes, partitions: int) -> int:
-    """Return the CRC-32 of the key, or of the id if there is no key, modulo `partitions`."""
+    """Choose an event's partition: CRC-32 of its key (or else its id) modulo `partitions`."""
     return zlib.crc32(key if key is not None else message_id) % partitions

@@ -23,7 +23,7 @@ from chronosdb.wire.unreadable import UNREADABLE
 
 
 class Role(Enum):
-    """A side of a connection."""
+    """The side of a connection: client or server."""
 
     CLIENT = "client"
     SERVER = "server"
@@ -105,8 +105,8 @@ class Session:
     def _decode_checked(self, body: bytes) -> m.ClientMessage | m.ServerMessage:
         if len(body) > MAX_CONTROL_FRAME_BYTES and not _may_be_large(body):
             raise ProtocolError(
-                f"received a message of {len(body)} bytes; only messages with columns may exceed"
-                f" {MAX_CONTROL_FRAME_BYTES}"
+                f"received a message of {len(body)} bytes; only messages with columns (packed "
+                f"per-event arrays) may exceed {MAX_CONTROL_FRAME_BYTES} bytes"
             )
         try:
             return self._decode(body)

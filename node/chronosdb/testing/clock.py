@@ -26,7 +26,10 @@ class WallClock:
 
 @final
 class LeapingClock(Clock):
-    """A clock that tracks the node's deadlines. Call `wake` after changing the time."""
+    """A virtual clock that tracks the node's deadlines, so that a test can jump to them.
+
+    Call `wake` after changing the time.
+    """
 
     def __init__(self, wall_ns: WallClock) -> None:
         super().__init__(wall_ns)
@@ -45,7 +48,7 @@ class LeapingClock(Clock):
             del self._until_ms[signal]
 
     async def watch(self) -> None:
-        """Do not poll for clock steps: a virtual year would take sixty million polls."""
+        """Sleep forever instead of polling for clock jumps, which would slow virtual time."""
         await trio.sleep_forever()
 
     def next_ms(self) -> int | None:

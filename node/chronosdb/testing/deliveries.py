@@ -49,7 +49,7 @@ class DeliveryRecorder:
         self._subscriptions: dict[int, m.Subscribe] = {}
 
     def client_sent(self, data: bytes) -> None:
-        """Track the subscriptions in bytes sent by the client."""
+        """Decode bytes that the client sent, and remember the subscriptions that they open."""
         self._from_client.feed(data)
         while (body := self._from_client.next_frame()) is not None:
             message = m.decode_from_client(body)
@@ -57,7 +57,7 @@ class DeliveryRecorder:
                 self._subscriptions[message.subscription] = message
 
     def node_sent(self, data: bytes) -> None:
-        """Report the deliveries in bytes sent by the node."""
+        """Decode bytes that the node sent, and pass each delivered event to the callback."""
         self._from_node.feed(data)
         while (body := self._from_node.next_frame()) is not None:
             message = m.decode_from_server(body)

@@ -28,7 +28,7 @@ DATA_DIR: Final = "/data"
 
 @final
 class MemoryViews:
-    """An in-memory view store. Unlike the real, synced one, it can lose writes in a power cut."""
+    """An in-memory stand-in for the node's LevelDB store. Tests can make it lose writes."""
 
     def __init__(self) -> None:
         self.store = MemoryKV()
@@ -40,7 +40,7 @@ class MemoryViews:
         return self.store
 
     def discard(self, _path: str = "") -> None:
-        """Delete all stored views."""
+        """Delete all contents of the in-memory key-value store."""
         self.store = MemoryKV()
 
     def revert(self) -> None:
@@ -77,7 +77,7 @@ class _Process:
 
 
 class Machine:
-    """A simulated machine. Its disk, views, random source and clock survive node restarts."""
+    """A simulated machine. Its storage, random source and clock survive node restarts."""
 
     def __init__(
         self,
@@ -115,7 +115,7 @@ class Machine:
         return self._process is not None and self._process.ended.is_set()
 
     def environment(self) -> Environment:
-        """Build the environment for a new run of the node."""
+        """Build the simulated clock, disk, network and threads for a new start of the node."""
         return Environment(
             clock=self._make_clock(self.wall),
             disk=self.disk,
@@ -172,7 +172,7 @@ class Machine:
             raise process.errors[0]
 
     async def failure(self) -> list[Exception]:
-        """Wait for the node to exit and return its errors. Raises TooSlowError after an hour."""
+        """Wait for the node to exit and return its errors. Times out after one virtual hour."""
         assert self._process is not None, "there is no node"
         process = self._process
         with trio.fail_after(3600):

@@ -32,14 +32,14 @@ class PowerCut(OSError):
 
 
 def apply_write(data: bytearray, pos: int, piece: bytes) -> None:
-    """Write into a file image, filling any hole before `pos` with zeros."""
+    """Write into the buffer that holds a file's content, zero-filling any hole before `pos`."""
     if len(data) < pos:
         data.extend(bytes(pos - len(data)))
     data[pos : pos + len(piece)] = piece
 
 
 def apply_size(data: bytearray, size: int) -> None:
-    """Truncate a file image, or extend it with zeros."""
+    """Truncate the buffer that holds a file's content, or extend it with zeros."""
     del data[size:]
     data.extend(bytes(size - len(data)))
 
@@ -71,7 +71,7 @@ class Inode:
         return bytes(data)
 
     def remap(self, n: int, pos: int) -> None:
-        """Heal the bad blocks that a write covers. A partial write to a bad block fails."""
+        """Make bad blocks readable if a write covers them whole; raise EIO if only in part."""
         for edge in (pos, pos + n):
             if edge % BLOCK_BYTES and edge // BLOCK_BYTES in self.bad_blocks:
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -193,7 +193,7 @@ class MemoryFile:
         assert self._open, f"{call} on a closed file"
         assert self._writable or call in {"pread", "size"}, f"{call} on a read-only file"
         if self._incarnation != self._disk.incarnation:
-            raise PowerCut(errno.EIO, "this handle is from before the crash")
+            raise PowerCut(errno.EIO, "cannot use the file: this handle is from before the crash")
         self._disk.enter(call, *details)
 
 
@@ -348,11 +348,11 @@ class MemoryDisk:
         self._locked.clear()
 
     def fail_at(self, n: int, code: int = errno.EIO) -> None:
-        """Make the n-th call from now (counting from 1) raise OSError with errno `code`."""
+        """Make the n-th disk call from now (counting from 1) raise OSError with errno `code`."""
         self._arm(n, OSError(code, os.strerror(code)))
 
     def cut_power_at(self, n: int) -> None:
-        """Make the n-th call from now, and all later ones until `crash`, raise PowerCut."""
+        """Make disk calls raise PowerCut, from the n-th next one until `crash` is called."""
         self._arm(n, PowerCut(errno.EIO, "simulated power cut"))
 
     @property
@@ -377,7 +377,7 @@ class MemoryDisk:
         self._inode(path).bad_blocks.add(pos // BLOCK_BYTES)
 
     def flip_bit(self, path: str, pos: int) -> None:
-        """Corrupt reads of the byte at `pos` until it is rewritten. `copy` is unaffected."""
+        """Corrupt reads of the byte at `pos` until it is rewritten. Disk copies stay intact."""
         self._inode(path).flipped.add(pos)
 
     def has_media_errors(self, path: str) -> bool:

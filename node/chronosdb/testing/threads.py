@@ -46,7 +46,7 @@ class InlineThreads(Threads):
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:
-        """Block calls to functions named `name` until the context exits."""
+        """Pause worker-thread jobs whose function is named `name` until the context exits."""
         self._held[name] = released = trio.Event()
         try:
             yield
@@ -55,7 +55,7 @@ class InlineThreads(Threads):
             released.set()
 
     def kill(self) -> None:
-        """Allow unfinished calls to be cancelled, as if the process had died."""
+        """Allow unfinished worker-thread jobs to be cancelled, as if the process had died."""
         for scope in self._running:
             scope.shield = False
 

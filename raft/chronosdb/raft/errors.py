@@ -24,7 +24,7 @@ class OutcomeUnknownError(RaftError):
 
 
 class MetadataFailedError(RaftError):
-    """The replica has stopped permanently (I15); see `__cause__`. Restart the process."""
+    """An error (see `__cause__`) has stopped this node's Raft replica. Restart the process."""
 
 
 class StorageCorruptError(RaftError):
@@ -36,4 +36,4 @@ class BadMessageError(RaftError):
 
 
 class UnsupportedCommandError(RaftError):
-    """This version cannot decode a command. The state machine converts this to a Result."""
+    """This version cannot decode a metadata command, so its result is `unsupported`."""

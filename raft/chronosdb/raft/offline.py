@@ -26,23 +26,23 @@ _INDEX_GAP: Final = 1_000_000_000
 
 
 def encode_view(view: ClusterView) -> bytes:
-    """Encode a view as the state of a snapshot. Safe in any thread."""
+    """Encode the cluster's metadata in the snapshot format. Safe in any thread."""
     image: bytes = msgpack.packb(ClusterState.from_view(view).to_plain())
     return image
 
 
 def decode_view(image: bytes, name: str) -> ClusterView:
-    """Decode the result of `encode_view`; raises StorageCorruptError, which mentions `name`."""
+    """Decode serialized metadata. If it is invalid, raise StorageCorruptError citing `name`."""
     state = ClusterState()
     try:
         state.restore(msgpack.unpackb(image))
     except (ValueError, TypeError) as error:
-        raise StorageCorruptError(f"{name}: {error}") from error
+        raise StorageCorruptError(f"cannot decode the metadata in {name}: {error}") from error
     return state.view
 
 
 def read_view(storage: Storage, directory: str) -> ClusterView:
-    """Apply a stopped node's whole journal, since any entry in it may have been committed.
+    """Read a stopped node's metadata, applying every Raft entry, as any may be committed.
 
     Raises:
         StorageCorruptError: a metadata file is corrupt, missing or of a newer version.
@@ -55,7 +55,9 @@ def read_view(storage: Storage, directory: str) -> ClusterView:
         try:
             state.restore(store.recovered.state)
         except (ValueError, TypeError) as error:
-            raise StorageCorruptError(f"{store.snapshots.path}: {error}") from error
+            raise StorageCorruptError(
+                f"cannot load the metadata snapshot {store.snapshots.path}: {error}"
+            ) from error
     for entry in store.journal.entries:
         if entry.idx > applied and entry.command[0] == COMMAND_KIND:
             _, (blob,) = codec.loads(entry.command[1:])
@@ -66,9 +68,9 @@ def read_view(storage: Storage, directory: str) -> ClusterView:
 def install_view(
     storage: Storage, directory: str, view: ClusterView, voters: Iterable[str]
 ) -> None:
-    """Replace the metadata in a directory, atomically, with `view` and a new set of voters.
+    """Atomically overwrite a stopped node's metadata with `view`, and set its Raft voters.
 
-    Empty directories given equal arguments get equal logs, and can form a cluster.
+    The same call on several empty directories gives identical Raft logs, which can form a cluster.
     """
     store = Store.open(storage, directory)
     with closing(store.journal) as journal:

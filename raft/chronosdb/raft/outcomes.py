@@ -19,7 +19,7 @@ OnResult: TypeAlias = Callable[[Outcome], None]
 
 
 class Outcomes:
-    """Callbacks that await an outcome, and outcomes that await delivery."""
+    """Tracks submitted commands, and queues their results until their callbacks can run."""
 
     def __init__(self) -> None:
         #: Invariant: in the order of submission.
@@ -29,18 +29,18 @@ class Outcomes:
 
     @property
     def waiting(self) -> int:
-        """The number of commands without an outcome."""
+        """The number of submitted commands that have no result or error yet."""
         return len(self._waiting)
 
     def expect(self, on_result: OnResult) -> OnResult:
-        """Return a function that queues an outcome for `on_result`. Only its first call counts."""
+        """Register a command's callback; return a one-shot function that queues its result."""
         ticket = self._next_ticket
         self._next_ticket += 1
         self._waiting[ticket] = on_result
         return partial(self._settle, ticket)
 
     def settle_at_once(self, on_result: OnResult, outcome: Outcome) -> None:
-        """Queue an outcome that is already known."""
+        """Queue an already known result or error for delivery to a command's callback."""
         self._settled.append((on_result, outcome))
 
     def settle_all_unknown(self, why: str) -> None:

@@ -1,4 +1,4 @@
-"""One node's replica of the metadata, driven by its owner.
+"""One node's Raft replica of the cluster's metadata. It has no thread or timer of its own.
 
 The owner calls `tick` about every 50 ms, and immediately when `wants_tick_soon` is set. All work
 runs on the owner's thread. Disk calls block: a tick that commits costs one fdatasync.
@@ -109,12 +109,12 @@ class Replica:
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether this node leads, or has started or had leader contact within the timeout."""
+        """Whether this node is the leader or recently heard from one. Also true at startup."""
         return self._core.has_leader_contact
 
     @property
     def ready(self) -> bool:
-        """Whether the view has caught up with a leader since this replica started."""
+        """Whether the local metadata has caught up with a leader since this replica started."""
         return self._core.ready
 
     @property
@@ -124,7 +124,7 @@ class Replica:
 
     @property
     def voters_base(self) -> int:
-        """The log index of the last voter change: the `base` for the next `ChangeVoters`."""
+        """The log index of the last voter change, which the next voter change must cite."""
         return self._core.voters.index
 
     @property
@@ -145,7 +145,7 @@ class Replica:
         return self._has_work
 
     def submit(self, request: Request, on_result: OnResult) -> None:
-        """Submit a request. A later `tick` calls `on_result` exactly once.
+        """Propose a command to Raft. A later `tick` calls `on_result` exactly once.
 
         A `Result` means that the request is committed and durable. `RefusedError` means that it
         will never be applied. After `OutcomeUnknownError`, retry with the same request id.
@@ -192,11 +192,14 @@ class Replica:
         self._outcomes.notify()
 
     def restrict_vote(self) -> None:
-        """Stop trusting the local journal and vote, which may have been rolled back."""
+        """Vote only as the peers' reported state allows, as the local disk may be rolled back."""
         self._core.restriction = RestrictedVote()
 
     def restore_vote(self) -> None:
-        """Undo `restrict_vote`, once a command submitted since startup is applied locally."""
+        """Resume normal voting after a suspected disk rollback.
+
+        Call this once a command submitted since startup is applied: the log has then caught up.
+        """
         self._core.restriction = None
 
     def resume(self) -> None:
@@ -264,9 +267,13 @@ class Replica:
         self._failure = error
         self._outcomes.settle_all_unknown("the metadata replica failed before the commit")
         self._outcomes.notify()
-        raise MetadataFailedError(f"metadata stopped: {error}") from error
+        raise MetadataFailedError(
+            f"metadata stopped: {error}; restart the node to recover its Raft replica"
+        ) from error
 
     def _raise_if_stopped(self) -> None:
         assert not self._closed, "the replica was closed"
         if self._failure is not None:
-            raise MetadataFailedError(f"metadata stopped: {self._failure}") from self._failure
+            raise MetadataFailedError(
+                f"metadata stopped: {self._failure}; restart the node to recover its Raft replica"
+            ) from self._failure

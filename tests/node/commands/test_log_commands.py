@@ -194,7 +194,7 @@ def test_dump_rejects_an_offset_outside_the_log(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["log", "dump", str(write_log(tmp_path)), "--from-offset", "99"]) == Exit.ERROR
-    assert "offset 99 is outside the log, 0 to 4" in capsys.readouterr().err
+    assert "offset 99 is outside the log, which spans 0 to 4" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", ["verify", "dump"])

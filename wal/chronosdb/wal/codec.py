@@ -26,7 +26,10 @@ assert _CRC.size + _FIELDS.size == HEADER_BYTES
 def encode_group(
     drafts: Iterable[Draft], point: Point, synced_lsn: int
 ) -> tuple[list[bytes], list[Record], Point]:
-    """Encode a write group at `point`; return its buffers, its records and its end point."""
+    """Encode records for a single write that starts at the record boundary `point`.
+
+    Return the buffers to write, the records, and the boundary after the last record.
+    """
     buffers: list[bytes] = []
     records: list[Record] = []
     lsn, offset, position, ts_ms = point.lsn, point.offset, point.position, point.ts_ms
@@ -60,7 +63,7 @@ def encode_group(
 
 
 def body_bytes(header: bytes, lsn: int, max_bytes: int) -> int:
-    """Return the body length from the header of a record of at most `max_bytes`.
+    """Validate a record's header and return the length of its body in bytes.
 
     Raises:
         CorruptRecord: the bytes cannot be the header of the record at `lsn`.
@@ -71,19 +74,21 @@ def body_bytes(header: bytes, lsn: int, max_bytes: int) -> int:
     if length == 0:
         raise CorruptRecord(lsn, "the record header is empty")
     if own_lsn != lsn:
-        raise CorruptRecord(lsn, f"the header belongs to lsn {own_lsn}")
+        raise CorruptRecord(
+            lsn, f"misplaced record: its header belongs to lsn {own_lsn}, not to lsn {lsn}"
+        )
     if not HEADER_BYTES <= length <= HEADER_BYTES + BODY_BYTES_MAX:
         raise CorruptRecord(lsn, f"invalid record length {length}")
     if length > max_bytes:
         raise CorruptRecord(
-            lsn, f"the record length is {length}, but only {max_bytes} bytes are left"
+            lsn, f"the record length is {length}, but only {max_bytes} bytes are left to read"
         )
     result: int = length - HEADER_BYTES
     return result
 
 
 def decode(header: bytes, body: bytes, lsn: int) -> Record:
-    """Decode and validate the record at `lsn`. Call `body_bytes` first.
+    """Decode and validate the record at `lsn`, whose header `body_bytes` has checked.
 
     Raises:
         CorruptRecord: the record is truncated or invalid.
@@ -115,7 +120,7 @@ def decode(header: bytes, body: bytes, lsn: int) -> Record:
 
 
 def _join(draft: Draft) -> bytes:
-    """Return the body as one bytes object, copying only if necessary.
+    """Return a record's body as one bytes object, copying only if necessary.
 
     The fast checksum accepts only bytes. One join (7 µs for 280 KB) is cheaper than a checksum call
     and a write buffer per piece.

@@ -42,7 +42,7 @@ def read_whole_records(read: Callable[[int], bytes], lsn: int, stop: int, max_by
 
 
 def records_in(raw: bytes, point: Point, epoch: int) -> list[Record]:
-    """Decode `raw` as the continuation of a log that ends at `point` in `epoch`.
+    """Decode replicated bytes into records, checking that they continue the local log.
 
     Raises:
         BadCopy: the records are incomplete, corrupt or do not continue the log.
@@ -53,7 +53,7 @@ def records_in(raw: bytes, point: Point, epoch: int) -> list[Record]:
             if record.epoch < epoch:
                 raise BadCopy(
                     f"the record at lsn {record.lsn} has epoch {record.epoch}, but follows epoch "
-                    f"{epoch}"
+                    f"{epoch}; leader epochs must not decrease"
                 )
             epoch = record.epoch
             records.append(record)
@@ -77,10 +77,10 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
 
 
 def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn: int) -> int:
-    """Return the end index of the longest run of records from `first` that one write may hold.
+    """Return the largest `end` for which `records[first:end]` can go into one disk write.
 
-    The run fits into `max_bytes`, and no record in it claims durability beyond `synced_lsn`. Such a
-    claim would make a torn write look like corruption.
+    The write must fit into `max_bytes`. It also stops before any record whose header says that the
+    log is durable beyond `synced_lsn`: recovery would then mistake a torn write for corruption.
     """
     stop = records[first].lsn + max_bytes
     end = first

@@ -49,7 +49,7 @@ def accelerated() -> Checksum | None:
 
 
 def choose(candidate: Checksum | None) -> Checksum:
-    """Return `candidate` if it is available and correct, otherwise the reference."""
+    """Return the CRC function `candidate` if it is present and correct, else crcmod's."""
     return candidate if candidate is not None and agrees(candidate) else definition
 
 
@@ -58,5 +58,5 @@ _fresh_crc32c = definition if crc32c is definition else import_module("google_cr
 
 
 def crc32c_each(pieces: Iterable[bytes]) -> list[int]:
-    """Return the CRC-32C of each piece, without a Python call for each."""
+    """Return the CRC-32C of each byte string, avoiding per-item Python call overhead."""
     return list(map(_fresh_crc32c, pieces))

@@ -29,7 +29,7 @@ class File(Protocol):
         """Read `n` bytes at `pos`; return fewer only at the end of the file."""
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
-        """Write all buffers contiguously at `pos`, or raise."""
+        """Write all buffers contiguously at byte offset `pos`, or raise OSError."""
 
     def allocate(self, pos: int, n: int) -> bool:
         """Preallocate space, extending the file with zeros to `pos + n`.
@@ -100,7 +100,7 @@ class Disk(Protocol):
         """Read a whole file."""
 
     def read_uncached(self, path: str, n: int, pos: int) -> bytes:
-        """Read like `File.pread`, but from the device, leaving the page cache as it is."""
+        """Read a byte range of a file directly from the device, bypassing the page cache."""
 
     def write_file_atomic(self, path: str, data: bytes) -> None:
         """Replace a file durably and atomically.
@@ -129,7 +129,7 @@ def full_disk_is_clean(action: str) -> Iterator[None]:
 
 
 def replace_file(disk: Disk, path: str, data: bytes) -> None:
-    """Implement `write_file_atomic` for any Disk.
+    """Replace a file atomically: write a temporary file, rename it, and sync the directory.
 
     A failure before the rename changes nothing. If the directory fsync fails, either content may
     survive, so that error is never converted to DiskFull.

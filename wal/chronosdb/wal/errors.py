@@ -1,4 +1,4 @@
-"""Errors raised by logs, disks and views."""
+"""Errors raised by logs, disks and the key-value stores derived from logs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Locked(WalError):
 
 
 class TooLarge(WalError):
-    """A record or a group exceeds the limits of LogOptions; nothing was written."""
+    """A record or a batch of records exceeds a size limit in LogOptions; nothing was written."""
 
 
 class LogFailed(WalError):
@@ -73,7 +73,10 @@ class BadCopy(WalError):
 
 
 class PartialRepair(BadCopy):
-    """A bad block must be written whole: repair `start_lsn` to `stop_lsn` in one call."""
+    """The repair covers only part of an unreadable disk block, which must be written whole.
+
+    Retry with all records from `start_lsn` to `stop_lsn`.
+    """
 
     def __init__(self, start_lsn: int, stop_lsn: int) -> None:
         super().__init__(
@@ -84,16 +87,16 @@ class PartialRepair(BadCopy):
 
 
 class UnreadableTail(UnreadableRecord):
-    """The block that the log appends to is bad. Closing the log completes the repair."""
+    """The disk block at the end of the log is unreadable; it is repaired when the log closes."""
 
 
 class OutOfRange(WalError):
-    """The requested LSN, offset, position or time is outside the log."""
+    """The requested LSN, event offset, delivery position or time is outside the log."""
 
 
 class ViewsCorrupt(WalError):
-    """A LevelDB view failed: close it, and rebuild it from the log."""
+    """The LevelDB store derived from the log is corrupt: close it and rebuild it from the log."""
 
 
 class ViewsUnavailable(WalError):
-    """A LevelDB view is temporarily unusable and was left unchanged. Fix the cause and retry."""
+    """The LevelDB store is temporarily unusable and was not changed. Fix the cause and retry."""

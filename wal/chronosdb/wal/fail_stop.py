@@ -28,7 +28,7 @@ class FailStop:
 
     @contextmanager
     def watch(self) -> Iterator[None]:
-        """Fail the log permanently on any error except DiskFull, which has no side effects.
+        """Guard a block of writes: any error except DiskFull fails the log permanently.
 
         Raises:
             LogFailed: wraps the error.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 def import_log(
     disk: Disk, directory: str, header: SegmentHeader, pieces: Iterable[bytes], options: LogOptions
 ) -> None:
-    """Create a durable log that begins at `header.start` from consecutive runs of whole records.
+    """Create a durable log from `pieces`: consecutive byte strings of whole encoded records.
 
     Raises:
         CorruptRecord: a record is corrupt, or does not continue the one before it.
@@ -45,7 +45,7 @@ def import_log(
 def _write_segment(
     disk: Disk, directory: str, header: SegmentHeader, pieces: Iterator[bytes], options: LogOptions
 ) -> tuple[Point, bytes]:
-    """Fill one segment; return its end and the part of the last piece that did not fit."""
+    """Write one segment file; return its end and the record bytes left over for the next one."""
     base_lsn, end, rest = header.start.lsn, header.start, b""
     index = SparseIndex(base_lsn, options.index_interval_bytes)
     with closing(disk.open(layout.segment_path(directory, base_lsn), create=True)) as file:

@@ -55,7 +55,7 @@ class SparseIndex:
         return self._count
 
     def add(self, record: Record) -> None:
-        """Index a record if it is at least one interval past the last entry."""
+        """Index a record, unless it is within the index interval (bytes) of the last one."""
         if record.lsn < self._next:
             return
         self._lsns.append(record.lsn)
@@ -72,12 +72,15 @@ class SparseIndex:
         return self
 
     def floor(self, column: Column, at_most: int) -> int:
-        """Return the LSN of the last entry with `column` <= `at_most`, or the base LSN."""
+        """Return the LSN from which to scan for the value `at_most` of the field `column`.
+
+        This is the last indexed record that does not exceed the value, or the segment's start.
+        """
         i = bisect_right(self._columns[column], at_most, 0, self._count)
         return self._lsns[i - 1] if i else self._base_lsn
 
     def last_before(self, lsn: int) -> int:
-        """Return the LSN of the last entry below `lsn`, or the base LSN."""
+        """Return the LSN of the last indexed record below `lsn`, or else the segment's start."""
         i = bisect_left(self._lsns, lsn, 0, self._count)
         return self._lsns[i - 1] if i else self._base_lsn
 
@@ -91,7 +94,7 @@ class SparseIndex:
         return index
 
     def encode(self, end_lsn: int) -> bytes:
-        """Encode the sidecar file of a segment that is durable up to `end_lsn`."""
+        """Encode the index file of a segment that is durable up to `end_lsn`."""
         n = self._count
         fields = _FIELDS.pack(MAGIC, FORMAT_VERSION, self._base_lsn, end_lsn, n)
         columns = b"".join(
@@ -102,19 +105,19 @@ class SparseIndex:
 
     @classmethod
     def decode(cls, data: bytes, base_lsn: int, interval_bytes: int) -> tuple[SparseIndex, int]:
-        """Decode a sidecar file; return the index and the segment's durable end LSN.
+        """Decode a segment's index file; return the index and the segment's durable end LSN.
 
         Raises:
             ValueError: the sidecar is corrupt or belongs to another segment.
         """
         if len(data) < _COLUMNS_AT:
-            raise ValueError("the sidecar is too short")
+            raise ValueError("the sidecar is too short to hold the header of a segment index")
         fields, columns = data[: _FIELDS.size], data[_COLUMNS_AT:]
         magic, version, base, end_lsn, n = _FIELDS.unpack(fields)
         if (magic, version, base) != (MAGIC, FORMAT_VERSION, base_lsn) or len(columns) != 32 * n:
-            raise ValueError("the sidecar belongs to another segment or format")
+            raise ValueError("the sidecar index file belongs to another segment or format")
         if _CRC.unpack_from(data, _FIELDS.size)[0] != crc32c(columns, crc32c(fields)):
-            raise ValueError("the checksum of the sidecar does not match")
+            raise ValueError("corrupt segment index: the checksum of the sidecar does not match")
         index = cls(base_lsn, interval_bytes)
         index._load(columns, n)
         return index, end_lsn

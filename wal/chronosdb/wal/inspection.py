@@ -133,7 +133,10 @@ def read_header(disk: Disk, directory: str, base_lsn: int) -> SegmentHeader:
     finally:
         file.close()
     if header.start.lsn != base_lsn:
-        raise ValueError(f"the header has the wrong base lsn {header.start.lsn}")
+        raise ValueError(
+            f"the header has the wrong base lsn {header.start.lsn}; the segment's file name says "
+            f"{base_lsn}"
+        )
     return header
 
 
@@ -169,7 +172,7 @@ def check_sealed_size(disk: Disk, directory: str, base_lsn: int, next_lsn: int) 
 def _last_sidecar(
     disk: Disk, directory: str, base_lsn: int, options: LogOptions
 ) -> tuple[SparseIndex, int] | None:
-    """Read the newest segment's sidecar. One with a bad sector is ignored, like a corrupt one."""
+    """Read the newest segment's index file, ignoring it if it is corrupt or unreadable."""
     for _ in range(2):
         try:
             return read_sidecar(disk, directory, base_lsn, options.index_interval_bytes)
@@ -182,9 +185,10 @@ def _last_sidecar(
 def examine(
     reader: SegmentReader, start: Point, stop: int, chunk: int, index: SparseIndex
 ) -> tuple[Point, int, Ending]:
-    """Scan a segment's valid records into `index`.
+    """Scan a segment up to its first invalid record, adding the valid records to `index`.
 
-    Return their end point, the last record's `synced_lsn`, and a description of the tail.
+    Return the end of the valid records, the durable LSN stored in the last of them, and a
+    description of the bytes that follow.
     """
     point, proven_lsn = start, 0
     items = reader.walk(start.lsn, stop, chunk)

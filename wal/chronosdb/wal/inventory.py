@@ -1,8 +1,9 @@
 """Classifying the files in a log directory as live or left over.
 
-The highest start mark defines where the log begins; during truncation, a cut mark defines where it
-ends. A mark is durable before any file beyond it is removed, so a crash may undo those removals in
-any order. During a reset, no segment is live.
+Empty marker files carry an LSN in their names. The highest start marker says where the log begins;
+during a truncation, a cut marker says where it ends. A marker is durable before any file outside
+those bounds is removed, so files that reappear after a crash are known to be left over. While the
+whole log is being replaced (a reset), all its segments are left over.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _NUMBERS = (layout.segment_base, layout.sidecar_base, layout.start_mark_lsn)
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """A missing file whose existence other files imply."""
+    """A log file that is missing, although other files in the directory show that it existed."""
 
     witness: str
     """The name of the file that implies it, or of the missing file itself."""
@@ -54,12 +55,12 @@ class Inventory:
     """Leftover temporary files."""
 
     def end(self, lsn: int) -> int:
-        """Clamp `lsn` to the target of an unfinished truncation."""
+        """Return `lsn`, capped at the log's new end if a truncation is in progress."""
         return lsn if self.cut_lsn is None else min(lsn, self.cut_lsn)
 
 
 def take_inventory(disk: Disk, directory: str) -> Inventory:
-    """Classify the files in `directory`. A missing directory counts as empty."""
+    """Classify a log's files as live or left over. A missing directory counts as empty."""
     names = disk.listdir(directory) if disk.exists(directory) else []
     temporary = tuple(name for name in names if name.endswith(layout.TEMPORARY_SUFFIX))
     resets = [name for name, _ in _numbered(names, layout.reset_lsn)]
@@ -100,9 +101,10 @@ def mark_start(disk: Disk, directory: str, start_lsn: int) -> None:
 
 
 def remove_dropped(disk: Disk, directory: str, files: Inventory) -> None:
-    """Remove the files below the start of the log.
+    """Remove the files of segments that precede the start of the log.
 
-    The start mark is synced first. The removals are not: the next open repeats them if needed.
+    The marker file that records the start is synced first. The removals are not synced: if a crash
+    undoes them, the next open repeats them.
     """
     if files.dropped:
         disk.fsync_dir(directory)
@@ -122,7 +124,7 @@ def _missing(names: list[str], start_lsn: int, bases: tuple[int, ...]) -> Iterat
 
 
 def _above(names: list[str], cut_lsn: int) -> Iterator[str]:
-    """Yield the files above `cut_lsn`, and the stale sidecar of the truncated segment."""
+    """Yield the segment and index files that truncating the log at `cut_lsn` makes obsolete."""
     yield from (name for name, base in _numbered(names, layout.segment_base) if base > cut_lsn)
     bases = [base for _, base in _numbered(names, layout.segment_base) if base <= cut_lsn]
     for name, base in _numbered(names, layout.sidecar_base):

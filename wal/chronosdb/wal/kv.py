@@ -1,4 +1,4 @@
-"""The interface of views: ordered key-value stores with atomic batch writes.
+"""The interface of views: ordered key-value stores that hold state derived from a log.
 
 A view records how much of the log it has applied, and can be rebuilt from the log. After a power
 loss it must hold a prefix of its writes, because a gap would go unnoticed.
@@ -39,10 +39,13 @@ class KeyValue(Protocol):
         """Return a view of the keys that begin with `prefix`, with the prefix hidden."""
 
     def on_corruption(self, listener: Callable[[ViewsCorrupt], None]) -> None:
-        """Call `listener` in the failing thread before any namespace raises ViewsCorrupt."""
+        """Register `listener` to be called, in the failing thread, when corruption is found.
+
+        It runs before this store or any of its namespaces raises ViewsCorrupt.
+        """
 
     def close(self) -> None:
-        """Close the store. Closing a namespace does nothing."""
+        """Close the store. Does nothing on a sub-store returned by `namespaced`."""
 
 
 def after_prefix(prefix: bytes) -> bytes | None:

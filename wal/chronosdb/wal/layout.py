@@ -46,7 +46,7 @@ def event_index_path(directory: str, start_lsn: int, stop_lsn: int) -> str:
 
 
 def event_index_span(name: str) -> tuple[int, int] | None:
-    """Return the LSNs in an event index's file name; None for any other name."""
+    """Parse the LSN range from an event index's file name; None for any other name."""
     match = _EVENT_INDEX.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
 
@@ -62,7 +62,7 @@ def cut_mark_path(directory: str, end_lsn: int) -> str:
 
 
 def reset_path(directory: str, start_lsn: int) -> str:
-    """Return the staging path of the segment that replaces the log in a reset."""
+    """Return the temporary path of the empty segment that will replace the whole log."""
     return join(directory, f"{start_lsn:020d}.reset")
 
 
@@ -73,25 +73,25 @@ def segment_base(name: str) -> int | None:
 
 
 def sidecar_base(name: str) -> int | None:
-    """Return the base LSN in a sidecar's file name; None for any other name."""
+    """Parse the base LSN from the name of a segment's index file; None for any other name."""
     match = _SIDECAR.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def start_mark_lsn(name: str) -> int | None:
-    """Return the LSN in a start mark's file name; None for any other name."""
+    """Parse the LSN from the name of a log-start marker file; None for any other name."""
     match = _START_MARK.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def cut_mark_lsn(name: str) -> int | None:
-    """Return the LSN in a cut mark's file name; None for any other name."""
+    """Parse the LSN from the name of a truncation marker file; None for any other name."""
     match = _CUT_MARK.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def reset_lsn(name: str) -> int | None:
-    """Return the LSN in a reset file's name; None for any other name."""
+    """Parse the LSN from the name of a segment staged for a log reset; None for other names."""
     match = _RESET.fullmatch(name)
     return int(match[1]) if match else None
 
@@ -129,7 +129,7 @@ class DataDir:
 
     @property
     def views(self) -> str:
-        """The LevelDB directory with all partitions' views, which can be rebuilt."""
+        """The LevelDB directory with the state derived from all partition logs."""
         return join(self.path, "views")
 
     def partition(self, name: str) -> str:

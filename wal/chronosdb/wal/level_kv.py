@@ -37,7 +37,7 @@ _UNREADABLE = tuple(map(os.strerror, (EIO, EBADMSG)))
 
 @final
 class LevelKV:
-    """A LevelDB database or a namespace of one. Create it with `open_or_rebuild`."""
+    """A LevelDB database, or its keys under one prefix. Create it with `open_or_rebuild`."""
 
     def __init__(self, db: Any, *, owner: bool, rebuilt: bool, prefix: bytes = b"") -> None:
         self._db = db
@@ -141,9 +141,9 @@ class LevelKV:
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
         """Delete a key range in batches.
 
-        A scan of the preceding range steps over all tombstones up to the next live key. So the
-        first key is deleted last, and a large range without `stop` (a whole partition) is
-        compacted.
+        Deleted keys leave tombstones, which a scan of earlier keys must skip until it finds a live
+        key. The range's first key is deleted last, so that such scans stop there meanwhile. A large
+        open-ended range (a whole partition) is also compacted, to remove its tombstones.
         """
         keys = (key for key, _ in self.scan(start, stop))
         if (first := next(keys, None)) is None:
@@ -193,7 +193,8 @@ class LevelKV:
 def _open_if_intact(path: str, write_buffer_bytes: int) -> Any | None:
     """Open an existing database; return None if it is missing, corrupt or unreadable.
 
-    With `create_if_missing` and no file CURRENT, LevelDB would keep its log and drop its tables.
+    `create_if_missing` is not used: if the file CURRENT were lost, LevelDB would silently discard
+    its table files and open with only part of the data.
     """
     try:
         return _open(path, write_buffer_bytes, create=False)

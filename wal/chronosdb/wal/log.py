@@ -147,18 +147,18 @@ class Log(ReadableLog):
 
     @property
     def has_deferred_repair(self) -> bool:
-        """Whether a repair has been deferred until `close`."""
+        """Whether a bad sector at the end of the log is waiting to be rewritten by `close`."""
         return self._tail_repair is not None
 
     def last_epoch(self) -> int:
-        """Return the last record's epoch, or 0 if the log is empty. May raise CorruptRecord."""
+        """Return the last record's leader epoch; 0 in an empty log. May raise CorruptRecord."""
         if self._last_epoch is None:
             last = self._reader.last()
             self._last_epoch = last.epoch if last else 0
         return self._last_epoch
 
     def reserve(self, nbytes: int, *, emergency: bool = False) -> None:
-        """Reserve disk space for a write group of `nbytes` (see `Draft.nbytes`).
+        """Reserve disk space for an append of `nbytes` bytes, record headers included.
 
         Roll to a new segment if necessary. Leave `disk_reserve_bytes` free on the file system, or
         only `disk_floor_bytes` in an `emergency`.
@@ -197,12 +197,12 @@ class Log(ReadableLog):
         return records
 
     def copy(self, raw: bytes) -> list[Record]:
-        """Append bytes that another replica's `raw` returned, starting at this log's `end_lsn`.
+        """Append encoded records, replicated from the leader, to the end of this log.
 
-        Before writing a record, sync up to its `synced_lsn`; otherwise a torn write could look like
-        corruption. The rest is durable after the next `sync`. The leader has already accepted these
-        records, so they may use the emergency reserve, and a single record may exceed the segment
-        size.
+        Each record states how much of the log was durable when it was written. This log is synced
+        that far first, or recovery could mistake a torn write for corruption. The new records are
+        durable after the next `sync`. Because the leader has accepted them, they may use the
+        emergency disk reserve, and one record may exceed the segment size.
 
         Returns:
             The records written: all of them, or a prefix if the disk filled up.
@@ -306,9 +306,9 @@ class Log(ReadableLog):
         self._resume_with(segment, View((Segment(start, index),), start, cuts))
 
     def scrub(self, lsn: int, stop_lsn: int) -> int:
-        """Verify a few records from `lsn` on against the device; return the LSN after them.
+        """Verify a few records from `lsn` on, bypassing the page cache; return the next LSN.
 
-        Any thread may call this. `stop_lsn` is where a record ends.
+        Any thread may call this. Verification stops at the record boundary `stop_lsn` or earlier.
 
         Raises:
             CorruptRecord: the record at `lsn`, or the segment header before it, is corrupt.
@@ -395,7 +395,9 @@ class Log(ReadableLog):
         view = self._reader.view
         i = view.at(lsn)
         if i < 0 or lsn >= view.tail.lsn:
-            raise OutOfRange(f"lsn {lsn} is outside the log, {self.start_lsn} to {self.end_lsn}")
+            raise OutOfRange(
+                f"lsn {lsn} is outside the log, which spans {self.start_lsn} to {self.end_lsn}"
+            )
         return SegmentHeader(self._log_id, view.segments[i].start), view.end(i).lsn
 
     def _overwrite(self, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int) -> None:
@@ -427,7 +429,7 @@ class Log(ReadableLog):
     def _resume_with(self, segment: SegmentWriter, view: View) -> None:
         """Finish a truncation or reset whose marker file exists, and resume writing.
 
-        Readers switch to `view` before any file is removed.
+        Readers switch to `view`, the new list of segments, before any file is removed.
         """
         segment.close()
         self._segment = None
@@ -506,7 +508,7 @@ class Log(ReadableLog):
         return self._segment
 
     def _seal(self, segment: SegmentWriter) -> None:
-        """Trim and sync the last segment, and write its sidecar."""
+        """Cut preallocated space off the last segment, sync it, and write its index file."""
         end_lsn = self.end_lsn
         segment.trim()
         self._synced_lsn = end_lsn
@@ -516,7 +518,10 @@ class Log(ReadableLog):
             write_sidecar(self.disk, self.directory, start.lsn, index, end.lsn)
 
     def spendable(self, *, emergency: bool) -> int:
-        """Return the free disk bytes minus the applicable reserve. May be negative."""
+        """Return the free disk bytes minus the reserve that must stay free; possibly negative.
+
+        An `emergency` write has to leave a smaller reserve.
+        """
         options = self.options
         kept = options.disk_floor_bytes if emergency else options.disk_reserve_bytes
         return self.disk.free_bytes(self.directory) - kept

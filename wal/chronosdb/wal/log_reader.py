@@ -1,9 +1,9 @@
 """Lock-free log reads: by LSN, sequentially, and by offset, position or time.
 
-The writer publishes an immutable `View` with one atomic assignment, and each read uses a single
-view. Reading a range that was concurrently dropped or truncated raises OutOfRange. A lookup that
-fails during a truncation is retried on the new view. Readers never write files, and share only two
-thread-safe caches. An evicted file closes when its last read finishes.
+The writer publishes an immutable snapshot of the segment list (`View`) with one atomic assignment,
+and each read uses a single snapshot. Reading a range that was concurrently deleted raises
+OutOfRange. A lookup that fails during a truncation is retried on the new snapshot. Readers never
+write files, and share only two thread-safe caches. An evicted file closes after its last read.
 """
 
 from __future__ import annotations
@@ -76,25 +76,25 @@ class LogReader:
         return self.view.tail
 
     def advance(self, tail: Point) -> None:
-        """Make records up to `tail` visible. They must already be indexed."""
+        """Let readers see the records up to the new log end, `tail`. Index them first."""
         self.view = View(self.view.segments, tail, self.view.cuts)
 
     def add_segment(self, segment: Segment) -> None:
-        """Add a new last segment. The previous segment's sidecar must be on disk."""
+        """Add a new last segment. The previous segment's index file must be on disk."""
         *older, sealed = self.view.segments
         assert segment.start == self.tail
         self.view = View((*older, Segment(sealed.start, None), segment), self.tail, self.view.cuts)
 
     def begin_at(self, i: int) -> None:
-        """Hide the segments before index `i`, so that their files can be removed."""
+        """Hide the oldest `i` segments from readers, so that their files can be removed."""
         self.view = View(self.view.segments[i:], self.tail, self.view.cuts)
 
     def set_view(self, view: View) -> None:
-        """Replace the view, so that files outside the new view can be removed."""
+        """Give readers a new list of segments, so that files not in it can be removed."""
         self.view = view
 
     def view_up_to(self, lsn: int) -> View:
-        """Return the view that results from truncating the log at `lsn`.
+        """Return the segment list and log end that a truncation at `lsn` would leave.
 
         Raises:
             OutOfRange: `lsn` is outside the log.
@@ -162,7 +162,7 @@ class LogReader:
         return self._find_in_view(lambda view: self._at_time(view, ts_ms))
 
     def repair_region(self, lsn: int, *, end_is_lost: bool) -> RepairRegion:
-        """Return the records and gaps around `lsn`, for repair.
+        """Return the valid records and corrupt ranges around `lsn`, for checking a repair.
 
         With `end_is_lost`, search the last segment to the end of its file, past the known tail.
 
@@ -177,7 +177,9 @@ class LogReader:
             nbytes = self._with_file(start.lsn, start.lsn, lambda file: file.size())
             stop = start.lsn + nbytes - SEGMENT_HEADER_BYTES
         if not start.lsn <= lsn < stop:
-            raise OutOfRange(f"lsn {lsn} is outside the log, {self.start.lsn} to {stop}")
+            raise OutOfRange(
+                f"lsn {lsn} is outside the log, which spans {self.start.lsn} to {stop}"
+            )
         sectors = self._with_file(start.lsn, lsn, lambda file: SectorReader(file, start.lsn))
         floor = self._indexed_before(view, i, lsn)
         while floor > start.lsn and sectors.is_bad(file_position(start.lsn, floor)):
@@ -207,7 +209,10 @@ class LogReader:
         return (item for item in items if item.lsn > lsn and not isinstance(item, Gap))
 
     def rebuilt_sidecars(self) -> Iterator[tuple[Point, Point, SparseIndex]]:
-        """Drain the rebuilt indexes that are still current, as (start, end, index)."""
+        """Yield, once each, the segment indexes that readers rebuilt, for the writer to save.
+
+        Each item is (segment start, segment end, index). Outdated indexes are skipped.
+        """
         view = self.view
         while self._rebuilt:
             (cuts, start, end), index = self._rebuilt.popitem()
@@ -221,7 +226,7 @@ class LogReader:
         self.close_files()
 
     def _find_in_view(self, find: Callable[[View], Found]) -> Found:
-        """Run `find` on the current view; retry if it fails during a truncation."""
+        """Run the lookup `find`, retrying it if a concurrent truncation made it fail."""
         while True:
             view = self.view
             try:
@@ -246,13 +251,16 @@ class LogReader:
         stop = view.tail.lsn if stop_lsn is None else stop_lsn
         if not self.start.lsn <= start <= stop <= view.tail.lsn:
             raise OutOfRange(
-                f"lsn {start} to {stop} is outside the log, {self.start.lsn} to {view.tail.lsn}"
+                f"lsn {start} to {stop} is outside the log, which spans {self.start.lsn} to "
+                f"{view.tail.lsn}"
             )
         return stop
 
     def _read(self, view: View, lsn: int) -> Record:
         if not self.start.lsn <= lsn < view.tail.lsn:
-            raise OutOfRange(f"lsn {lsn} is outside the log, {self.start.lsn} to {view.tail.lsn}")
+            raise OutOfRange(
+                f"lsn {lsn} is outside the log, which spans {self.start.lsn} to {view.tail.lsn}"
+            )
         i = view.at(lsn)
         return self._segment_reader(view.segments[i]).read(lsn, view.end(i).lsn, _READ_BYTES)
 
@@ -291,7 +299,8 @@ class LogReader:
         tail = view.tail
         if not self.start.offset <= offset < tail.offset:
             raise OutOfRange(
-                f"offset {offset} is outside the log, {self.start.offset} to {tail.offset}"
+                f"offset {offset} is outside the log, which spans {self.start.offset} to "
+                f"{tail.offset}"
             )
         return self._find(
             view, "offset", offset, lambda record: record.offset + record.offsets > offset
@@ -301,7 +310,8 @@ class LogReader:
         tail = view.tail
         if not self.start.position <= position < tail.position:
             raise OutOfRange(
-                f"position {position} is outside the log, {self.start.position} to {tail.position}"
+                f"delivery position {position} is outside the log, which spans "
+                f"{self.start.position} to {tail.position}"
             )
         return self._find(
             view,
@@ -319,10 +329,10 @@ class LogReader:
     def _find(
         self, view: View, column: Column, at_most: int, hit: Callable[[Record], bool]
     ) -> Record:
-        """Return the first `hit`, scanning from the last index entry with `column` <= `at_most`.
+        """Return the first record for which the predicate `hit` is true.
 
-        Columns never decrease, so no match precedes that entry. Every scanned record is verified,
-        so corruption cannot hide the match.
+        The scan starts at the last indexed record whose field `column` does not exceed `at_most`.
+        Every scanned record is verified, so corruption cannot hide the match.
         """
         i = bisect_right(view.segments, at_most, key=lambda s: int(getattr(s.start, column))) - 1
         index = self._index(view, max(i, 0))
@@ -330,7 +340,9 @@ class LogReader:
         for record in self._scan(view, lsn, view.tail.lsn, _READ_BYTES):
             if hit(record):
                 return record
-        raise CorruptRecord(lsn, f"scanning from this record did not find {column} {at_most}")
+        raise CorruptRecord(
+            lsn, f"the index points here for {column} {at_most}, but a scan did not find it"
+        )
 
     def _scan(self, view: View, lsn: int, stop: int, chunk: int) -> Iterator[Record]:
         point: Point | None = None
@@ -362,7 +374,7 @@ class LogReader:
     def _with_file(self, base_lsn: int, lsn: int, operation: Callable[[File], Found]) -> Found:
         # Look the file up for each read, so that a slow scan does not keep it open.
         if self._closed:
-            raise LogClosed(f"{self.directory} is closed")
+            raise LogClosed(f"log {self.directory} is closed")
         try:
             return operation(self._file(base_lsn))
         except OSError as error:
@@ -390,7 +402,7 @@ class LogReader:
         return index
 
     def _load_index(self, cuts: int, start: Point, end: Point) -> SparseIndex:
-        """Load a sealed segment's index from its sidecar, or rebuild it."""
+        """Load a sealed segment's index from its index file, or rebuild it from the records."""
         interval, chunk = self.options.index_interval_bytes, self.options.scan_bytes
         # The sidecar is only a cache: treat an unreadable one as missing.
         with suppress(OSError):
@@ -407,7 +419,7 @@ class LogReader:
 
 
 def _checked_start(point: Point | None, segment: Segment) -> Point:
-    """Return the segment's start; raise CorruptRecord if a known `point` differs from it."""
+    """Return a segment's start; raise CorruptRecord if the previous one ended elsewhere."""
     if point is not None and point != segment.start:
         why = "this segment does not continue the one before it"
         raise CorruptRecord(segment.start.lsn, why)

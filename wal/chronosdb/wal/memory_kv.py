@@ -106,7 +106,7 @@ class _Namespace:
         """Do nothing: this store never raises ViewsCorrupt."""
 
     def close(self) -> None:
-        """Do nothing: a namespace does not own its store."""
+        """Do nothing: the parent store, which holds the data, stays open."""
 
     def _stop(self, stop: bytes | None) -> bytes | None:
         return after_prefix(self._prefix) if stop is None else self._prefix + stop

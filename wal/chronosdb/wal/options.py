@@ -19,7 +19,7 @@ MIB = 1024 * KIB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogOptions:
-    """A log's sizes and limits, in bytes. They may change between runs."""
+    """A log's sizes and limits, in bytes. They may differ each time the log is opened."""
 
     segment_bytes: int = 512 * MIB
     """The maximum segment size. Only a single replicated record may exceed it."""
@@ -71,11 +71,11 @@ class LogOptions:
 
     @property
     def group_bytes_max(self) -> int:
-        """The size limit of one append: a write group never spans segments."""
+        """The most bytes that one append may write, since it must fit into one segment."""
         return self.segment_bytes - SEGMENT_HEADER_BYTES
 
     def group_bytes(self, sizes: Iterable[int]) -> int:
-        """Return the total size of a write group, given its record sizes including headers.
+        """Return the total bytes of one append, given its record sizes including headers.
 
         Raises:
             TooLarge: a record or the group exceeds its limit.
@@ -85,7 +85,7 @@ class LogOptions:
         for nbytes in sizes:
             if nbytes > largest:
                 raise TooLarge(
-                    f"a body of {nbytes - HEADER_BYTES} bytes exceeds max_record_bytes, "
+                    f"a record body of {nbytes - HEADER_BYTES} bytes exceeds max_record_bytes, "
                     f"{self.max_record_bytes}"
                 )
             total += nbytes
@@ -93,9 +93,9 @@ class LogOptions:
         return total
 
     def check_group(self, nbytes: int) -> None:
-        """Raise TooLarge if a write group of `nbytes` exceeds the segment size."""
+        """Raise TooLarge if an append of `nbytes` bytes does not fit into one segment."""
         if nbytes > self.group_bytes_max:
             raise TooLarge(
-                f"a write group of {nbytes} bytes exceeds the segment capacity of "
-                f"{self.group_bytes_max}: split it"
+                f"an append of {nbytes} bytes exceeds the segment capacity of "
+                f"{self.group_bytes_max} bytes: split it"
             )

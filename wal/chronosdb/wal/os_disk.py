@@ -119,9 +119,9 @@ class OsDisk:
         return Path(path).stat().st_size
 
     def file_identity(self, path: str) -> str:
-        """Return the inode number, which gets reused, with the inode's generation.
+        """Identify a file by its inode number and generation, as the number alone gets reused.
 
-        File systems without generations give the change time, which chmod and chown also alter.
+        Without generations, the ctime is used instead; chmod and chown then change the identity.
         """
         with Path(path).open("rb") as file:
             stat, generation = os.fstat(file.fileno()), 0

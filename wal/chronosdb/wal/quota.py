@@ -31,7 +31,7 @@ def quotas_in_use() -> bool:
 
 
 def quotas_left(fd: int) -> list[int]:
-    """Return the bytes left under each limit that applies to this process on the volume of `fd`."""
+    """Return the bytes left under each user or group quota on the file system of `fd`."""
     left = []
     for kind, owner in ((_USER, os.geteuid()), (_GROUP, os.getegid())):
         # Without a quota the call fails and leaves zeros, which mean no limit.

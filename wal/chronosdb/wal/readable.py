@@ -32,7 +32,7 @@ class ReadableLog:
     damage = corruption  # Former name, kept for compatibility.
 
     def clear_corruption(self) -> None:
-        """Reset `corruption` to None."""
+        """Forget the corruption that a read last found."""
         self._reader.corruption = None
 
     def take_suspect_lsn(self) -> int | None:
@@ -62,7 +62,7 @@ class ReadableLog:
 
     @property
     def next_position(self) -> int:
-        """The next delivery position."""
+        """The next delivery position: the sequence number that an event gets when it fires."""
         return self._reader.tail.position
 
     @property
@@ -92,7 +92,7 @@ class ReadableLog:
         return self._reader.read(lsn)
 
     def raw(self, lsn: int, max_bytes: int, stop_lsn: int | None = None) -> bytes:
-        """Return verified, whole records from `lsn` as bytes for another log's `copy`.
+        """Read and verify whole records from `lsn` on; return them encoded, for replication.
 
         The result comes from one segment and is limited to `max_bytes`, but holds at least one
         record unless `lsn` equals `stop_lsn`. `stop_lsn` must be a record boundary and defaults to
@@ -114,7 +114,7 @@ class ReadableLog:
         return self._reader.unchecked(n, lsn)
 
     def point(self, lsn: int) -> Point:
-        """Return the Point at `lsn`, which is the start of a record or the end of the log.
+        """Return the event offset, delivery position and time at the record boundary `lsn`.
 
         Raises:
             OutOfRange: `lsn` is outside the log.
@@ -181,9 +181,12 @@ class ReadableLog:
         return self._reader.at_offset(offset)
 
     def at_position(self, position: int) -> Record:
-        """Return the record that contains a delivery position. Raises like `at_offset`."""
+        """Return the record that contains a delivery position (a fired event's number).
+
+        Raises OutOfRange or CorruptRecord.
+        """
         return self._reader.at_position(position)
 
     def at_time(self, ts_ms: int) -> Record:
-        """Return the first record at or after `ts_ms`. Raises like `at_offset`."""
+        """Return the first record at or after `ts_ms`; raises OutOfRange or CorruptRecord."""
         return self._reader.at_time(ts_ms)

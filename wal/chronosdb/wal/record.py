@@ -41,11 +41,13 @@ class Draft:
 
     def __post_init__(self) -> None:
         if not 1 <= self.kind < _U16:
-            raise ValueError(f"kind must be 1..65535, not {self.kind}")
+            raise ValueError(f"record kind must be 1..65535, not {self.kind}")
         if not -_I63 <= self.ts_ms < _I63:
             raise ValueError(f"ts_ms must fit 64 bits, not {self.ts_ms}")
         if not (0 <= self.offsets < _U32 and 0 <= self.positions < _U32 and 0 <= self.epoch < _U32):
-            raise ValueError("offsets, positions and epoch must fit 32 bits and not be negative")
+            raise ValueError(
+                "a record's offsets, positions and epoch must fit 32 bits and not be negative"
+            )
 
     @property
     def nbytes(self) -> int:
@@ -55,7 +57,7 @@ class Draft:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """A record boundary: the LSN, offset and position at which the next record must begin."""
+    """A record boundary: the LSN, event offset and delivery position of the next record."""
 
     lsn: int
     offset: int
@@ -82,8 +84,9 @@ class Point:
 class Record:
     """A stored log record.
 
-    `lsn` is its byte position in the log. `synced_lsn` is the log's durable LSN before the record's
-    group was written. `offset` and `position` are the first that the record adds or would add.
+    `lsn` is its byte position in the log. `synced_lsn` is how far the log was durable when the
+    record was written. `offset` and `position` are the log's next event offset and next delivery
+    position just before this record.
     """
 
     lsn: int
@@ -109,7 +112,7 @@ class Record:
 
     @property
     def end(self) -> Point:
-        """The Point after this record."""
+        """The boundary at which this record ends and the next one begins."""
         return Point(
             self.next_lsn,
             self.offset + self.offsets,

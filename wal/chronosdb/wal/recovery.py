@@ -22,7 +22,7 @@ class TailContent(Enum):
 
 
 class Verdict(Enum):
-    """The recovery decision for a log's tail."""
+    """Recovery's finding about the end of a log: clean, torn by a crash, or corrupt."""
 
     CLEAN = "the log ends here"
     TORN = "the tail was never durable: truncate it"
@@ -58,7 +58,7 @@ class Ending:
     """The reason why the bytes at `lsn` are invalid."""
 
     def verdict(self, durable_lsn: int) -> Verdict:
-        """Classify the tail, given that the log was durable below `durable_lsn`."""
+        """Classify the log's end as clean, torn or corrupt, given the known durable LSN."""
         return VERDICTS[self.lsn < durable_lsn, self.content]
 
     def corruption(self, durable_lsn: int) -> str | None:
@@ -71,7 +71,7 @@ class Ending:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The report from opening a log."""
+    """A report of what crash recovery found when a log was opened."""
 
     directory: str
     segments: int

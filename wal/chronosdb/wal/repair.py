@@ -38,7 +38,7 @@ def replacement_records(raw: bytes, lsn: int) -> list[Record]:
 
 @dataclass(frozen=True, slots=True)
 class RepairRegion:
-    """The part of a segment around an LSN that needs repair."""
+    """The valid records and corrupt ranges of a segment around an LSN that needs repair."""
 
     start: Point
     """The start of the segment."""
@@ -54,7 +54,7 @@ class RepairRegion:
 
 
 def find_hole(records: Sequence[Record], context: RepairRegion) -> Gap | None:
-    """Return the gap that `records` fill, or None if the first of them is intact in the log.
+    """Return the corrupt range that `records` replace; None if the first needs no repair.
 
     Raises:
         BadCopy: the records overlap a valid record or do not match their neighbours.
@@ -77,9 +77,12 @@ def find_hole(records: Sequence[Record], context: RepairRegion) -> Gap | None:
         elif item == record:
             return None
         else:
-            raise BadCopy(f"the replacement overlaps a different, valid record at lsn {item.lsn}")
+            raise BadCopy(
+                "cannot repair the log: the replacement overlaps a different, valid record at "
+                f"lsn {item.lsn}"
+            )
     if hole is None:
-        raise BadCopy(f"no record needs repair at lsn {record.lsn}")
+        raise BadCopy(f"replacement rejected: no record needs repair at lsn {record.lsn}")
     _check_end(last, hole, context.end)
     return hole
 
@@ -97,30 +100,39 @@ def _check_following(record: Record, hole: Gap, following: Record | Gap) -> None
     if record.next_lsn < following.lsn:
         return
     if why := record.end.mismatch(following):
-        raise BadCopy(f"the replacement at lsn {record.lsn} does not match the next record: {why}")
+        raise BadCopy(
+            f"cannot repair the log: the replacement at lsn {record.lsn} does not match the next "
+            f"record: {why}"
+        )
 
 
 def _check_end(record: Record, hole: Gap, end: Point | None) -> None:
     _check_capacity(record, hole)
     if end is not None and record.next_lsn == end.lsn and record.end != end:
-        raise BadCopy(f"the replacement at lsn {record.lsn} does not match the segment's end")
+        raise BadCopy(
+            f"cannot repair the log: the replacement at lsn {record.lsn} does not match the "
+            "segment's end"
+        )
 
 
 def _check_epochs(earlier: int, later: int) -> None:
     if earlier > later:
-        raise BadCopy(f"the replacement would put epoch {later} after epoch {earlier}")
+        raise BadCopy(
+            f"the replacement would put epoch {later} after epoch {earlier}, but leader epochs in "
+            "a log must not decrease"
+        )
 
 
 def _check_capacity(record: Record, hole: Gap) -> None:
     if record.next_lsn > hole.next_lsn:
         raise BadCopy(
-            f"the replacement at lsn {record.lsn} ends at {record.next_lsn}, but the corrupt "
-            f"range ends at {hole.next_lsn}"
+            f"cannot repair the log: the replacement at lsn {record.lsn} ends at "
+            f"{record.next_lsn}, but the corrupt range ends at {hole.next_lsn}"
         )
 
 
 def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, context: RepairRegion) -> int:
-    """Return how many zeros must follow a repair so that it writes bad blocks whole.
+    """Return the zero bytes of padding that a repair needs to cover bad disk blocks whole.
 
     The kernel reads a block before it changes a part of it, and that read would fail.
 

@@ -1,4 +1,4 @@
-"""Incremental verification of a segment on the device.
+"""Incremental verification of a segment's records as they are stored on disk.
 
 Reads bypass the page cache: a cached page would hide a bad sector, and caching old segments would
 evict the pages that deliveries need.
@@ -37,7 +37,7 @@ def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int
     """
     pread = partial(_pread, disk, path, lsn)
     if lsn == header.start.lsn and pread(SEGMENT_HEADER_BYTES, 0) != header.encode():
-        raise CorruptRecord(lsn, "the header of its segment is corrupt")
+        raise CorruptRecord(lsn, "cannot verify the record: the header of its segment is corrupt")
     records = SegmentReader(pread, header.start.lsn).scan(lsn, stop, STEP_BYTES)
     verified = lsn
     try:

@@ -23,7 +23,7 @@ _BAD_BLOCKS_MAX = 1024
 
 
 class SectorReader:
-    """Reads a segment file and caches its bad blocks, because a failing read can take seconds."""
+    """Reads a segment file and remembers unreadable blocks, as a failing read takes seconds."""
 
     def __init__(self, file: File, base_lsn: int) -> None:
         self._file = file
@@ -32,7 +32,7 @@ class SectorReader:
         """Numbers of the blocks found to be bad so far."""
 
     def pread(self, n: int, pos: int) -> bytes:
-        """Read like `File.pread`.
+        """Read `n` bytes at byte offset `pos`; return fewer only at the end of the file.
 
         Raises:
             UnreadableRecord: the range includes a bad block.
@@ -44,7 +44,7 @@ class SectorReader:
         return b"".join(self._read_in_block(*piece) for piece in _split_by_block(n, pos))
 
     def is_bad(self, pos: int) -> bool:
-        """Return whether the block that holds file position `pos` is bad."""
+        """Return whether the disk block at byte offset `pos` of the file is unreadable."""
         try:
             self._read_in_block(1, pos)
         except UnreadableRecord:
@@ -74,7 +74,10 @@ class SectorReader:
 
 
 def read_or_zeros(pread: Callable[[int, int], bytes], n: int, pos: int) -> bytes:
-    """Read with zeros in place of bad blocks. Only for searching: a payload may be zeros too."""
+    """Read a byte range, substituting zeros for unreadable disk blocks.
+
+    Use this only to search for records: the zeros cannot be told apart from real data.
+    """
     try:
         return pread(n, pos)
     except UnreadableRecord:

@@ -1,7 +1,7 @@
 """Segment file headers, and the mapping from LSNs to file positions.
 
-The header stores the segment's full start Point, so an empty segment still gives the next offset,
-and adjacent segments can be checked against each other.
+The header stores the LSN, event offset, delivery position and time at which the segment starts. An
+empty segment thus still gives the next offset, and adjacent segments can be cross-checked.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ class SegmentHeader:
             ValueError: the header is corrupt or has an unsupported version.
         """
         if len(data) < SEGMENT_HEADER_BYTES:
-            raise ValueError(f"the file has only {len(data)} bytes")
+            raise ValueError(
+                f"the segment file has only {len(data)} bytes; its header needs "
+                f"{SEGMENT_HEADER_BYTES}"
+            )
         fields = data[: _FIELDS.size]
         magic, version, log_id, lsn, offset, position, ts_ms, reserved = _FIELDS.unpack(fields)
         if magic != MAGIC:
@@ -89,7 +92,7 @@ class SegmentInfo:
 
 
 def file_position(base_lsn: int, lsn: int) -> int:
-    """Return the position of `lsn` in its segment file."""
+    """Convert `lsn` to a byte offset in its segment file."""
     assert lsn >= base_lsn
     return SEGMENT_HEADER_BYTES + lsn - base_lsn
 

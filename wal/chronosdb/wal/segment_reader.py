@@ -41,7 +41,7 @@ class Gap:
 
 
 class _Window:
-    """A buffer over the part of a segment below `stop`."""
+    """A read buffer for one segment, which never reads past the LSN `stop`."""
 
     __slots__ = ("_base", "_chunk", "_data", "_origin", "_pread", "_stop")
 
@@ -55,7 +55,7 @@ class _Window:
         self._data = b""
 
     def take(self, lsn: int, n: int) -> bytes:
-        """Return `n` bytes at `lsn`; fewer only at the end of the file or window."""
+        """Return `n` bytes at `lsn`; fewer only at the end of the file or of the read range."""
         at = lsn - self._origin
         if at >= 0 and at + n <= len(self._data):
             return self._data[at : at + n]
@@ -166,9 +166,10 @@ def _record_at(window: _Window, lsn: int, stop: int) -> Record:
 
 
 def candidates(data: bytes, lsn: int, end: int) -> Iterator[int]:
-    """Yield the LSNs in one 64 KiB range whose header field matches their position.
+    """Yield the LSNs in a range of up to 64 KiB at which a record may begin.
 
-    `data` begins at the LSN field of a record at `lsn`.
+    A header stores its record's own LSN, so a candidate is a location whose LSN field holds that
+    location. `data` begins where the LSN field of a record at `lsn` would be.
     """
     end = min(end, _LSN_MAX)
     if lsn >= end:  # a 20-digit file name can exceed 64 bits

@@ -17,7 +17,7 @@ _REWRITE_BYTES = 1 << 20
 
 
 def allocation(need: int, step: int, limit: int, spendable: int) -> int:
-    """Return the bytes to preallocate: a full `step`, or only `need` if space is short.
+    """Return how many bytes to preallocate: normally `step`, but only `need` if space is low.
 
     Raises:
         DiskFull: fewer than `need` bytes are available.

@@ -1,4 +1,4 @@
-"""Sidecar files, which cache a segment's sparse index and can be rebuilt by a scan."""
+"""Index files stored next to each segment ("sidecars"). A scan of the segment rebuilds them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def write_sidecar(
 def read_sidecar(
     disk: Disk, directory: str, base_lsn: int, interval_bytes: int
 ) -> tuple[SparseIndex, int] | None:
-    """Return a segment's index and durable end LSN; None if the sidecar is missing or corrupt."""
+    """Read a segment's index file: (index, durable end LSN), or None if missing or corrupt."""
     path = layout.sidecar_path(directory, base_lsn)
     try:
         return SparseIndex.decode(disk.read_file(path), base_lsn, interval_bytes)

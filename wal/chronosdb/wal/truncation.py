@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def mark_cut(disk: Disk, directory: str, end_lsn: int) -> None:
-    """Record that the log ends at `end_lsn`. Durable once the directory is synced.
+    """Create the marker file for a truncation at `end_lsn`. Durable after a directory sync.
 
     Raises:
         DiskFull: nothing changed.
@@ -32,7 +32,7 @@ def mark_cut(disk: Disk, directory: str, end_lsn: int) -> None:
 
 
 def remove_above(disk: Disk, directory: str, files: Inventory) -> None:
-    """Sync the truncation mark, if any, and then remove the files above it."""
+    """Sync the truncation marker file, if any, then remove the files past the log's new end."""
     if files.cut_marks:
         disk.fsync_dir(directory)
         for name in files.above:
@@ -40,7 +40,7 @@ def remove_above(disk: Disk, directory: str, files: Inventory) -> None:
 
 
 def clear_cut_marks(disk: Disk, directory: str, files: Inventory) -> None:
-    """Durably remove the truncation marks, so that they cannot affect later appends.
+    """Durably remove the truncation marker files, so that they cannot affect later appends.
 
     The truncated data must already be durably removed.
     """
@@ -61,7 +61,7 @@ def begin_reset(disk: Disk, directory: str, header: SegmentHeader) -> None:
 
 
 def finish_reset(disk: Disk, directory: str, log_id: bytes | None) -> None:
-    """Finish a pending reset, if any: remove the old files and rename the staged segment.
+    """Finish an interrupted or pending log reset: swap the old files for the empty segment.
 
     Raises:
         LogCorrupt: the staged segment is corrupt; nothing was changed.
@@ -89,9 +89,15 @@ def _check_reset(disk: Disk, directory: str, name: str, log_id: bytes | None) ->
     try:
         header = SegmentHeader.decode(disk.read_file(path))
     except ValueError as error:
-        raise _corrupt(directory, f"{path}: {error}") from error
+        raise _corrupt(
+            directory, f"cannot finish the log reset with segment {path}: {error}"
+        ) from error
     if header.start.lsn != start_lsn:
-        raise _corrupt(directory, f"{path}: the header has the wrong base lsn {header.start.lsn}")
+        raise _corrupt(
+            directory,
+            f"{path}: the header has the wrong base lsn {header.start.lsn}, which differs from "
+            "the file name",
+        )
     if log_id is not None and header.log_id != log_id:
         raise WrongLog(
             f"{path} belongs to the log {header.log_id.hex()}, not to {log_id.hex()}: "

@@ -174,7 +174,7 @@ class _Verifier:
             self._records(path, (item for item in items if item.lsn < written_end))
 
     def _check_tail(self, path: str, reader: SegmentReader, stop: int) -> int:
-        """Return the end of the valid records, or the end of the file if the tail is corrupt."""
+        """Check the log's end for a torn write, and return the LSN up to which to verify."""
         start = self._point
         if start is None:
             return stop

@@ -22,7 +22,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A log's segments and tail at one moment."""
+    """An immutable snapshot of a log's list of segments and its end."""
 
     # Invariant: not empty; in LSN order; the last one ends at the tail.
     segments: tuple[Segment, ...]

@@ -1,8 +1,8 @@
 """The protocol messages, one frozen struct each.
 
 A message is a msgpack array `[tag, field, …]` in field order. Decoding is typed, so a malicious
-frame cannot create other objects. Columns are little-endian `bin` values. A request carries a
-client-chosen number, `request`, which exactly one response repeats.
+frame cannot create other objects. Arrays of numbers (columns) are packed little-endian into `bin`
+values. A request carries a client-chosen number, `request`, which exactly one response repeats.
 """
 
 from __future__ import annotations

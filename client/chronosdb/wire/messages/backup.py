@@ -16,7 +16,7 @@ from chronosdb.wire.messages.base import (
 
 
 class LogPoint(Struct, frozen=True, array_like=True):
-    """A record boundary. The fields after `lsn` tell two histories of one log apart."""
+    """A record boundary in a log. The fields besides `lsn` reveal if two copies have diverged."""
 
     lsn: Count
     offset: Count
@@ -35,7 +35,10 @@ class LogName(Struct, frozen=True, array_like=True):
 
 
 class ReadMetadata(Message, frozen=True, array_like=True, tag=100):
-    """Request a new metadata image (`version` None), or more of one after `skip` bytes."""
+    """Request a page of a snapshot of the cluster's metadata, from byte offset `skip`.
+
+    `version` names the snapshot to continue reading; None takes a new one.
+    """
 
     request: RequestId
     version: Count | None
@@ -43,7 +46,7 @@ class ReadMetadata(Message, frozen=True, array_like=True, tag=100):
 
 
 class MetadataPage(Answer, frozen=True, array_like=True, tag=101):
-    """Part of a metadata image of `total` bytes."""
+    """One page of a metadata snapshot whose full size is `total` bytes."""
 
     cluster_id: str
     version: Count
@@ -59,7 +62,10 @@ class DescribeLog(Message, frozen=True, array_like=True, tag=102):
 
 
 class LogRange(Answer, frozen=True, array_like=True, tag=103):
-    """The committed range. `redrive_digest` changes when dead letters are redriven or purged."""
+    """The start and end of the committed part of a partition's log.
+
+    `redrive_digest` is a hash that changes when dead letters are redriven or purged.
+    """
 
     start: LogPoint
     end: LogPoint
@@ -78,7 +84,7 @@ class ReadLog(Message, frozen=True, array_like=True, tag=104):
 
 
 class LogPage(Answer, frozen=True, array_like=True, tag=105):
-    """One page of a sequence of log records that is `total` bytes long."""
+    """One page of the log records requested by `ReadLog`, whose full size is `total` bytes."""
 
     total: Count
     data: memoryview

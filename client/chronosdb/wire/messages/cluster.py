@@ -121,7 +121,7 @@ class DrainNode(Message, frozen=True, array_like=True, tag=83):
 
 
 class RemoveNode(Message, frozen=True, array_like=True, tag=84):
-    """Drain a node and remove it permanently. Repeat the request until no moves are left.
+    """Drain a node and remove it permanently. Repeat until all its replicas have moved.
 
     `force` removes a dead node, losing any data that only it held.
     """

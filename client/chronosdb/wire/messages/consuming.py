@@ -47,7 +47,7 @@ class Unsubscribe(Message, frozen=True, array_like=True, tag=31):
 
 
 class Credit(Message, frozen=True, array_like=True, tag=32):
-    """Grant `credits` more deliveries. No reply."""
+    """Allow the node to deliver `credits` more events to a subscription. There is no response."""
 
     subscription: SubscriptionId
     credits: Credits
@@ -62,7 +62,10 @@ class Recall(Message, frozen=True, array_like=True, tag=53):
 
 
 class Recalled(Answer, frozen=True, array_like=True, tag=54):
-    """The number of credits reclaimed. It is sent after all deliveries that used credits."""
+    """The response to `Recall`: how many unused delivery credits the node gave back.
+
+    It arrives after all deliveries for which the node had already spent credits.
+    """
 
     credits: Credits
 
@@ -88,10 +91,10 @@ class Deliver(Message, frozen=True, array_like=True, tag=33):
 
 
 class Ack(Message, frozen=True, array_like=True, tag=34):
-    """Acknowledge deliveries. `runs` holds half-open position ranges as i64 pairs.
+    """Acknowledge deliveries. `runs` holds [start, stop) delivery positions as i64 pairs.
 
-    `since_ms` repeats `Deliver.since_ms`, or is 0 if unknown. Acks of deliveries from before a
-    group reset are ignored.
+    `since_ms` is the group's creation or reset time as given in the delivery, or 0 if unknown. The
+    node uses it to ignore acks of deliveries from before a group reset.
     """
 
     request: RequestId
@@ -114,7 +117,10 @@ class Nack(Message, frozen=True, array_like=True, tag=35):
 
 
 class Extend(Message, frozen=True, array_like=True, tag=36):
-    """Move the ack deadline of deliveries to `extend_ms` from now. `runs` as in Ack."""
+    """Move the ack deadline of deliveries to `extend_ms` from now.
+
+    `runs` selects the deliveries: [start, stop) ranges of delivery positions, as i64 pairs.
+    """
 
     request: RequestId
     subscription: SubscriptionId

@@ -1,6 +1,6 @@
-"""Messages that list and settle dead letters.
+"""Messages that list dead letters and mark them as redriven or purged.
 
-A dead letter is outstanding until the group REDRIVE_GROUP settles it.
+A dead letter stays listed until the internal consumer group REDRIVE_GROUP acknowledges it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ REDRIVE_GROUP: Final = "chronos.redrive"
 
 
 class ListDeadLetters(Message, frozen=True, array_like=True, tag=55):
-    """Request up to `limit` dead letters in order, starting at `position`."""
+    """Request up to `limit` dead letters in delivery order, from delivery position `position`."""
 
     request: RequestId
     topic: Name
@@ -43,7 +43,7 @@ class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
 
 
 class SettleDeadLetters(Message, frozen=True, array_like=True, tag=57):
-    """Mark dead letters as redriven or purged. `runs` is encoded as in `Ack`."""
+    """Mark dead letters as redriven or purged, by ranges of delivery positions (i64 pairs)."""
 
     request: RequestId
     topic: Name

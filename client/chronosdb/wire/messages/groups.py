@@ -12,8 +12,8 @@ from chronosdb.wire.messages.base import Answer, Message, Millis, Name, RequestI
 class GroupSummary(Struct, frozen=True, array_like=True):
     """A summary of a consumer group.
 
-    `lag` counts fired events that are not settled. `unknown` counts the unavailable partitions,
-    which `lag` excludes.
+    `lag` counts the events that have fired but that the group has not finished with. `unknown`
+    counts the unavailable partitions, which `lag` excludes.
     """
 
     name: str
@@ -48,8 +48,8 @@ class GroupPartition(Struct, frozen=True, array_like=True):
 class GroupMember(Struct, frozen=True, array_like=True):
     """A member of a consumer group.
 
-    It holds `leased` events and may be sent `credits` more. `member` identifies it across nodes,
-    and may be empty if it subscribed on only one.
+    `leased` counts its unacknowledged events, and `credits` how many more it may be sent. `member`
+    is its id across nodes, and may be empty if it subscribed on only one node.
     """
 
     id: int
@@ -79,12 +79,12 @@ class GroupInfo(Struct, frozen=True, array_like=True):
 
     @property
     def lag(self) -> int:
-        """The number of fired events that are not settled."""
+        """The number of events that have fired but that the group has not finished with."""
         return sum(row.lag for row in self.partitions)
 
     @property
     def lag_ms(self) -> int:
-        """The time since the oldest unsettled event was due."""
+        """Milliseconds since the oldest event that the group has not finished with was due."""
         return max((row.lag_ms for row in self.partitions), default=0)
 
 

@@ -1,7 +1,7 @@
 """Messages that list, count, cancel and reschedule pending events.
 
-Time ranges are half-open: [start_ms, end_ms). Rows are ordered by (schedule_ts, offset). `after` is
-the last row of the previous page.
+Time ranges are half-open: [start_ms, end_ms). Events are ordered by (schedule_ts, offset). To get
+the next page, set `after` to that pair for the last event of the previous page.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ class ListPending(Message, frozen=True, array_like=True, tag=24):
 
 
 class PendingPage(Answer, frozen=True, array_like=True, tag=25):
-    """A page of pending events. Pass `next` as `after` to continue; it is None at the end.
+    """A page of pending events. `next` is the cursor for the next page, or None at the end.
 
-    `offsets` and `published` are i64 columns. `batch` holds the events and may be empty.
+    `batch` holds the events, if any; `offsets` and `published` (epoch ms) hold one i64 per event.
     """
 
     offsets: memoryview
@@ -69,7 +69,7 @@ class CountPending(Message, frozen=True, array_like=True, tag=26):
 
 
 class Counted(Answer, frozen=True, array_like=True, tag=27):
-    """The response to `CountPending`."""
+    """The number of pending events in the time range requested by `CountPending`."""
 
     count: Count
 
@@ -86,7 +86,7 @@ class Change(Message, frozen=True, array_like=True, tag=28):
 
 
 class Changed(Answer, frozen=True, array_like=True, tag=29):
-    """The durable outcome of `Change`.
+    """The durable outcome of a request to cancel or reschedule an event.
 
     It is "cancelled", "rescheduled", "already_fired" or "not_found".
     """
@@ -95,7 +95,7 @@ class Changed(Answer, frozen=True, array_like=True, tag=29):
 
 
 class CancelWhere(Message, frozen=True, array_like=True, tag=37):
-    """Cancel the pending events of one page (or, with `dry_run`, only count them)."""
+    """Cancel up to `limit` pending events in a time range. With `dry_run`, only count them."""
 
     request: RequestId
     topic: Name
@@ -109,7 +109,7 @@ class CancelWhere(Message, frozen=True, array_like=True, tag=37):
 
 
 class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):
-    """The number of events cancelled in a page. `next` is as in `PendingPage`."""
+    """The number of events cancelled, and the cursor `next` to continue from (None if done)."""
 
     count: Count
     next: Place | None

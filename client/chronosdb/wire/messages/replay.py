@@ -40,6 +40,8 @@ NO_CUT: Final = -1
 class ReplayPlace(Struct, frozen=True, array_like=True):
     """A stable resume point between two events in the replay of one partition.
 
+    The meaning of the fields depends on the replay's sort order, `by`:
+
     by                     `at`                          `offset`    `until`
     "offset", "published"  next event's offset           0           an offset
     "fired"                next event's position         0           a position
@@ -58,9 +60,9 @@ class ReplayPlace(Struct, frozen=True, array_like=True):
 class Replay(Message, frozen=True, array_like=True, tag=40):
     """Open a stream of the events in [start, end). None leaves a bound open.
 
-    The bounds are epoch ms, or offsets when `by` is "offset". With `place`, the stream resumes
-    there (but not before `start`) and ends at `place.until`, if set. `credit` is the number of
-    batch bytes that the client can buffer.
+    The bounds are epoch ms, or offsets when the sort order `by` is "offset". `place` is a resume
+    point from an earlier stream: the replay continues there (but not before `start`) and keeps that
+    stream's end, if set. `credit` is the number of batch bytes that the client can buffer.
     """
 
     request: RequestId
@@ -77,16 +79,17 @@ class Replay(Message, frozen=True, array_like=True, tag=40):
 
 
 class ReplayOpened(Answer, frozen=True, array_like=True, tag=41):
-    """Confirmation that a replay stream is open and starts at `place`."""
+    """Confirmation that a replay stream is open. `place` is the resume point at its start."""
 
     place: ReplayPlace
 
 
 class Replayed(Message, frozen=True, array_like=True, tag=42):
-    """Replayed events, in order. The message uses one credit per byte of `batch`.
+    """A batch of replayed events. Its size in bytes counts against the flow-control credit.
 
-    `offsets` and `published` are i64 columns. `positions` and `fired` (epoch ms) are filled only in
-    "fired" order. Due times reflect rescheduling only in "scheduled" and "fired" order.
+    `offsets` and `published` hold one i64 per event. So do `positions` and `fired` (epoch ms), but
+    only in a replay sorted by "fired". A rescheduled event shows its new due time only in a replay
+    sorted by "scheduled" or "fired".
     """
 
     stream: StreamId
@@ -98,7 +101,7 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
 
 
 class ReplayCredit(Message, frozen=True, array_like=True, tag=43):
-    """Grant a replay stream `credit` more bytes. There is no response."""
+    """Allow the node to send `credit` more bytes on a replay stream. There is no response."""
 
     stream: StreamId
     credit: ReplayBytes

@@ -29,8 +29,9 @@ Word: TypeAlias = Annotated[str, Meta(max_length=64)]
 class Timetable(Struct, frozen=True, array_like=True):
     """A recurrence rule: either `cron` in time zone `tz`, or the interval `every_ms`.
 
-    `gap` is "skip" or "shift"; `fold` is "first", "last" or "both". Occurrences lie in [start_ms,
-    end_ms). By default a schedule starts when it is stored and never ends.
+    `gap` handles local times that daylight saving omits ("skip" or "shift"), and `fold` those that
+    it repeats ("first", "last" or "both"). Occurrences lie in [start_ms, end_ms). By default a
+    schedule starts when it is stored and never ends.
     """
 
     cron: Annotated[str, Meta(max_length=MAX_CRON_CHARS)] | None
@@ -124,7 +125,7 @@ class DeleteSchedule(Message, frozen=True, array_like=True, tag=66):
 
 
 class PreviewSchedule(Message, frozen=True, array_like=True, tag=67):
-    """Request the next occurrences of a stored schedule or of a `Timetable`."""
+    """Request the next occurrences of a stored schedule, or of an unsaved recurrence rule."""
 
     request: RequestId
     what: ScheduleName | Timetable

@@ -8,7 +8,7 @@ from chronosdb.wire.messages.base import Answer, Count, Message, RequestId
 
 
 class NodeLevel(Struct, frozen=True, array_like=True):
-    """One member of the cluster, as seen from the responding node."""
+    """A node's highest supported feature level, and whether the responder is connected to it."""
 
     name: str
     #: The highest feature level it supported when it last connected; None if it has not yet.
@@ -36,7 +36,7 @@ class DescribeUpgrade(Message, frozen=True, array_like=True, tag=110):
 
 
 class FinalizeUpgrade(Message, frozen=True, array_like=True, tag=111):
-    """Raise the feature level. Refused with `conflict` while a node is older or unreachable."""
+    """Raise the cluster's feature level. Fails while any node is not upgraded or unreachable."""
 
     request: RequestId
 

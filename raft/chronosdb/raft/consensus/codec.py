@@ -22,7 +22,7 @@ def dumps(call: _Call) -> bytes:
 
 
 def loads(data: bytes) -> _Call:
-    """Decode a call; return an empty command if the data is malformed."""
+    """Decode a replicated method call; return an empty command if the data is malformed."""
     try:
         match msgpack.unpackb(data):
             case [0, [bytes(blob)]]:

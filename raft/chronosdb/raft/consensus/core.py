@@ -38,7 +38,7 @@ _EXTENSION_TYPES = frozenset({"pre_vote", "pre_vote_answer", "outdated"})
 
 
 class Core:
-    """A Raft participant driven by `step` and `deliver`. An exception from either is fatal."""
+    """A Raft participant. An exception from its `step` or `deliver` method is fatal."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class Core:
     def has_leader_contact(self) -> bool:
         """Whether this node is the leader or has recently received a message from one.
 
-        `leader` alone can stay stale forever on a learner, which holds no elections.
+        Knowing a leader's name is not enough: a learner holds no elections, so it never forgets it.
         """
         return (
             self.is_leader or self._clock() - self._leader_contact_at < self._options.election_max_s
@@ -145,7 +145,7 @@ class Core:
         return bool(caught_up and self._journal.term_at(self.applied_index) == self.term)
 
     def step(self) -> bool:
-        """Do all pending work; return True if the step limit left some undone.
+        """Do pending Raft work; return True if the iteration limit left some of it undone.
 
         The library appends a command in one tick and commits it in the next. So tick until there is
         no progress, and notify followers of each change without waiting for a heartbeat.
@@ -163,7 +163,7 @@ class Core:
         return True
 
     def propose(self, blob: bytes, callback: Callable[[Result | RaftError], None]) -> None:
-        """Queue a command for the next `step`. `callback` must not raise, and may never run."""
+        """Queue a command for Raft. Its result `callback` must not raise, and may never run."""
         self._library.enter()
         self._library.propose(blob, callback)
 
@@ -228,7 +228,7 @@ class Core:
         self._track()
 
     def deliver(self, peer: str, message: Message) -> None:
-        """Process a message that has passed `messages.check`."""
+        """Process a peer's Raft message, whose fields have already been validated."""
         self._library.enter()
         if self.restriction is not None:
             self.restriction.record_response(peer, message)
@@ -279,7 +279,7 @@ class Core:
         return True
 
     def _request_terms(self) -> None:
-        """Send every peer a pre-vote whose outcome is ignored: the response carries its term."""
+        """Learn the peers' current terms by sending pre-vote requests whose votes are ignored."""
         request = PreVote().begin(self._node_id, self.term + 1, self._last())
         for peer in sorted(self._connected):
             self._send(peer, request)
@@ -292,11 +292,11 @@ class Core:
         return self.restriction is None or self.restriction.may_elect(term, log, self._others())
 
     def _start_election(self, peer: str) -> None:
-        """Begin an election, after `peer` completed the pre-vote.
+        """Begin an election, now that the response from `peer` has won the pre-vote.
 
-        A node that was out of contact may have missed terms, which a voter that was rolled back
-        unnoticed would grant again. Different entries with equal index and term would never be
-        told apart, so such a candidate picks its term at random from a wide range.
+        A candidate that was long out of contact skips a random number of terms. It may have missed
+        elections, and a voter restored from an old disk could vote again in one of those terms. Two
+        leaders of one term could then write conflicting entries that Raft cannot tell apart.
         """
         self._pre_vote.end()
         absent_s = self._clock() - self._contact_at
@@ -323,16 +323,16 @@ class Core:
                 self._enter_term(peer, term)
 
     def _enter_term(self, peer: str, term: int) -> None:
-        """Adopt a higher term by passing the library a vote request that it must deny."""
+        """Make PySyncObj adopt a higher term by faking a vote request, which it will deny."""
         if term > self.term:
             empty = {"last_log_index": 0, "last_log_term": 0}
             request = {"type": "request_vote", "term": term, **empty}
             self._library.receive(peer, request)
 
     def resume(self) -> None:
-        """Restart the election timer after a local stall.
+        """Restart the election timer after this process stalled and may have missed messages.
 
-        Do so at most once per election timeout, so that a node that always runs late still elects.
+        This works at most once per election timeout, or repeated stalls would prevent elections.
         """
         now_s = self._clock()
         sole_voter = self.voters.names == (self._node_id,)
@@ -342,7 +342,7 @@ class Core:
         self._library.election_deadline_s = now_s + self._election_timeout_s()
 
     def _should_elect(self) -> bool:
-        """Return whether to start an election now. With other voters, start a pre-vote instead."""
+        """Return whether to start an election now. May start a pre-vote round instead."""
         deadline, now_s = self._library.election_deadline_s, self._clock()
         if self.is_leader or not self.votes or deadline >= now_s:
             return False
@@ -389,7 +389,7 @@ def _restore(state: ClusterState, snapshot: Snapshot, path: str) -> None:
     try:
         state.restore(snapshot.state)
     except (ValueError, TypeError) as error:
-        raise StorageCorruptError(f"{path}: {error}") from error
+        raise StorageCorruptError(f"cannot load the metadata snapshot {path}: {error}") from error
 
 
 def _base(state: ClusterState, snapshot: Snapshot | None, voters: tuple[str, ...]) -> Voters:

@@ -27,7 +27,7 @@ _CHUNK_BYTES = 256 * 1024
 
 
 class JournalFacade:
-    """Implements `pysyncobj.journal.Journal`, and reports each log change to Membership."""
+    """Adapts the Raft log to PySyncObj's Journal interface, and tracks voter changes in it."""
 
     def __init__(self, journal: Journal, hard_state: HardState, membership: Membership) -> None:
         self._journal = journal
@@ -50,7 +50,7 @@ class JournalFacade:
         self._membership.append(entry)
 
     def clear(self) -> None:
-        """Drop all entries after a snapshot install, which has already updated Membership."""
+        """Drop all Raft log entries after a snapshot was installed. The voters are unchanged."""
         self._journal.clear()
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
@@ -59,7 +59,7 @@ class JournalFacade:
         self._journal.truncate_from(entryFrom)
 
     def restore(self) -> None:
-        """Restore entries that the last message truncated but did not replace."""
+        """Put back the Raft log entries that PySyncObj truncated without replacing them."""
         for entry in self._journal.restore():
             self._membership.append(entry)
 
@@ -90,7 +90,7 @@ class JournalFacade:
 
 
 class SnapshotFacade:
-    """`pysyncobj.serializer.Serializer` over a SnapshotFile: synchronous, no fork, no pickle."""
+    """Adapts the snapshot file to PySyncObj's Serializer interface, without fork or pickle."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class SnapshotFacade:
         return (NOT_SERIALIZING if saved_at is None else SERIALIZED), saved_at
 
     def deserialize(self) -> tuple[None, Entry, Entry, tuple[()]]:
-        """Load the installed snapshot. Its voters go to Membership, not to the library."""
+        """Restore the state machine and the voter set from the stored snapshot."""
         try:
             snapshot = self._snapshots.load()
             self._state.restore(snapshot.state)
@@ -136,7 +136,7 @@ class SnapshotFacade:
         return None, snapshot.newest, snapshot.older, ()
 
     def getTransmissionData(self, transmissionID: Any) -> tuple[bytes, bool, bool, int] | None:
-        """Return the next (chunk, is_first, is_last, position) of a follower's snapshot.
+        """Return the next snapshot chunk for a follower: (data, is_first, is_last, offset).
 
         Return None if there is no snapshot or the send queue is full. The library retries at the
         next heartbeat.
@@ -184,7 +184,7 @@ class SnapshotFacade:
         return True
 
     def _is_outdated(self, snapshot: Snapshot) -> bool:
-        """Return whether the local log already covers the snapshot (guard G6).
+        """Return whether the local Raft log already covers a snapshot received from the leader.
 
         A delayed rejection can make the leader send a snapshot twice. Installing the duplicate
         would discard entries that this node has since acknowledged or applied.

@@ -1,8 +1,8 @@
 """Pure message filters that work around safety bugs in PySyncObj.
 
-The guards are numbered as in README.md. G3 (forwarded commands) is in `messages.py` and `core.py`,
-and G6 (late snapshots) in `facades.py`. G5 (a leader spinning while a snapshot is written) cannot
-occur, because snapshots are written synchronously.
+raft/README.md numbers these workarounds G1 to G6. Two are elsewhere: G3 (forwarded commands) in
+`messages.py` and `core.py`, and G6 (late snapshots) in `facades.py`. G5 (a leader spinning while a
+snapshot is written) needs no code, because snapshots are written synchronously.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ class LogTerms(Protocol):
 
 
 def outgoing(message: Message, term: int, commit_index: int) -> Message:
-    """Apply the guards to an outgoing message.
+    """Patch an outgoing AppendEntries response to work around two PySyncObj bugs.
 
-    G1: add the term to acknowledgements. G4: on a log mismatch, ask to rewind to the commit index
-    at once, because rewinding one entry per heartbeat may never finish.
+    Add the term, so that stale responses can be detected (guard G1). On a log mismatch, ask the
+    leader to rewind to the commit index: one entry per heartbeat may never finish (guard G4).
     """
     if message["type"] != "next_node_idx":
         return message
@@ -41,7 +41,7 @@ def outgoing(message: Message, term: int, commit_index: int) -> Message:
 
 
 def incoming(message: Message, term: int, log: LogTerms) -> Message | None:
-    """Apply the guards to an incoming message; return None to drop it."""
+    """Patch an incoming Raft message to work around PySyncObj bugs; return None to drop it."""
     if message["type"] == "next_node_idx":
         return message if message["term"] == term else None  # G1: drop other terms' acks
     if message["type"] != "append_entries":
@@ -70,7 +70,10 @@ def contradicts_applied(message: Message, log: LogTerms, applied_index: int) -> 
 
 
 def _without_matching(message: Message, log: LogTerms) -> Message:
-    """Skip entries already in the log: PySyncObj truncates everything after `prevLogIdx` (G2)."""
+    """Remove the entries that the local log already has from an AppendEntries message.
+
+    Otherwise PySyncObj would truncate everything after `prevLogIdx`, even if it matches (guard G2).
+    """
     previous, entries = message["prevLogIdx"], message["entries"]
     if previous is None or log.term_at(previous) != message["prevLogTerm"]:
         return message  # PySyncObj asks for earlier entries

@@ -29,7 +29,10 @@ from chronosdb.raft.options import Options
 
 PINNED = "0.3.17"
 if VERSION != PINNED:
-    raise ImportError(f"pysyncobj {VERSION} is installed; chronosdb is audited against {PINNED}")
+    raise ImportError(
+        f"pysyncobj {VERSION} is installed; chronosdb is audited against {PINNED}: install that "
+        "version"
+    )
 
 #: Far above in_flight_max, so the library's queue never fills.
 _QUEUE_SIZE = 100_000
@@ -73,7 +76,7 @@ class _Link(LibraryTransport):  # type: ignore[misc]
 
 
 class _Machine(SyncObj):  # type: ignore[misc]
-    """A SyncObj with exactly one replicated method. Adding another could change its stored id."""
+    """A SyncObj with one replicated method. A second could change the method id in the log."""
 
     def __init__(self, state: ClusterState, *args: Any, **kwargs: Any) -> None:
         self._state = state
@@ -85,7 +88,7 @@ class _Machine(SyncObj):  # type: ignore[misc]
 
 
 class Library:
-    """A typed interface to one SyncObj, including the private state that Core needs."""
+    """A typed wrapper around one PySyncObj instance, including some of its private state."""
 
     def __init__(
         self,
@@ -142,7 +145,7 @@ class Library:
         return int(self._raft.raftCommitIndex)
 
     def commit_applied(self) -> None:
-        """Raise the commit index to the applied index, which a snapshot install may exceed."""
+        """Raise the commit index to the applied index, if installing a snapshot left it lower."""
         if self.commit_index < self.applied_index:
             self._set("raftCommitIndex", self.applied_index)
 
@@ -183,7 +186,7 @@ class Library:
         vars(library).update(self._globals)
 
     def tick(self, *, elect: bool) -> None:
-        """Run one library tick. Suppress elections unless `elect` is true."""
+        """Run one PySyncObj tick. Suppress elections unless `elect` is true."""
         deadline_s = self.election_deadline_s
         if not elect:
             self.election_deadline_s = inf
@@ -201,7 +204,7 @@ class Library:
         self._raft.cmd(blob, callback=lambda result, reason: callback(_outcome(result, reason)))
 
     def receive(self, peer: str, message: Message) -> None:
-        """Pass a peer's message to the library."""
+        """Pass a peer's Raft message to PySyncObj."""
         self._link._onMessageReceived(self._node(peer), message)  # noqa: SLF001
         self._journal.restore()
 
@@ -237,7 +240,7 @@ class Library:
             response_times.pop(node, None)
 
     def _send_message(self, peer: str, message: Message) -> bool:
-        """Send a message for the library.
+        """Send a Raft message on behalf of PySyncObj.
 
         When a snapshot chunk cannot be queued, the library retries in a busy loop for a whole
         heartbeat period. Marking the peer disconnected until the tick ends breaks that loop.

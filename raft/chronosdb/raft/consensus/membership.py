@@ -32,7 +32,7 @@ class Membership:
         return next(voters for voters in reversed(self._history) if voters.index <= index)
 
     def append(self, entry: Entry) -> None:
-        """Process an appended entry, unless the current voter set already covers it."""
+        """Update the voter set if an appended Raft log entry holds a new, valid voter change."""
         if entry.idx <= self.current.index:
             return
         change = _change_in(entry.command)

@@ -12,7 +12,7 @@ from chronosdb.raft.consensus.transport import Message
 
 
 class RestrictedVote:
-    """The terms and log ends that peers have reported since this node started."""
+    """Limits voting after a possible disk rollback, using the terms and logs that peers report."""
 
     def __init__(self) -> None:
         self._terms: dict[str, int] = {}
@@ -20,7 +20,7 @@ class RestrictedVote:
         self._logs: dict[str, tuple[int, int]] = {}
 
     def record_response(self, peer: str, message: Message) -> None:
-        """Record the sender's term and log end, if the message reveals them."""
+        """Record the sender's term and last log entry, if the Raft message includes them."""
         if message["type"] == "pre_vote":
             self._terms[peer] = message["term"] - 1
             self._logs[peer] = message["last_log_term"], message["last_log_index"]
@@ -28,16 +28,19 @@ class RestrictedVote:
             self._terms[peer] = message["term"]
 
     def may_follow(self, term: int, others: Collection[str]) -> bool:
-        """Return whether a leader of `term` is safe to follow despite any forgotten vote.
+        """Return whether this node, which may have lost votes, can follow a leader of `term`.
 
-        Enough peers must have reported to include one from every majority. Any peer counts, because
-        the voters named by an old journal may have been replaced since.
+        As many peers as form a majority of the other voters must have reported their terms, and
+        none may exceed `term`. Non-voters count too, because the local voter list may be outdated.
         """
         needed = len(others) // 2 + 1
         return len(self._terms) >= needed and term >= max(self._terms.values())
 
     def may_elect(self, term: int, log: tuple[int, int], others: Collection[str]) -> bool:
-        """Return whether a candidate's log is as current as every voter's, and `term` is unused."""
+        """Return whether this node, whose disk may be rolled back, can vote for a candidate.
+
+        Every other voter must have reported a lower term and a log no newer than the candidate's.
+        """
         return all(
             peer in self._logs and log >= self._logs[peer] and term > self._terms[peer]
             for peer in others

@@ -4,8 +4,8 @@ Changes are buffered until `sync`, which runs before anything is committed or se
 write and one fdatasync. Compaction and snapshot installation replace the file atomically.
 
 A truncation reaches the file only when a conflicting entry replaces the truncated ones (see
-`record.py`). PySyncObj also truncates committed entries and re-adds them later, so entries that
-were not replaced come back, through `restore` or after a crash.
+`record.py`). This is deliberate: PySyncObj sometimes truncates committed entries and re-adds them
+later, and a crash in between must not lose them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from chronosdb.raft.errors import MetadataFailedError, StorageCorruptError
 
 
 class Journal:
-    """The Raft log. After a failed write or sync it rejects all further writes (I15)."""
+    """The Raft log. After an I/O error it rejects all writes (fail-stop, guarantee I15)."""
 
     def __init__(
         self, storage: Storage, path: str, file: File, entries: list[Entry], end: int
@@ -95,26 +95,26 @@ class Journal:
             self._pending.append(entry)
 
     def truncate_from(self, position: int) -> None:
-        """Remove `entries[position:]` provisionally, until a conflicting entry is appended."""
+        """Remove `entries[position:]` in memory; on disk they stay until others replace them."""
         assert position >= 0, position
         self._truncated = self.entries[position:] + self._truncated
         del self.entries[position:]
 
     def restore(self) -> list[Entry]:
-        """Restore and return the truncated entries that were not replaced."""
+        """Put back and return the entries that were truncated in memory but never replaced."""
         restored, self._truncated = self._truncated, []
         self.entries += restored
         return restored
 
     def drop_before(self, position: int) -> None:
-        """Compact: drop the entries before `position`; a durable snapshot covers them."""
+        """Compact the log: drop `entries[:position]`, which a durable snapshot must cover."""
         assert 0 <= position < len(self.entries), position
         if position:
             self.entries = self.entries[position:]
             self._replace_file = True
 
     def clear(self) -> None:
-        """Drop everything; the entries of an installed snapshot follow before the next `sync`."""
+        """Drop all entries. Append the installed snapshot's entries before the next `sync`."""
         self.entries = []
         self._truncated = []
         self._replace_file = True
@@ -131,8 +131,8 @@ class Journal:
         assert newest.idx == older.idx + 1, (older.idx, newest.idx)
         if self.entries and self.first_index > older.idx:
             raise StorageCorruptError(
-                f"{self._path}: entries are missing: the journal begins at {self.first_index}, "
-                f"after its snapshot at {older.idx}"
+                f"{self._path}: entries are missing: the journal begins at Raft index "
+                f"{self.first_index}, leaving a gap after its snapshot at index {older.idx}"
             )
         start = older.idx - self.first_index if self.entries else 0
         if self.entries[start : start + 2] == [older, newest]:

@@ -44,7 +44,7 @@ class _Record(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """A journal file's entries, and the position where its valid records end."""
+    """A journal file's entries, and the byte offset at which its valid records end."""
 
     entries: list[Entry]
     end: int
@@ -61,7 +61,7 @@ def journal_image(entries: list[Entry]) -> bytes:
 
 
 def encode_group(entries: list[Entry], start: int) -> tuple[list[bytes], int]:
-    """Encode entries for one write at position `start`; return the records and their end."""
+    """Encode entries for one write at byte offset `start`; return the buffers and end offset."""
     records, position = [], start
     for entry in entries:
         record = _encode(entry, position, synced=start)
@@ -101,17 +101,21 @@ def scan(data: bytes, path: str) -> Scan:
 
 def _sealed_length(data: bytes, path: str) -> int:
     if len(data) < _FILE_HEADER.size:
-        raise StorageCorruptError(f"{path}: {len(data)} bytes, too short for its header")
+        raise StorageCorruptError(
+            f"{path}: the file has {len(data)} bytes, too short for its header"
+        )
     magic, crc, version, sealed = _FILE_HEADER.unpack_from(data)
     if magic != MAGIC or crc != crc32(data[_FILE_CHECKED_FROM : _FILE_HEADER.size]):
         raise StorageCorruptError(f"{path}: the file header is corrupt")
     if version != VERSION:
-        raise StorageCorruptError(f"{path}: format {version}, this version reads {VERSION}")
+        raise StorageCorruptError(
+            f"{path}: unsupported journal format {version}, this version reads {VERSION}"
+        )
     return int(sealed)
 
 
 def _read(data: bytes, position: int) -> _Record | None:
-    """Return the valid record at `position`, or None."""
+    """Return the journal record at byte offset `position`, or None if it is invalid."""
     body = position + _HEADER.size
     if body > len(data):
         return None
@@ -129,14 +133,15 @@ def _place(entries: list[Entry], entry: Entry, path: str) -> None:
         keep = entry.idx - entries[0].idx
         if not 0 < keep <= len(entries):
             raise StorageCorruptError(
-                f"{path}: entry {entry.idx} does not follow {entries[-1].idx}"
+                f"{path}: entry {entry.idx} does not follow {entries[-1].idx}; Raft log indexes "
+                "must be consecutive"
             )
         del entries[keep:]
     entries.append(entry)
 
 
 def _synced_after(data: bytes, position: int) -> int:
-    """Return the highest durable position claimed by valid records after `position`."""
+    """Return how many bytes of the file were synced, according to records after `position`."""
     proven = 0
     while (position := data.find(_MARK, position + 1)) != -1:
         record = _read(data, position)

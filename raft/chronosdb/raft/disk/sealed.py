@@ -21,14 +21,18 @@ def seal(magic: bytes, version: int, payload: bytes) -> bytes:
 
 
 def unseal(magic: bytes, version: int, data: bytes, path: str) -> bytes:
-    """Verify a sealed file and return its payload; raise StorageCorruptError if it is invalid."""
+    """Verify a file's header and checksum and return its payload; raises StorageCorruptError."""
     if len(data) < _HEADER.size:
-        raise StorageCorruptError(f"{path}: {len(data)} bytes, too short for its header")
+        raise StorageCorruptError(
+            f"{path}: the file has {len(data)} bytes, too short for its header"
+        )
     found_magic, crc, found_version, length = _HEADER.unpack_from(data)
     if found_magic != magic:
         raise StorageCorruptError(f"{path}: wrong file type (starts with {found_magic!r})")
     if length != len(data) - _HEADER.size or crc != crc32(memoryview(data)[_CHECKED_FROM:]):
-        raise StorageCorruptError(f"{path}: length or checksum is wrong")
+        raise StorageCorruptError(f"{path}: the file is corrupt: its length or checksum is wrong")
     if found_version != version:
-        raise StorageCorruptError(f"{path}: format {found_version}, this version reads {version}")
+        raise StorageCorruptError(
+            f"{path}: unsupported file format {found_version}, this version reads {version}"
+        )
     return data[_HEADER.size :]

@@ -19,7 +19,7 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state as of entry `newest`. PySyncObj also needs the preceding entry, `older`."""
+    """The metadata as of Raft entry `newest`. PySyncObj also needs the entry before, `older`."""
 
     state: list[Any]
     newest: Entry

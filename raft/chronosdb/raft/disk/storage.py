@@ -1,6 +1,6 @@
 """The file system interface that Raft needs; a structural subset of the node's `Disk`.
 
-Any call may raise OSError, which is fatal for the replica (I15).
+Any call may raise OSError, which stops the replica permanently (fail-stop, guarantee I15).
 """
 
 from __future__ import annotations

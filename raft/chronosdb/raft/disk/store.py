@@ -33,7 +33,7 @@ class Store:
 
     @classmethod
     def open(cls, storage: Storage, directory: str) -> Self:
-        """Open or create the files in an existing directory. May raise StorageCorruptError."""
+        """Open or create the Raft files in an existing directory; raises StorageCorruptError."""
         hard_state_path, journal_path = f"{directory}/ballot", f"{directory}/journal"
         snapshots = SnapshotFile(storage, f"{directory}/snapshot")
         found = (storage.exists(hard_state_path), storage.exists(journal_path), snapshots.exists())
@@ -64,7 +64,8 @@ def _recover(journal: Journal, snapshots: SnapshotFile) -> Snapshot | None:
         return recovered
     if journal.entries and journal.first_index != 1:
         raise StorageCorruptError(
-            f"{snapshots.path} is missing, and the journal begins at {journal.first_index}"
+            f"{snapshots.path} is missing, and the journal begins at {journal.first_index}: the "
+            "earlier Raft entries are lost"
         )
     return None
 

@@ -1,1 +1,1 @@
-"""The deterministic state machine that turns commands into results and immutable views."""
+"""The deterministic state machine that applies Raft commands to the cluster's metadata."""

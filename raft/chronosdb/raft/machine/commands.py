@@ -10,7 +10,7 @@ from chronosdb.raft.machine.settings import Settings
 
 @dataclass(frozen=True, slots=True)
 class CreateTopic:
-    """Create a topic. If it exists, the result is `ok` when it matches, otherwise `conflict`."""
+    """Create a topic. If it exists, succeed only if its partitions and settings match."""
 
     name: str
     partitions: int
@@ -38,7 +38,7 @@ class SetReplication:
 
 @dataclass(frozen=True, slots=True)
 class UpdateTopic:
-    """Replace a topic's settings. The result is `not_now` unless they still equal `expected`."""
+    """Replace a topic's settings, only if they still equal `expected` (compare-and-set)."""
 
     name: str
     id: int
@@ -82,7 +82,7 @@ class PutAssignment:
 
 @dataclass(frozen=True, slots=True)
 class RegisterNode:
-    """Register a node's client address. An outdated incarnation results in `conflict`."""
+    """Register a node's client address. Fails with `conflict` if the node has restarted since."""
 
     node: str
     address: str
@@ -112,7 +112,7 @@ class AdmitNode:
 
 @dataclass(frozen=True, slots=True)
 class EnrollNode:
-    """Record a node's peer address and its permanent directory id, `birth`.
+    """Record a node's peer address and the permanent id of its data directory (`birth`).
 
     A different id under the same name results in `conflict`: that node has lost its disk and votes.
     """
@@ -124,7 +124,7 @@ class EnrollNode:
 
 @dataclass(frozen=True, slots=True)
 class SetNodeState:
-    """Set a node's NodeState. The result is `conflict` unless `incarnation` is current."""
+    """Set a node's lifecycle state. Fails with `conflict` if the node has restarted since."""
 
     node: str
     incarnation: int
@@ -133,14 +133,14 @@ class SetNodeState:
 
 @dataclass(frozen=True, slots=True)
 class RemoveNode:
-    """Ban a node name permanently. The result is `conflict` while it votes or has replicas."""
+    """Remove a node and ban its name. Fails with `conflict` if it is a voter or has replicas."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeVoters:
-    """Set the sorted voter list, adding or removing at most one node since log entry `base`.
+    """Add or remove at most one Raft voter. `base` is the log index of the previous change.
 
     The change takes effect when it is appended, not when it is committed (`voters.py`).
     """
@@ -199,7 +199,7 @@ class PutClusterSettings:
 
 @dataclass(frozen=True, slots=True)
 class BumpEpochs:
-    """Start a new epoch in each partition that a restarted standalone node leads.
+    """Start a new leader epoch in each partition that a restarted standalone node leads.
 
     The node also takes over leaderless partitions if it is in their ISR or they have no replicas.
     """
@@ -245,14 +245,14 @@ class DeleteSchedule:
 
 @dataclass(frozen=True, slots=True)
 class AdvanceSchedules:
-    """Record schedule progress: "name/generation" → time of the last completed occurrence."""
+    """Record the time of each schedule's last completed occurrence, keyed "name/generation"."""
 
     marks: Settings
 
 
 @dataclass(frozen=True, slots=True)
 class Noop:
-    """A read barrier: once it is applied, the view includes every earlier commit."""
+    """A read barrier: once it is applied, the local metadata includes every earlier commit."""
 
 
 ScheduleCommand: TypeAlias = (

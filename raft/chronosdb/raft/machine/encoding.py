@@ -50,13 +50,17 @@ SCHEMA = 1
 
 def _names(plain: list[Any]) -> tuple[str, ...]:
     if any(type(name) is not str for name in plain):
-        raise UnsupportedCommandError("expected a list of strings")
+        raise UnsupportedCommandError(
+            "invalid metadata command argument: expected a list of strings"
+        )
     return tuple(plain)
 
 
 def _numbers(plain: list[Any]) -> tuple[int, ...]:
     if any(type(number) is not int for number in plain):
-        raise UnsupportedCommandError("expected a list of integers")
+        raise UnsupportedCommandError(
+            "invalid metadata command argument: expected a list of integers"
+        )
     return tuple(plain)
 
 
@@ -146,13 +150,17 @@ def decode(blob: bytes) -> Request:
         case [int(schema), str(client_id), int(seq), int(ts_ms), str(op), [*args]]:
             if schema != SCHEMA:
                 raise UnsupportedCommandError(
-                    f"command schema {schema}; this version reads {SCHEMA}"
+                    f"unsupported command schema {schema}; this version reads {SCHEMA}"
                 )
             if not _envelope_is_valid(client_id, seq, ts_ms):
-                raise UnsupportedCommandError("client id, sequence or time out of bounds")
+                raise UnsupportedCommandError(
+                    "the command's client id, sequence number or timestamp is out of bounds"
+                )
             return Request(client_id, seq, ts_ms, _command(op, args))
         case _:
-            raise UnsupportedCommandError("expected [schema, client_id, seq, ts_ms, op, args]")
+            raise UnsupportedCommandError(
+                "malformed command: expected [schema, client_id, seq, ts_ms, op, args]"
+            )
 
 
 def _command(op: str, args: list[Any]) -> Command:

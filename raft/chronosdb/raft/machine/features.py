@@ -15,7 +15,7 @@ from chronosdb.raft.machine import commands
 
 
 class FeatureLevel(IntEnum):
-    """One value for each release that added a format."""
+    """A cluster-wide format version. Each release that adds a data format adds a level."""
 
     #: The first release. Its nodes report no level.
     BASE = 0
@@ -34,5 +34,5 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
 
 
 def required_level(command: commands.Command) -> FeatureLevel:
-    """Return the lowest level at which `command` may enter the log."""
+    """Return the lowest cluster feature level at which `command` may enter the Raft log."""
     return COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)

@@ -113,7 +113,7 @@ class Groups:
 
     @classmethod
     def from_view(cls, view: Mapping[tuple[str, str], GroupInfo]) -> Groups:
-        """Rebuild the groups from a view."""
+        """Rebuild the mutable consumer group state from a read-only copy of the metadata."""
         groups = cls()
         for key, group in view.items():
             groups._put(key, group)
@@ -121,7 +121,7 @@ class Groups:
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Groups:
-        """Load the groups from a snapshot. Image version 3 has no assignments."""
+        """Load the groups from a snapshot. Snapshot format 3 has no partition assignments."""
         groups = cls()
         for topic, name, mode, settings, created_ms, *assigned in plain:
             generation, owners = assigned or (0, ())
@@ -133,7 +133,7 @@ class Groups:
 
 
 def _owners_nbytes(group: GroupInfo | None) -> int:
-    """Return the size of a group's owner names in a snapshot, including length prefixes."""
+    """Return the bytes that the member names in a group's assignment take in a snapshot."""
     return sum(len(owner.encode()) + 2 for owner in group.owners) if group else 0
 
 

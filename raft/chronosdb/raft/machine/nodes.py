@@ -51,7 +51,7 @@ class Nodes:
         return known is not None and not known.has_left
 
     def apply(self, command: NodeCommand) -> Result:  # noqa: PLR0911 - one per command
-        """Apply a node command. The caller must check that a node to be removed is unused."""
+        """Apply a node command. For a removal, first check that it has no vote or replicas."""
         problem = name_problem("node", command.node)
         if problem:
             return Result(Status.INVALID, problem)
@@ -151,14 +151,14 @@ class Nodes:
 
     @classmethod
     def from_view(cls, view: Mapping[str, NodeInfo]) -> Nodes:
-        """Rebuild the nodes from a view."""
+        """Rebuild the mutable node state from a read-only copy of the metadata."""
         nodes = cls()
         nodes._nodes = dict(view)
         return nodes
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Nodes:
-        """Load the nodes from a snapshot. Image version 2 has only three fields per node."""
+        """Load the nodes from a snapshot. Snapshot format 2 has only three fields per node."""
         nodes = cls()
         for name, address, incarnation, *rest in plain:
             peer_address, rack, birth, state = rest or ("", "", "", NodeState.ALIVE)

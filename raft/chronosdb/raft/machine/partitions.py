@@ -17,7 +17,7 @@ T = TypeVar("T")
 def change_problem(
     topic: TopicInfo, change: PartitionChange, may_hold: Callable[[str], bool]
 ) -> str | None:
-    """Return the reason why `change` is invalid, or None. The caller checks the version."""
+    """Return why a partition change is invalid, or None. Its version is not checked here."""
     replicas, isr, leader = change.replicas, change.isr, change.leader
     if not 1 <= len(replicas) <= REPLICAS_TOTAL_MAX or len(set(replicas)) != len(replicas):
         return f"a partition must have 1 to {REPLICAS_TOTAL_MAX} replicas on different nodes"
@@ -33,7 +33,10 @@ def change_problem(
 
 
 def _data_loss_problem(in_sync_before: tuple[str, ...], change: PartitionChange) -> str | None:
-    """Reject a change unless a previous ISR member remains and any leader is one of them."""
+    """Return an error message if a change could lose acknowledged events, otherwise None.
+
+    A safe change keeps a member of the old ISR in sync, and elects only such a member.
+    """
     survivors = set(in_sync_before) & set(change.isr)
     if survivors and change.leader in {NO_LEADER, *survivors}:
         return None
@@ -44,7 +47,7 @@ def _data_loss_problem(in_sync_before: tuple[str, ...], change: PartitionChange)
 
 
 def target_problem(target: Sequence[str], may_hold: Callable[[str], bool]) -> str | None:
-    """Return the reason why a reassignment target is invalid, or None. Empty is valid."""
+    """Return why a reassignment's list of target replicas is invalid, or None. It may be empty."""
     if len(target) > REPLICAS_MAX or len(set(target)) != len(target):
         return f"a partition must have 1 to {REPLICAS_MAX} replicas on different nodes"
     unknown = [node for node in target if not may_hold(node)]
@@ -52,11 +55,10 @@ def target_problem(target: Sequence[str], may_hold: Callable[[str], bool]) -> st
 
 
 def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) -> TopicInfo:
-    """Return the topic with the validated changes from log `index` applied.
+    """Return a copy of the topic with the partition changes of Raft entry `index` applied.
 
-    Changes are batched so that each column is copied once. An unclean election skips an epoch: its
-    winner may have persisted the next one for a failed election and restarted since, and would then
-    refuse to lead in it.
+    An unclean election raises the leader epoch by two. The new leader may have stored the next
+    epoch during a failed election; after a restart, it would refuse to lead in that epoch.
     """
     by = {change.partition: change for change in changes}
     new_epochs = {
@@ -77,7 +79,7 @@ def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) ->
 
 
 def with_targets(topic: TopicInfo, moves: Sequence[Move]) -> TopicInfo:
-    """Return the topic with new reassignment targets, clearing any that are already met."""
+    """Return the topic with new target replicas, omitting partitions that already have them."""
     targets = {
         one.partition: one.target if one.target != topic.replicas[one.partition] else ()
         for one in moves
@@ -92,7 +94,7 @@ def without_moves_to(topic: TopicInfo, node: str) -> TopicInfo:
 
 
 def with_new_epochs(topic: TopicInfo, node: str, index: int) -> TopicInfo:
-    """Return the topic with new epochs for the partitions that a standalone `node` may lead."""
+    """Return the topic with new leader epochs for the partitions of a standalone `node`."""
     taken = [p for p in range(topic.partitions) if _may_lead(topic, p, node)]
     if not taken:
         return topic
@@ -128,7 +130,7 @@ def vacated(topic: TopicInfo, node: str, index: int) -> TopicInfo:
 def _targets(
     topic: TopicInfo, changes: Mapping[int, tuple[str, ...]]
 ) -> tuple[tuple[str, ...], ...]:
-    """Return the updated targets column, or () if no partition is being reassigned."""
+    """Return each partition's target replicas after `changes`; () if none is being reassigned."""
     if not changes:
         return topic.targets
     targets = _with(topic.targets or ((),) * topic.partitions, changes)

@@ -29,7 +29,7 @@ def extended(
     kept: Sequence[str],
     replicas: int,
 ) -> tuple[str, ...]:
-    """Extend `kept` to `replicas` nodes, or as many as exist, preferring the least used racks."""
+    """Add nodes to the replica list `kept`, up to `replicas`, preferring the least used racks."""
     scores = {node: _score(topic_id, partition, node) for node in racks}
     others = sorted(racks.keys() - set(kept), key=lambda n: (scores[n], n), reverse=True)
     chosen = list(kept)
@@ -68,7 +68,7 @@ def evenly(topic_id: int, held: Sequence[str], nodes: Collection[str]) -> tuple[
 
 
 def _shares(topic_id: int, held: Sequence[str], nodes: Collection[str]) -> dict[str, int]:
-    """Return each node's partition quota. The remainder goes to the nodes that hold the most."""
+    """Divide the partition count evenly among nodes. Those that now hold most get the extras."""
     share, over = divmod(len(held), len(nodes))
     have = Counter(held)
     ranked = sorted(nodes, key=lambda n: (have[n], _score(topic_id, len(held), n), n), reverse=True)

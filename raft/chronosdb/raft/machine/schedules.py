@@ -130,7 +130,7 @@ class Schedules:
 
     @classmethod
     def from_view(cls, view: Mapping[str, ScheduleInfo]) -> Schedules:
-        """Rebuild the schedules from a view."""
+        """Rebuild the mutable schedule state from a read-only copy of the metadata."""
         schedules = cls()
         schedules._schedules = dict(view)
         schedules._nbytes = sum(len(s.definition) for s in schedules._schedules.values())

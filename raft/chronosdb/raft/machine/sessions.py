@@ -1,8 +1,8 @@
 """A replicated cache of results, so that a retried command is not applied twice.
 
-The cache changes only in log order and is part of every snapshot. Evicting a client's oldest
-results raises a floor; retries at or below it are `stale` and never applied. The least recently
-active clients are evicted entirely.
+The cache changes only in log order and is part of every snapshot. When a client's oldest results
+are evicted, their highest sequence number is kept; requests up to that number are rejected as
+`stale`. The least recently active clients are evicted entirely.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class _Session:
 
 
 class Sessions:
-    """The cached results of all clients."""
+    """The cached command results of all clients, used to deduplicate retries."""
 
     def __init__(self) -> None:
         #: Invariant: ordered by last use, the oldest first; at most SESSIONS_MAX.
@@ -57,7 +57,7 @@ class Sessions:
             del self._sessions[next(iter(self._sessions))]
 
     def to_plain(self) -> list[Any]:
-        """Serialize as `[[client_id, floor, [[seq, result], ...]], ...]`, in order of last use."""
+        """Serialize each client's cached results for a snapshot, in order of last use."""
         return [
             [client_id, s.floor, [[seq, r.to_plain()] for seq, r in sorted(s.results.items())]]
             for client_id, s in self._sessions.items()

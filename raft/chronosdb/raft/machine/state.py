@@ -108,7 +108,7 @@ class ClusterState:
 
     @classmethod
     def from_view(cls, view: ClusterView) -> ClusterState:
-        """Rebuild the state from a view, with no cached results."""
+        """Rebuild the state machine from a read-only copy, with an empty deduplication cache."""
         state = cls()
         state._version = view.version
         state._topics = Topics.from_view(view.topics, view.next_topic_id)
@@ -124,7 +124,7 @@ class ClusterState:
         return self._sessions.cached_result(request.client_id, request.seq)
 
     def apply_blob(self, blob: bytes, index: int) -> Result:
-        """Decode and apply the command at log `index`. Undecodable input is `unsupported`."""
+        """Decode and apply the command at log `index`; if malformed, return `unsupported`."""
         try:
             return self.apply(decode(blob), index)
         except UnsupportedCommandError as error:
@@ -155,7 +155,7 @@ class ClusterState:
         return result
 
     def _parts(self) -> tuple[object, ...]:
-        """Return the view's components, each of which keeps its identity until it changes."""
+        """Return the metadata's immutable parts, to be compared by identity to detect changes."""
         parts = (self._topics, self._groups, self._nodes, self._schedules)
         return (*(part.view for part in parts), self._voters, self._settings)
 
@@ -247,7 +247,10 @@ class ClusterState:
         """Load the state from a snapshot; raise ValueError for an unsupported version."""
         version, *rest = plain
         if version not in _EMPTY_SINCE:
-            raise ValueError(f"state version {version}; this version reads 1 to {_IMAGE_VERSION}")
+            raise ValueError(
+                f"unsupported snapshot state version {version}; this version reads 1 to "
+                f"{_IMAGE_VERSION}"
+            )
         rest += _EMPTY_SINCE[version]
         self.clock_ms, self._version, next_id, nodes, topics, groups, *rest = rest
         sessions, schedules, (base, voters), cluster = rest

@@ -65,7 +65,7 @@ class Topics:
     def create(
         self, c: CreateTopic, index: int, now_ms: int, racks: Racks, replication: int
     ) -> Result:
-        """Create a topic, using `replication` unless its settings override that.
+        """Create a topic. `replication` is the replication factor if its settings give none.
 
         If there are too few nodes, the controller adds the missing replicas later.
         """
@@ -196,7 +196,7 @@ class Topics:
         return Result(Status.INVALID, f"{where}: {problem}") if problem else None
 
     def plan(self, c: PlanMoves, may_hold: Callable[[str], bool]) -> Result:
-        """Record a batch of reassignment targets atomically."""
+        """Record the target replicas of several partition reassignments atomically."""
         refusal = _batch_problem(c.moves) or _first(
             self._move_refusal(item, may_hold) for item in c.moves
         )
@@ -219,7 +219,7 @@ class Topics:
         return Result(Status.INVALID, f"{where}: {problem}") if problem else None
 
     def bump_epochs(self, node: str, index: int) -> None:
-        """Start new epochs for a standalone node's partitions."""
+        """Start new leader epochs for a standalone node's partitions."""
         for topic in list(self._topics.values()):
             self._put(with_new_epochs(topic, node, index))
 
@@ -251,12 +251,12 @@ class Topics:
 
     @classmethod
     def from_plain(cls, plain: list[Any], next_id: int) -> Topics:
-        """Load the topics from a snapshot of any supported image version."""
+        """Load the topics from a snapshot of any supported format version."""
         return cls.from_view({topic[0]: _from_plain(topic) for topic in plain}, next_id)
 
     @classmethod
     def from_view(cls, view: Mapping[str, TopicInfo], next_id: int) -> Topics:
-        """Rebuild the topics from a view."""
+        """Rebuild the mutable topic state from a read-only copy of the metadata."""
         topics = cls()
         topics.next_id = next_id
         topics._topics = dict(view)
@@ -270,7 +270,7 @@ def missing_topic(name: str) -> Result:
 
 
 def too_many(what: str, most: int) -> Result:
-    """Build the result for an exceeded limit."""
+    """Build the error result for a command that would exceed a metadata limit."""
     return Result(Status.LIMIT, f"at most {most:,} {what}; delete some first")
 
 

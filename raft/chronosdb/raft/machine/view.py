@@ -30,7 +30,7 @@ class NodeState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TopicInfo:
-    """A topic's metadata. `leaders`, `epochs` and the other columns are indexed by partition."""
+    """A topic's metadata. Tuples such as `leaders` and `epochs` have one item per partition."""
 
     name: str
     #: Never reused, even by a later topic with the same name.
@@ -60,7 +60,8 @@ class TopicInfo:
     def matches(self, partitions: int, settings: Settings) -> bool:
         """Return whether a create request with these parameters matches this topic.
 
-        Programs create their topics at every start, so each setting may also have a former value.
+        A setting's former values match too, so that a program that creates its topic at every start
+        keeps working after the topic is updated.
         """
         history = (self.settings, *self.former_settings)
         return partitions == self.partitions and all(
@@ -73,7 +74,7 @@ class TopicInfo:
         return self.targets[partition] if self.targets else ()
 
     def leaving(self, partition: int) -> tuple[str, ...]:
-        """Return the followers to drop from a reassigned partition once its targets are in sync."""
+        """Return the followers that a reassignment drops; () until all new replicas are in sync."""
         target = self.target(partition)
         if not target or not set(target) <= set(self.isrs[partition]):
             return ()
@@ -160,5 +161,5 @@ class ClusterView:
 
     @property
     def feature_level(self) -> int:
-        """The `FeatureLevel` that every node supports. Invariant: it never decreases."""
+        """The format version that every node of the cluster supports. It never decreases."""
         return self.settings.get(LEVEL_SETTING, 0)

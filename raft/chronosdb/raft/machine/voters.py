@@ -23,7 +23,7 @@ class Voters:
 
 
 def change_problem(current: Voters, change: ChangeVoters) -> str | None:
-    """Return the reason why `change` cannot be applied to `current`, or None."""
+    """Return why a voter change cannot be applied to the `current` voters, or None if it can."""
     if change.base != current.index:
         return (
             f"the voter change is based on entry {change.base}, but the latest is {current.index}"
