@@ -86,7 +86,7 @@ class PartitionOpener:
         if free < log.disk_floor_bytes + log.allocate_min_bytes:
             raise DiskFull(
                 f"cannot create a new partition: the data disk has only {free} bytes free;"
-                " delete files or enlarge the disk"
+                " delete unused topics or enlarge the disk"
             )
 
     def used(self, cluster: ClusterView) -> list[tuple[TopicInfo, int]]:

@@ -1,9 +1,9 @@
 """The scheduler, which publishes each occurrence of a recurring schedule exactly once.
 
-A round publishes the occurrences within the next LEAD_MS, waits until they are durable, and then
-records each schedule's progress in the metadata. A crash in between repeats the publish, which is
-deduplicated by id. An outage longer than the dedup window would expire those ids, so
-`load_occurrences` looks them up when a partition opens, before its window advances.
+Each round publishes the occurrences due in the next few seconds (LEAD_MS), waits until they are
+durable, and then records each schedule's progress in the metadata. A crash in between repeats the
+publish, which is deduplicated by id. An outage longer than the dedup window would expire those ids,
+so they are looked up as soon as a partition opens, before it can expire them.
 
 In a cluster one node runs the rounds (see `leadership.py`) and the partition leaders publish on its
 behalf.
