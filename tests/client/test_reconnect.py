@@ -156,7 +156,7 @@ async def test_reconnect_loses_the_lease() -> None:
             node.cut_all()
             await db.ping()
             for attempt in (ev.extend(5), ev.nack()):
-                with pytest.raises(LeaseLost, match="ended with its connection"):
+                with pytest.raises(LeaseLost, match="this event has closed"):
                     await attempt
             assert not node.got(m.Nack)
 

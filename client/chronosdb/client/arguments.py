@@ -53,12 +53,12 @@ def check_partitions(value: object) -> int:
 
 
 def check_credits(value: object) -> int:
-    """Validate a consumer's credit limit."""
+    """Validate `credits`, the maximum number of unacked events that a consumer may hold."""
     return check_count("credits", value, 1, MAX_CREDITS)
 
 
 def check_settings(settings: Mapping[str, object], retention: object = None) -> dict[str, int]:
-    """Validate integer topic settings, adding `retention` (seconds) as `retention_ms`.
+    """Validate integer topic settings, converting `retention` (seconds) to `retention_ms`.
 
     Raises:
         TypeError: both `retention` and `retention_ms` are given.
@@ -71,7 +71,7 @@ def check_settings(settings: Mapping[str, object], retention: object = None) -> 
 
 
 def check_reset(names: Iterable[str]) -> list[str]:
-    """Return the stored names of the topic settings to reset. A string is one name."""
+    """Validate one or more topic setting names to reset, mapping "retention" to "retention_ms"."""
     checked = [check_name("setting", n) for n in ([names] if isinstance(names, str) else names)]
     return ["retention_ms" if name == "retention" else name for name in checked]
 
@@ -86,7 +86,7 @@ def check_acks(acks: object) -> int | None:
 
 
 def check_safety(replication: object, min_insync: object, acks: object) -> dict[str, int]:
-    """Validate a topic's durability settings, omitting those that are None."""
+    """Validate `replication`, `min_insync` and `acks`; return those given as topic settings."""
     counts = {"replication": replication, "min_insync": min_insync}
     settings = {
         name: check_count(name, value, 1, MAX_REPLICATION)
@@ -147,7 +147,7 @@ def check_rate(rate: object) -> float:
 
 
 def span_ms(what: str, seconds: object, limit_ms: int) -> int:
-    """Convert `seconds` to milliseconds between 0 and `limit_ms`, rounding up.
+    """Convert `seconds` to milliseconds, rounding up; reject a result outside 0 to `limit_ms`.
 
     Raises:
         TypeError: `seconds` is not a number.
@@ -163,7 +163,7 @@ def span_ms(what: str, seconds: object, limit_ms: int) -> int:
 def due_time(
     at: dt.datetime | int | None, after: float | None, now_ms: Callable[[], int]
 ) -> tuple[int | None, bool]:
-    """Return the due time in epoch ms (None for now), and whether it is relative.
+    """Return an event's due time in epoch ms (None for now), and True unless `at` was given.
 
     Raises:
         TypeError: both `at` and `after` are given, or one is naive or has the wrong type.
@@ -183,7 +183,7 @@ def expiry_time(
     due_ms: int | None,
     now_ms: Callable[[], int],
 ) -> int | None:
-    """Return the expiry in epoch ms, if any, of an event due at `due_ms` (None for now).
+    """Return an event's expiry time in epoch ms, or None if the event never expires.
 
     Raises:
         TypeError: both expiry arguments are given, or one is naive or has the wrong type.

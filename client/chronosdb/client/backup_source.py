@@ -1,4 +1,4 @@
-"""The requests that a backup makes of a running node or cluster."""
+"""The requests that a backup sends to read metadata and logs from a running node or cluster."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ _LEVEL: Final = 1
 
 
 class BackupSource:
-    """Reads metadata from any node and logs from their leaders, following leader changes."""
+    """A reader for backups: fetches metadata from any node and partition logs from leaders."""
 
     def __init__(self, client: Client) -> None:
         self._cluster = client._cluster  # noqa: SLF001 - keeps raw log reads out of the public API
         self._topics = Topics(self._cluster)
 
     async def metadata(self) -> tuple[str, bytes]:
-        """Return the cluster id and an image of all metadata committed before this call."""
+        """Return the cluster id and a snapshot of all metadata committed before this call."""
         for _ in range(_METADATA_ATTEMPTS):
             page = await self._metadata_page(None, 0)
             with suppress(Conflict):  # The node replaced the image between two pages.
@@ -38,21 +38,21 @@ class BackupSource:
                 while len(image) < page.total:
                     image += _nonempty((await self._metadata_page(page.version, len(image))).data)
                 return page.cluster_id, bytes(image)
-        raise Overloaded("cannot read the metadata: other backups are reading it")
+        raise Overloaded("concurrent backups keep replacing the metadata snapshot; try again later")
 
     async def describe(self, log: m.LogName) -> m.LogRange:
-        """Return the committed range of a log.
+        """Return where the committed records of a partition's log start and end.
 
         Raises:
             NotFound: the topic was deleted.
-            Conflict: the leader's version has no backups.
+            Conflict: the leader runs a version that does not support backups.
         """
         await self._topics.partitions(log.topic)
         await self._check_version(Partition(log.topic, log.partition))
         return await self._call(log, lambda n: m.DescribeLog(n, log), m.LogRange)
 
     async def read(self, log: m.LogName, start: m.LogPoint, max_bytes: int) -> bytes:
-        """Return one or more whole records from `start`.
+        """Return one or more whole records of a partition's log, from log position `start`.
 
         Raises:
             NotFound: the topic was deleted.
@@ -95,5 +95,5 @@ class BackupSource:
 
 def _nonempty(data: memoryview) -> memoryview:
     if not data:
-        raise ProtocolError("the node sent an empty page")
+        raise ProtocolError("invalid response to a backup read: the node sent no data")
     return data

@@ -12,7 +12,7 @@ _ITEM_BYTES: Final = {"q": 8, "H": 2}
 def checked_column(
     name: str, raw: memoryview, count: int, kind: Literal["q", "H"] = "q"
 ) -> memoryview[int]:
-    """View `raw` as `count` integers of type i64 ("q") or u16 ("H").
+    """Interpret the bytes `raw` as an array of `count` integers, int64 ("q") or uint16 ("H").
 
     Raises:
         ProtocolError: the column has the wrong length.

@@ -105,7 +105,7 @@ class Client:
             replication: The number of replicas per partition.
             min_insync: The minimum number of in-sync replicas.
             acks: The default acknowledgement level; see `publish`.
-            retention: The age in seconds after which settled events may be deleted.
+            retention: The age in seconds after which fully consumed events may be deleted.
             **settings: Further settings such as `max_attempts`; see docs/clients.md.
 
         Raises:

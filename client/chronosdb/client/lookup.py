@@ -19,7 +19,7 @@ IN_FLIGHT: Final = 64
 async def find_event(
     cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
 ) -> StoredEvent | None:
-    """Find an event in its key's partition or, without `key`, in any partition."""
+    """Find an event by id. Search the partition for `key`, or all partitions if there is no key."""
     routed = partition_for(key, message_id, partitions)
     found = await _find_in(cluster, topic, partitions, message_id, (routed,))
     if found is not None or key is not None:

@@ -84,7 +84,7 @@ async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: 
 async def cancel_where(
     cluster: Cluster, selection: PendingFilter, partitions: int, *, dry_run: bool
 ) -> int:
-    """Cancel the matching events page by page, unless `dry_run`, and return their number."""
+    """Cancel the matching pending events and return their number. With `dry_run`, only count."""
     total = 0
     for index in selection.partitions(partitions):
         after: Place | None = None

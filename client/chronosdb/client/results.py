@@ -14,7 +14,7 @@ from chronosdb.wire.event import MetaValue
 
 # One is created per event, so use a cheap msgspec struct without GC tracking.
 class PublishResult(msgspec.Struct, frozen=True, gc=False):
-    """The location of a published event.
+    """The result of a publish: the event's message id, partition and offset.
 
     If `duplicate` is true, the event was already stored and `offset` is that of the original.
     """
@@ -46,7 +46,7 @@ class StoredEvent:
 
 
 def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:
-    """Decode the event in `reply`.
+    """Decode the event in a node's response to a lookup by message id.
 
     Raises:
         ProtocolError: the reply does not hold one whole event.

@@ -47,11 +47,11 @@ class Topics:
         return reply.topic
 
     async def routed(self, name: str, request: Callable[[int], Awaitable[T]]) -> T:
-        """Call `request` with the topic's partition count, and return its result.
+        """Call the function `request` with the topic's partition count, and return its result.
 
-        If the topic was recreated with another count, the nodes reject the request and it is called
-        again. That is safe: its earlier effects were deleted with the old topic, or are
-        deduplicated by id.
+        If the topic was recreated with another count, `request` is called again with the new count.
+        That is safe: anything the first call stored was deleted with the old topic, or is
+        deduplicated by message id.
 
         Raises:
             NotFound: no such topic.
@@ -73,7 +73,7 @@ class Topics:
                 await anyio.sleep(next(delays_s))
 
     async def renew(self, name: str, error: NotFound) -> None:
-        """Refetch a topic after `error` reported a different partition count.
+        """Refetch a topic's partition count if `error` says it changed; else raise `error`.
 
         Raises:
             NotFound: the topic does not exist.

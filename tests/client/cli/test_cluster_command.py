@@ -332,7 +332,7 @@ def test_transfer_rejects_non_voters_and_unknown_nodes(
             ["init", "n1=a:9001", "--out", "x", "--name", "my cluster"],
             "'my cluster' is not a valid name",
         ),
-        (["init", ",", "--out", "x"], "give the nodes, such as"),
+        (["init", ",", "--out", "x"], "NODES is empty"),
         (
             ["init", ",".join(f"n{n}=a:{n}" for n in range(2, 10)), "--out", "x"],
             "8 nodes are too many",

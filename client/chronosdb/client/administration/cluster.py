@@ -16,8 +16,8 @@ from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
 class ClusterAdmin:
     """Cluster administration, available as `Client.cluster`. All methods are idempotent.
 
-    Methods that move data return immediately with the number of moves left. Use `status` to follow
-    their progress.
+    Methods that move replicas between nodes do not wait: they return the number of moves still to
+    be done. Use `status` to follow their progress.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -36,7 +36,7 @@ class ClusterAdmin:
         return (await self._describe(check_name("topic", name))).topic
 
     async def add(self, node: str, peer_address: str, *, rack: str = "") -> None:
-        """Register a new node and the address its peers connect to. Start it afterwards.
+        """Register a new node and its peer address. Start the node after this call.
 
         Raises:
             Conflict: the name belongs to a removed node.
@@ -58,9 +58,10 @@ class ClusterAdmin:
         return (await self._cluster.call(lambda r: m.DrainNode(r, node, bool(undo)), m.Moves)).left
 
     async def remove(self, node: str, *, force: bool = False) -> int:
-        """Drain a node and remove it permanently. Call repeatedly until this returns 0.
+        """Drain a node and remove it permanently; return the number of replica moves left.
 
-        Use `force` only for a node that will never return: data that only it holds is lost.
+        Call this repeatedly until it returns 0. Use `force` only for a node that will never return:
+        data with no replica on another node is lost.
 
         Raises:
             Conflict: no other node can take its replicas.
@@ -92,7 +93,7 @@ class ClusterAdmin:
         )
 
     async def rebalance(self, *, cancel: bool = False) -> int:
-        """Balance replicas and leaders across nodes and racks; return the moves left.
+        """Balance replicas and leaders across nodes and racks; return how many moves remain.
 
         With `cancel`, stop a rebalance in progress.
         """
@@ -101,7 +102,7 @@ class ClusterAdmin:
     async def set_replication(self, topic: str, replication: int) -> int:
         """Set the replication factor of a topic and its dead-letter topic.
 
-        Return the number of moves left.
+        Return the number of replica moves between nodes that are still to be done.
 
         Raises:
             NotFound: no such topic.
@@ -113,7 +114,7 @@ class ClusterAdmin:
         return reply.left
 
     async def upgrade_status(self) -> UpgradeStatus:
-        """Return the cluster's feature level and the level that each node supports.
+        """Return the feature level (data format version) in use and each node's highest level.
 
         Raises:
             Conflict: no reachable node is new enough to report it.
@@ -121,7 +122,7 @@ class ClusterAdmin:
         return (await self._cluster.call_upgraded(1, m.DescribeUpgrade, m.UpgradeReply)).status
 
     async def finalize_upgrade(self) -> UpgradeStatus:
-        """Enable the new version's formats. Afterwards no node can be rolled back.
+        """Enable the new version's data formats. Afterwards no node can be downgraded.
 
         Raises:
             Conflict: a node runs an older version, or is unreachable.

@@ -1,7 +1,7 @@
-"""Listing, redriving and purging of dead letters.
+"""Listing, redriving (republishing) and purging of dead letters.
 
-A redrive publishes the event and then settles the dead letter. The new id is derived from the dead
-letter, so repeating an interrupted redrive creates no duplicates.
+A redrive republishes the event, then marks the dead letter as handled. The new event's id is
+derived from the dead letter, so repeating an interrupted redrive creates no duplicates.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class DeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A dead letter, its location, and the row to publish when redriving it."""
+    """A dead letter, its location in the dead-letter topic, and the event to republish for it."""
 
     partition: int
     position: int
@@ -146,7 +146,7 @@ class Pages:
 
 
 class Letters:
-    """An iterator over at most `limit` dead letters from `pages`."""
+    """An iterator that flattens pages of dead letters and stops after `limit` dead letters."""
 
     def __init__(self, pages: Pages, limit: int | None) -> None:
         self._pages = pages
@@ -192,7 +192,7 @@ def _letters(topic: str, partition: int, page: m.DeadLettersPage) -> Sequence[Fo
 
 
 def _found(place: _Place, batch: EventBatch, i: int) -> Found:
-    """Decode event `i` of a page."""
+    """Decode the dead letter at index `i` of a batch that the node returned."""
     message_id, key, payload = batch.message_id(i), batch.key(i), batch.payload(i)
     name = text_id(message_id)
     failure, meta = split_failure_info(batch.meta(i))
@@ -217,16 +217,16 @@ def _found(place: _Place, batch: EventBatch, i: int) -> Found:
 
 
 def _default_failure_info(place: _Place, name: str, due_ms: int) -> FailureInfo:
-    """Build failure details for an event published directly to a dead-letter topic."""
+    """Build placeholder failure details for an event published directly to a dead-letter topic."""
     topic = place.topic.removesuffix(SUFFIX)
     return FailureInfo("", "", 0, topic, place.partition, place.offset, name, due_ms)
 
 
 def _new_id(place: _Place, message_id: bytes) -> bytes:
-    """Derive the id of a redriven event, which is stable until the redrive group is reset.
+    """Derive a repeatable id for a republished dead letter, so that retries are deduplicated.
 
-    The group must already exist. Otherwise the first settle would create it and change the ids
-    midway through the redrive.
+    The id depends on when the consumer group that tracks redrives was created or last reset. Create
+    that group first, or the ids would change midway through the redrive.
     """
     whole = (
         place.topic,
@@ -242,7 +242,10 @@ def _new_id(place: _Place, message_id: bytes) -> bytes:
 def settle_letters(
     where: Partition, runs: Iterable[Run], outcome: str
 ) -> Callable[[int], m.Message]:
-    """Build a request that settles `runs`. With no runs, it only creates the redrive group."""
+    """Build a request that marks ranges of dead letters (`runs`) as redriven or purged.
+
+    With no ranges, the request only creates the consumer group that tracks handled dead letters.
+    """
     column = encode_runs(runs)
     return lambda request: m.SettleDeadLetters(request, *where, column, outcome)
 

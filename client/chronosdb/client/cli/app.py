@@ -99,7 +99,7 @@ def chronos(context: click.Context) -> None:
 
 
 def _invoke(argv: Sequence[str], overrides: dict[str, Any]) -> None:
-    """Dispatch like `chronos.main`, but without click's own error handling and exit codes."""
+    """Run the requested command, leaving error reporting and exit codes to the caller."""
     if completion_request := os.environ.get(COMPLETION_VARIABLE):
         shell_complete(chronos, {}, "chronos", COMPLETION_VARIABLE, completion_request)
         return

@@ -79,7 +79,11 @@ class Load:
     " separately, make it longer than one round takes to publish.",
 )
 @click.option(
-    "--rounds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Number of rounds."
+    "--rounds",
+    type=click.IntRange(1, 1000),
+    default=3,
+    show_default=True,
+    help="Number of benchmark rounds.",
 )
 @click.option(
     "--topic", "name", help="Topic to create; it must not exist.  [default: bench-RANDOM]"

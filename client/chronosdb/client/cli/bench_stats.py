@@ -55,7 +55,7 @@ class Round:
         return sum(count for ms, count in self.lateness_ms.items() if ms < 0)
 
     def received(self, offset: int, lateness_ms: int) -> None:
-        """Record a delivery. An event from another round counts as a redelivery."""
+        """Record a delivery's lateness. Repeats and other rounds' events count as redeliveries."""
         index = offset - self.first_offset
         if not 0 <= index < self.events or self._seen[index]:
             self.repeated += 1
@@ -80,7 +80,7 @@ def spreads(rounds: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
 
 
 def _quantile(counts: Counter[int], share: float) -> int:
-    """Return the nearest-rank quantile of a histogram; `share` is between 0 and 1."""
+    """Return a histogram's nearest-rank quantile; for example, `share` 0.99 gives p99."""
     wanted, reached = share * counts.total(), 0
     for value, count in sorted(counts.items()):
         reached += count

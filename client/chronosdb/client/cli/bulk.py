@@ -103,9 +103,9 @@ class BulkPublisher:
     async def _send(self, batch: Sequence[NumberedEvent], *, again: bool = False) -> None:
         """Publish `batch`, bisecting it after a rejection to isolate the rejected lines.
 
-        Lines whose ids the error names are skipped without bisecting, as there may be thousands. A
-        rejected batch of several frames may be partly stored. `again` marks a resend of such a
-        batch; its duplicates are not counted because the first attempt may have stored them.
+        If the error lists conflicting message ids, their lines are skipped without bisecting.
+        `again` means that an earlier attempt may have stored part of the batch, so events reported
+        as duplicates are left out of the duplicate count.
         """
         if not batch:
             return
@@ -131,7 +131,7 @@ class BulkPublisher:
         self.counters.duplicates += 0 if again else sum(result.duplicate for result in results)
 
     def _frames(self, events: Sequence[Event]) -> int:
-        """Count the frames needed to send `events`. Each frame is stored atomically."""
+        """Count the publish requests needed to send `events`. Each request is stored atomically."""
         columns = columns_of(events, self._ids)
         groups = columns.by_partition(self._partitions).values()
         return sum(1 for group in groups for _ in columns.cut(group))

@@ -241,7 +241,7 @@ def remove(app: App, node: str, force: bool, yes: bool, wait: bool) -> None:
     type=click.IntRange(min=0),
     default=0,
     show_default=True,
-    help="Partition of --topic.",
+    help="Number of the partition whose leadership to transfer.",
 )
 @click.option(
     "--unclean",
@@ -273,7 +273,7 @@ def transfer(
 
 
 def _require_voter(state: ClusterState, node: str) -> None:
-    """Reject a non-voter, which can never become the Raft leader."""
+    """Raise InvalidArgument unless `node` is a Raft voter: only voters can be the Raft leader."""
     voters = [one.name for one in state.nodes if one.votes]
     if node not in voters:
         raise InvalidArgument(f"{node} is not a Raft voter; choose one of {', '.join(voters)}")

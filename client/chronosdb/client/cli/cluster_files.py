@@ -31,12 +31,12 @@ class PlannedNode:
 
     @property
     def client(self) -> Address:
-        """The client address, whose port is the peer port minus one."""
+        """The address that clients connect to. Its port is the node's peer port minus one."""
         return Address(self.peer.host, self.peer.port - 1)
 
     @property
     def http(self) -> str:
-        """The loopback monitoring address, offset by the peer port so nodes can share a host."""
+        """The node's loopback HTTP address. Its port follows from the peer port, to be unique."""
         port = _HTTP_PORT + self.peer.port - _PEER_PORT
         return f"127.0.0.1:{port}" if 0 < port < 65_536 else "off"
 
@@ -84,7 +84,7 @@ def parse_nodes(text: str) -> tuple[PlannedNode, ...]:
         nodes[node.name] = node
     if not nodes:
         raise ValueError(
-            "give the nodes, such as n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001"
+            "NODES is empty; pass a list such as n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001"
         )
     if len(nodes) > _NODES_MAX:
         raise ValueError(
@@ -92,7 +92,7 @@ def parse_nodes(text: str) -> tuple[PlannedNode, ...]:
             " at most) and add the others later"
         )
     if len({str(node.peer) for node in nodes.values()}) < len(nodes):
-        raise ValueError("two nodes have the same address")
+        raise ValueError("two nodes have the same address; give each its own host or port")
     if {str(node.peer) for node in nodes.values()} & {str(node.client) for node in nodes.values()}:
         raise ValueError(
             "a node's client port (its peer port minus one) is another node's peer port; space"

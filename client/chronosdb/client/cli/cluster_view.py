@@ -49,7 +49,7 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
 
 
 def show_problems(app: App, cluster: ClusterState) -> None:
-    """Print the table of problems, unless the output is JSON, which already holds them."""
+    """Print the table of cluster problems. With --json, print nothing: the JSON includes them."""
     if cluster.problems and not app.json:
         app.output.write("\n")
         rows = [(one.severity, one.kind, one.node, one.message) for one in cluster.problems]
@@ -57,12 +57,12 @@ def show_problems(app: App, cluster: ClusterState) -> None:
 
 
 def problems_json(cluster: ClusterState) -> list[dict[str, Any]] | None:
-    """Convert the problems to JSON objects; None if the node does not report them."""
+    """Convert cluster problems to JSON objects; return None if the node is too old to list any."""
     return None if cluster.problems is None else [struct_json(one) for one in cluster.problems]
 
 
 def require_healthy(cluster: ClusterState, ignore: Collection[str]) -> None:
-    """Raise Failure unless the cluster is known to have only problems of the ignored kinds."""
+    """Raise Failure if the cluster has a problem that is not ignored, or its health is unknown."""
     if cluster.problems is None:
         raise Failure(
             f"node {cluster.answered_by} runs a release that does not report problems; name an"

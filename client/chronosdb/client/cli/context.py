@@ -63,7 +63,7 @@ def pass_app(command: Callable[Concatenate[App, P], T]) -> Callable[P, T]:
 
 
 class Command(click.Command):
-    """A command that also takes the shared options after its name."""
+    """A command that also accepts --server, --timeout and --json after its name."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -71,7 +71,7 @@ class Command(click.Command):
 
 
 class Group(click.Group):
-    """A command group that accepts the shared options, as do its subcommands."""
+    """A command group that accepts --server, --timeout and --json, as do its subcommands."""
 
     command_class = Command
 

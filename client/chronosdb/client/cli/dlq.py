@@ -85,7 +85,9 @@ def show(app: App, topic: str, message_id: str) -> None:
 @dlq.command()
 @_selection_options
 @click.option(
-    "--rate", type=click.FloatRange(min=0, min_open=True), help="Maximum events per second."
+    "--rate",
+    type=click.FloatRange(min=0, min_open=True),
+    help="Republish at most this many events per second.",
 )
 @pass_app
 def redrive(

@@ -84,7 +84,7 @@ def show(app: App, topic: str, name: str) -> None:
     required=True,
     callback=parsed_by(parse_start),
     metavar="earliest|latest|TIME",
-    help="New position. A time selects the first event that fired at or after it.",
+    help="Where the group resumes. A time selects the first event fired at or after it.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the new positions without changing anything.")
 @click.option("--force", is_flag=True, help="Reset even if the group has connected members.")

@@ -20,7 +20,7 @@ NumberedLine = tuple[int, bytes]
 
 
 class _Bytes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A binary header value."""
+    """A binary event header value, written as base64 in a JSON input line."""
 
     b64: bytes
 
@@ -44,7 +44,7 @@ class _Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Stored(msgspec.Struct, frozen=True):
-    """A stored event as `--json` prints it. Its location and state fields are ignored."""
+    """An input line holding an event as `--json` prints it. Its location and state are ignored."""
 
     message_id: str
     schedule_ts: int
@@ -89,7 +89,7 @@ def parse_line(line: bytes, now_ms: Callable[[], int]) -> Event:
     start_ms = now_ms if schedule_ts is None else lambda: schedule_ts
     payload = _either(fields.payload, fields.payload_b64, "payload")
     if payload is None:
-        raise ValueError('needs "payload" (text) or "payload_b64" (base64)')
+        raise ValueError('the JSON object needs "payload" (text) or "payload_b64" (base64)')
     return Event(
         payload=payload,
         schedule_ts=schedule_ts,
@@ -110,7 +110,7 @@ class LineSplitter:
         self._number = 0
 
     def feed(self, chunk: bytes) -> list[NumberedLine]:
-        """Return the lines that `chunk` completes.
+        """Add a chunk of input bytes, and return the lines that are now complete.
 
         Raises:
             ValueError: a line exceeds `MAX_LINE_BYTES`.
@@ -154,7 +154,7 @@ def _header(value: MetaValue | _Bytes) -> MetaValue:
 def _either(text: str | None, raw: bytes | None, name: str) -> bytes | None:
     if text is None or raw is None:
         return raw if text is None else text.encode()
-    raise ValueError(f'has both "{name}" and "{name}_b64"; keep one')
+    raise ValueError(f'the JSON object has both "{name}" and "{name}_b64"; keep one')
 
 
 def _time(
@@ -170,4 +170,4 @@ def _time(
         case str(), None:
             return parse_time_ms(at)
         case _:
-            raise ValueError(f'has both "{prefix}at" and "{prefix}after"; keep one')
+            raise ValueError(f'the JSON object has both "{prefix}at" and "{prefix}after"; keep one')

@@ -50,7 +50,7 @@ class Screen:
 def fitting(
     columns: Sequence[str], rows: Sequence[Sequence[str]], expendable: Sequence[str], width: int
 ) -> tuple[Sequence[str], Sequence[Sequence[str]]]:
-    """Drop expendable columns until the table fits `width`; return the columns and rows."""
+    """Drop optional columns until the table fits `width` characters; return columns and rows."""
     widths = [max(map(len, cells)) for cells in zip(columns, *rows, strict=True)]
     kept = [*range(len(columns))]
     for name in expendable:

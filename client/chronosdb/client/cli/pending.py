@@ -185,7 +185,7 @@ def _show(app: App, topic: str, event: StoredEvent) -> None:
 
 
 def _report(app: App, topic: str, result: ChangeResult, *, action: str) -> None:
-    """Print the outcome, and exit with an error code if it differs from `action`."""
+    """Print the outcome of a cancel or reschedule; exit nonzero if it is not the one requested."""
     details: dict[str, Any] = {
         "topic": topic,
         "message_id": result.message_id,

@@ -12,7 +12,7 @@ from chronosdb.client.cli.exits import Failure
 
 
 class ExtensibleGroup(Group):
-    """A group that also has the commands of the entry point group `chronosdb.commands.<name>`."""
+    """A command group that plug-ins can extend through `chronosdb.commands.<name>` entry points."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List the built-in commands and the plug-ins."""

@@ -120,7 +120,9 @@ def publish(
         if given:
             params = click.get_current_context().command.params
             names = ", ".join(param.opts[0] for param in params if param.name in given)
-            raise click.UsageError(f"--file cannot be combined with {names}; use the JSON fields.")
+            raise click.UsageError(
+                f"--file cannot be combined with {names}; set these values in each JSON line."
+            )
         _publish_file(app, topic, source, acks, skip=on_error == "skip")
     elif "payload" not in given:
         raise click.UsageError(

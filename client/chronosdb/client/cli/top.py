@@ -157,7 +157,7 @@ def _as_json(node: NodeStats, topics: Sequence[TopicTrend]) -> dict[str, Any]:
 
 
 def _topic_as_json(topic: TopicTrend) -> dict[str, Any]:
-    """Convert a topic's sample and rates to JSON. Lateness above the highest bucket is -1."""
+    """Convert a topic's statistics to JSON. Lateness too high for the histogram is shown as -1."""
     late = {
         name: -1 if value == float("inf") else value
         for name, value in (

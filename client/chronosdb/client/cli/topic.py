@@ -21,9 +21,11 @@ def _parse_setting(text: str) -> tuple[str, int | str]:
     """Parse NAME=VALUE into a keyword argument of `create_topic` or `update_topic`."""
     name, _, value = text.partition("=")
     if name == "partitions":
-        raise ValueError("the number of partitions is set once, by `topic create --partitions`")
+        raise ValueError(
+            "the number of partitions can be set only with `topic create --partitions`"
+        )
     if name in {"self", "name", "reset"}:
-        raise ValueError(f'"{name}" is not a setting')
+        raise ValueError(f'"{name}" is not a topic setting; see --help for the list')
     return (name, value) if name == "acks" else parse_setting(text)
 
 
@@ -49,7 +51,7 @@ def topic() -> None:
 @click.option(
     "--min-insync",
     type=_REPLICAS,
-    help="Minimum number of in-sync replicas. Publishing waits rather than using fewer.",
+    help="Minimum number of in-sync replicas. With fewer, publishes wait.",
 )
 @click.option(
     "--acks",

@@ -16,7 +16,7 @@ _BARS: Final = " ▁▂▃▄▅▆▇█"
 
 @dataclass(frozen=True, slots=True)
 class TopicTrend:
-    """A topic's latest sample and per-second rates. Rates are None until the second sample."""
+    """A topic's latest statistics and per-second rates. Rates are None until the second sample."""
 
     now: TopicStats
     published: float | None
@@ -33,7 +33,7 @@ class TopicTrend:
 
 
 class Trend:
-    """A sliding window of the last minute's samples.
+    """A sliding window of the node statistics sampled in the last minute.
 
     The window is cleared when counters reset, after a node restarts or a topic is recreated.
     """
@@ -43,7 +43,7 @@ class Trend:
         self._samples: deque[NodeStats] = deque()
 
     def add(self, node: NodeStats) -> list[TopicTrend]:
-        """Add a sample and return the trend of each topic."""
+        """Add a sample of node statistics; return each topic's rates and recent lateness."""
         samples = self._samples
         if samples and _counters_reset(samples[-1], node):
             samples.clear()
@@ -60,9 +60,9 @@ class Trend:
 
 
 def quantile(counts: Sequence[int], bounds: Sequence[float], share: float) -> float | None:
-    """Return the upper bound of the bucket holding the `share` quantile, or None if all are empty.
+    """Estimate a histogram's quantile (`share` 0.99 is p99) as the upper bound of its bucket.
 
-    `counts` has one entry per bound, then an overflow bucket whose bound is infinity.
+    Return None for an empty histogram. The last of `counts` is an unbounded overflow bucket.
     """
     wanted = share * sum(counts)
     reached = 0

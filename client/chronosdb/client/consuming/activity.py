@@ -23,18 +23,18 @@ class ActivityTracker:
         self._active_s = 0.0
 
     def record(self) -> None:
-        """Record activity by the application."""
+        """Note that the application took, acked or waited for events, so it is not stalled."""
         self._active = True
         if self.stalled:
             self.stalled = False
             self.on_return()
 
     def expect(self, until_s: float) -> None:
-        """Treat the application as active until `until_s`."""
+        """Do not count the application as idle before event loop time `until_s`."""
         self._active_s = max(self._active_s, until_s)
 
     def update(self, now_s: float, ack_s: float) -> None:
-        """Update `stalled`. Called periodically with the ack timeout `ack_s`."""
+        """Mark the application as stalled if it has been idle for STALL_TIMEOUTS ack timeouts."""
         if self._active:
             self._active = False
             self._active_s = max(self._active_s, now_s)

@@ -1,7 +1,7 @@
-"""The requests of one subscription on one connection.
+"""The subscribe, ack, nack and flow-control requests of a consumer on one connection.
 
-Delivery leases end with the connection. Acks issued while the writer is busy are coalesced into one
-request per partition and share its response. Credit grants are coalesced too.
+Acks that are waiting to be sent are combined into one request per partition. Grants of credits,
+which let the node send more events, are combined too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_RUNS: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionOptions:
-    """The parameters with which a member joins a group."""
+    """The parameters with which a consumer joins a consumer group."""
 
     topic: str
     group: str
@@ -33,14 +33,14 @@ class SubscriptionOptions:
 
 
 class Source(NamedTuple):
-    """The origin of deliveries: a partition and the group's incarnation in it."""
+    """The partition that events came from, and when their consumer group was created or reset."""
 
     partition: int
     since_ms: int
 
 
 class Attachment:
-    """A subscription bound to one connection under the id `subscription`."""
+    """One subscription on one connection; sends that subscription's acks and other requests."""
 
     def __init__(self, connection: Connection, subscription: int, account: NodeCredits) -> None:
         self.connection = connection
@@ -52,7 +52,7 @@ class Attachment:
         self._granting = 0
 
     def subscribe(self, options: SubscriptionOptions, credits_: int, sink: Sink) -> ResponseFuture:
-        """Join the group and route deliveries to `sink`."""
+        """Join the consumer group, and pass incoming deliveries to the callback `sink`."""
         self.connection.bind(self._subscription, sink)
         return self.connection.send_request(
             lambda request: m.Subscribe(
@@ -68,7 +68,7 @@ class Attachment:
         )
 
     def unsubscribe(self) -> ResponseFuture:
-        """Leave the group. Late deliveries are dropped, and the node redelivers them."""
+        """Leave the consumer group. Events still in transit are dropped and later redelivered."""
         self.connection.unbind(self._subscription)
         return self.connection.send_request(
             lambda request: m.Unsubscribe(request, self._subscription)
@@ -81,13 +81,13 @@ class Attachment:
         self._granting += count
 
     def recall(self, count: int) -> ResponseFuture:
-        """Ask the node to return up to `count` credits that it has not spent."""
+        """Ask the node to give back up to `count` unused credits (permits to send one event)."""
         return self.connection.send_request(
             lambda request: m.Recall(request, self._subscription, count)
         )
 
     def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
-        """Acknowledge `runs`. The ack is complete when all returned futures succeed."""
+        """Ack ranges of delivery positions. The ack is done when all returned futures succeed."""
         replies = []
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
@@ -111,7 +111,7 @@ class Attachment:
     def extend(
         self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int
     ) -> ResponseFuture:
-        """Extend the leases of deliveries that share an attempt number."""
+        """Extend the ack deadline of events that are all on the same delivery attempt."""
         return self.connection.send_request(
             lambda request: m.Extend(
                 request, self._subscription, partition, encode_runs(runs), attempt, extend_ms
@@ -123,7 +123,7 @@ class Attachment:
         return m.Credit(self._subscription, granting)
 
     def _queue_ack(self, source: Source) -> tuple[list[Run], ResponseFuture]:
-        """Queue an Ack that accepts more runs until the writer encodes it."""
+        """Queue an ack request to which more events can be added until it is sent."""
         queued: list[Run] = []
 
         def make(request: int) -> m.Ack:

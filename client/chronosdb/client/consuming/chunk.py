@@ -1,4 +1,4 @@
-"""The events of one Deliver frame and their settlement state."""
+"""A batch of events received in one Deliver message, and which of them still await an ack."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EXPIRED: Final = 2
 
 
 class Chunk:
-    """A validated view of a Deliver frame that tracks the state of each event."""
+    """The events of one Deliver message, each marked as unacked, acked or nacked, or timed out."""
 
     __slots__ = (
         "attachment",
@@ -35,7 +35,7 @@ class Chunk:
     )
 
     def __init__(self, message: m.Deliver, attachment: Attachment) -> None:
-        """Parse `message`; raise ProtocolError if its column lengths differ."""
+        """Parse a Deliver message; raise ProtocolError if its per-event arrays differ in length."""
         self.batch = ReadBatch(message.batch)
         count = self.batch.count
         #: The subscription that holds the leases.
@@ -55,17 +55,17 @@ class Chunk:
         self.lease_s = message.lease_ms / 1000
 
     def is_open(self, start: int = 0) -> bool:
-        """Return whether any event from index `start` on is unsettled."""
+        """Return whether any event from index `start` on still awaits an ack or nack."""
         return self.marks.find(OPEN, start) >= 0
 
     def expire(self, start: int) -> int:
-        """Mark the open events from index `start` on as LAPSED, and return their number."""
+        """Mark unacked events from index `start` on as having lost their lease; return how many."""
         expired = self.marks.count(OPEN, start)
         self.marks[start:] = self.marks[start:].replace(bytes((OPEN,)), bytes((EXPIRED,)))
         return expired
 
     def leases(self, start: int) -> dict[int, list[Run]]:
-        """Return the positions from index `start` on, grouped by attempt number."""
+        """Map each attempt number to its ranges of delivery positions, from event `start` on."""
         attempts, positions = self.attempts[start:].tolist(), self.positions[start:].tolist()
         return {
             attempt: runs_of(
@@ -76,19 +76,19 @@ class Chunk:
 
 
 class Slice(NamedTuple):
-    """Events `start` … `stop` - 1 of a chunk."""
+    """Consecutive events of one received batch: those at indices [start, stop)."""
 
     chunk: Chunk
     start: int
     stop: int
 
     def settle(self) -> int:
-        """Mark the events as settled, and return how many were open."""
+        """Mark these events as acked or nacked; return how many were still awaiting that."""
         marks = self.chunk.marks
         newly = marks.count(OPEN, self.start, self.stop)
         marks[self.start : self.stop] = b"\x01" * (self.stop - self.start)
         return newly
 
     def runs(self) -> list[Run]:
-        """Return the events' positions as ranges."""
+        """Return these events' positions in the delivery order, as half-open ranges."""
         return runs_of(self.chunk.positions[self.start : self.stop].tolist())

@@ -1,9 +1,8 @@
 """Credit-based flow control for one subscription across one or more nodes.
 
-A credit lets a node send one event. Each credit is granted to a node, buffered, held by the
-application, or spare, so the buffer never exceeds `capacity`. Credits that are not held are split
-evenly between nodes, and a node's excess is recalled. If there are fewer credits than nodes, they
-rotate.
+A credit lets a node send one event, and can be reused once that event is acked or nacked. The total
+is fixed, which bounds the client's buffer. Credits are split evenly between the nodes. If there are
+fewer credits than nodes, the nodes take turns.
 """
 
 from __future__ import annotations
@@ -12,9 +11,9 @@ from chronosdb.wire.errors import ProtocolError
 
 
 class NodeCredits:
-    """The credit account of one node.
+    """One node's flow-control counts: events it may still send, buffered, and being processed.
 
-    Invariant: all counts are ≥ 0, and `granted` and `buffered` are 0 while detached.
+    Invariant: all counts are ≥ 0; the first two are 0 while not subscribed on the node.
     """
 
     __slots__ = ("buffered", "granted", "held", "slot")
@@ -31,15 +30,15 @@ class NodeCredits:
 
     @property
     def available(self) -> int:
-        """Events that the application may get from this node before more credits are needed."""
+        """The number of events buffered from this node, plus the number it may still send."""
         return self.granted + self.buffered
 
 
 class Credits:
-    """The credit accounts of one subscription.
+    """A subscription's flow-control credits, tracked per node. A credit allows one unacked event.
 
-    Invariant: `granted`, `buffered` and `held` are sums over all accounts, including removed ones,
-    and total at most `capacity`.
+    Invariant: credits granted to nodes, events buffered and events held by the application total at
+    most `capacity`. Held events count even after their node is removed.
     """
 
     __slots__ = ("_accounts", "_rotation", "buffered", "capacity", "granted", "held")
@@ -56,52 +55,52 @@ class Credits:
 
     @property
     def spare(self) -> int:
-        """The number of unallocated credits."""
+        """The number of credits neither granted to a node nor used by an unacked event."""
         return self.capacity - self.granted - self.buffered - self.held
 
     @property
     def scarce(self) -> bool:
-        """Whether fewer credits are available than there are nodes."""
+        """Whether too few flow-control credits are available to give each node one."""
         return self.capacity - self.held < len(self._accounts)
 
     @property
     def starved(self) -> bool:
-        """Whether one of several nodes has no credits although some could be moved to it."""
+        """Whether a node is out of flow-control credits while unused ones exist elsewhere."""
         if len(self._accounts) < 2 or self.buffered + self.held == self.capacity:
             return False
         return any(not account.available for account in self._accounts)
 
     def add(self) -> NodeCredits:
-        """Open an account for another node."""
+        """Start tracking flow-control credits for another node, and return its counters."""
         account = NodeCredits()
         self._accounts.append(account)
         self._renumber()
         return account
 
     def remove(self, account: NodeCredits) -> None:
-        """Close a node's account. Events that the application holds still count."""
+        """Stop tracking a node. Its events still being processed keep using their credits."""
         self.detach(account)
         self._accounts.remove(account)
         self._renumber()
 
     def rotate(self) -> None:
-        """Rotate the larger shares to the next nodes."""
+        """Change which nodes get the extra credits when credits cannot be split evenly."""
         self._rotation += 1
 
     def share(self, account: NodeCredits) -> int:
-        """Return a node's fair share of the credits that the application does not hold."""
+        """Return a node's even share of the credits not used by events being processed."""
         count = len(self._accounts)
         return (self.capacity - self.held + (account.slot - self._rotation) % count) // count
 
     def attach(self, account: NodeCredits) -> int:
-        """Return the initial grant of a new subscription. Held events survive reconnects."""
+        """Allocate and return the flow-control credits to grant a node when subscribing on it."""
         assert account.granted == account.buffered == 0, "the account is already attached"
         account.granted = min(self.share(account), self.spare)
         self.granted += account.granted
         return account.granted
 
     def detach(self, account: NodeCredits) -> None:
-        """Release a node's granted and buffered credits after its subscription ends."""
+        """Free a node's unused credits and those of its buffered events after unsubscribing."""
         self.granted -= account.granted
         self.buffered -= account.buffered
         account.granted = account.buffered = 0
@@ -113,7 +112,10 @@ class Credits:
             ProtocolError: the node exceeded its credits.
         """
         if count > account.granted:
-            raise ProtocolError(f"the node sent {count} events; it had {account.granted} credits")
+            raise ProtocolError(
+                f"flow control violated: the node sent {count} events;"
+                f" it had {account.granted} credits"
+            )
         account.granted -= count
         account.buffered += count
         self.granted -= count
@@ -136,8 +138,8 @@ class Credits:
     def next_grant(self, account: NodeCredits) -> int:
         """Allocate and return the credits to grant a node now, possibly 0.
 
-        Grants wait until half a share is spare, so that the node delivers in batches. To avoid
-        starvation, they are immediate if the buffer is empty or the node has no credits.
+        Small grants are postponed so that the node can deliver in batches. They are not postponed
+        if the client's buffer is empty or the node has run out of credits.
         """
         if not (spare := self.spare):
             return 0
@@ -165,7 +167,10 @@ class Credits:
             ProtocolError: the node returned more credits than it had.
         """
         if count > account.granted:
-            raise ProtocolError(f"the node returned {count} credits; it had {account.granted}")
+            raise ProtocolError(
+                f"flow control violated: the node returned {count} credits;"
+                f" it had {account.granted}"
+            )
         account.granted -= count
         self.granted -= count
 

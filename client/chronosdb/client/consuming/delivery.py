@@ -16,7 +16,7 @@ from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_REASON_CHARS
 
 
 class Settler(Protocol):
-    """The subscription operations that a delivery calls."""
+    """The interface through which a delivered event is acked, nacked or given more time."""
 
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge deliveries and wait until the ack is durable."""
@@ -24,13 +24,13 @@ class Settler(Protocol):
     async def nack(
         self, slices: Sequence[Slice], delay_ms: int | None, reason: str
     ) -> list[LeaseLost]:
-        """Request redelivery, and return the errors for lost leases."""
+        """Request redelivery of events; return LeaseLost errors for any no longer leased."""
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
         """Request redelivery without waiting for the response."""
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
-        """Extend a delivery lease, or raise LeaseLost."""
+        """Extend an event's ack deadline; raise LeaseLost if this consumer no longer holds it."""
 
 
 class Delivery(EventView[Chunk], eq=False, gc=False):
@@ -57,9 +57,9 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
     @property
     def lateness_ms(self) -> int:
-        """Milliseconds from `schedule_ts` until the leader sent this delivery.
+        """Milliseconds from the event's due time until the leader sent this delivery.
 
-        It is measured on the leader's clock, is never negative, and includes earlier attempts.
+        It is measured on the leader's clock, is never negative, and grows with each redelivery.
         """
         return self._chunk.sent_ms - self.schedule_ts
 
@@ -129,7 +129,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 class DeliveryBatch(Sequence[Delivery]):
     """A sequence of deliveries that can be acked or nacked together without decoding them.
 
-    Slicing returns another batch, so parts can be settled separately.
+    Slicing returns another batch, so parts can be acked or nacked separately.
     """
 
     __slots__ = ("_ends", "_settler", "_slices")
@@ -145,7 +145,7 @@ class DeliveryBatch(Sequence[Delivery]):
         await self._settler.ack(self._slices)
 
     async def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """Request redelivery of the whole batch, skipping lost leases; see `Delivery.nack`."""
+        """Request redelivery of the batch's events that are still leased; see `Delivery.nack`."""
         delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
         await self._settler.nack(self._slices, delay_ms, _clean_reason(reason))
 

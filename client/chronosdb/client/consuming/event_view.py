@@ -1,4 +1,4 @@
-"""A lazily decoded view of one event in a received frame."""
+"""Read-only access to one event of a received batch. Fields are decoded when first read."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from chronosdb.wire.event import MetaValue
 
 
 class Columns(Protocol):
-    """The validated, equal-length columns of a frame from one partition."""
+    """A batch of events received from one partition, stored as one array per field."""
 
     @property
     def batch(self) -> ReadBatch:
-        """The encoded events."""
+        """The received events' ids, payloads and other published fields, in wire encoding."""
 
     @property
     def partition(self) -> int:
@@ -24,7 +24,7 @@ class Columns(Protocol):
 
     @property
     def offsets(self) -> memoryview:
-        """The events' offsets (i64)."""
+        """The offset of each event in its partition, as an int64 array."""
 
     @property
     def published(self) -> memoryview:

@@ -1,4 +1,4 @@
-"""The client-side delivery buffer, bounded by credits."""
+"""The bounded buffer of events received from nodes and not yet taken by the application."""
 
 from __future__ import annotations
 
@@ -102,29 +102,29 @@ class Inbox:
         return taken
 
     def settle(self, slices: Sequence[Slice]) -> None:
-        """Mark deliveries as settled and free their credits. This is idempotent."""
+        """Mark events as acked or nacked, freeing their flow-control credits. Idempotent."""
         self.activity.record()
         for part in slices:
             self.credits.settle(part.chunk.attachment.account, part.settle())
             self.leases.check(part.chunk)
 
     def extend(self, chunk: Chunk, until_s: float) -> None:
-        """Record that a lease in `chunk` was extended to `until_s`."""
+        """Record that the application extended an event's ack deadline to the time `until_s`."""
         self.activity.expect(until_s)
         self.leases.extend(chunk, until_s)
 
     async def wait_for_lease_check(self) -> None:
-        """Wait until leases exist and the next lease check is due."""
+        """Wait until it is time to check unacked events for leases to renew or expire."""
         while (check_interval_s := self.leases.check_interval_s) is None:
             await self._changed.wait()
         with anyio.move_on_after(check_interval_s):
             await self._shortened.wait()
 
     def expire(self, now_s: float) -> None:
-        """Drop deliveries whose leases have expired.
+        """Drop buffered events whose ack deadline has passed; the node will redeliver them.
 
-        Buffered events will be redelivered. Events that the application holds keep their credits
-        until it waits for more, so that a hung application is not sent more events.
+        Overdue events that the application already took still count against its limit of unacked
+        events until it asks for another event. A hung application is thus not sent more.
         """
         if self._chunks:  # With an empty buffer, the application may just be waiting.
             self.activity.update(now_s, self._chunks[0].lease_s)

@@ -1,9 +1,8 @@
-"""Tracking and renewal of delivery leases.
+"""Tracking and renewal of leases: the time that a consumer has to ack a delivered event.
 
-A lease starts when the node sends an event, but the application should get a full ack timeout from
-when it receives the event. So the client periodically renews the leases of buffered events, and
-renews each once more after handing it out. A fast consumer settles events before any renewal is
-due.
+A lease starts when the node sends the event, but time in the client's buffer should not count
+against the application. So the client renews the leases of buffered events periodically, and once
+more after the application takes them. A fast consumer acks before any renewal is needed.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ CHECKS_PER_LEASE: Final = 6
 
 @dataclass(slots=True)
 class _Lease:
-    """The lease state of the unsettled events in one chunk."""
+    """The last renewal time and the ack deadline of the unacked events in one received batch."""
 
     #: When the leases started or were last renewed.
     since_s: float
@@ -33,7 +32,7 @@ class _Lease:
 
 @dataclass(slots=True)
 class Renewal:
-    """A lease renewal for events that share a partition and attempt number."""
+    """A request to extend the ack deadline of events with the same partition and attempt number."""
 
     attachment: Attachment
     partition: int
@@ -46,7 +45,7 @@ class Renewal:
 
 
 class Leases:
-    """The delivery leases of a subscription, in arrival order."""
+    """The leases (ack deadlines) of a subscription's unacked events, in arrival order."""
 
     def __init__(self) -> None:
         #: Invariant: has exactly the chunks in which an event is open.
@@ -56,18 +55,18 @@ class Leases:
 
     @property
     def check_interval_s(self) -> float | None:
-        """Seconds until the next lease check, or None if none is needed."""
+        """Seconds between checks for leases to renew or expire; None if no lease is active."""
         if self.stale or not self._by_chunk:
             return None
         return min(chunk.lease_s for chunk in self._by_chunk) / CHECKS_PER_LEASE
 
     def begin(self, chunk: Chunk, now_s: float) -> None:
-        """Track a chunk whose leases started no later than `now_s`."""
+        """Start tracking the ack deadline of a batch of events received at time `now_s`."""
         self._by_chunk[chunk] = _Lease(now_s, now_s + chunk.lease_s)
         self.stale = False
 
     def check(self, chunk: Chunk) -> None:
-        """Stop tracking `chunk` if it has no open events."""
+        """Stop tracking a received batch if none of its events still awaits an ack or nack."""
         if not chunk.is_open():
             self._by_chunk.pop(chunk, None)
 
@@ -77,7 +76,7 @@ class Leases:
             lease.until_s = max(lease.until_s, until_s)
 
     def due(self, now_s: float) -> list[Renewal]:
-        """Return the renewals to send now."""
+        """Return the lease renewals to send now so that buffered events do not time out."""
         due: dict[tuple[Attachment, int, int, float], Renewal] = {}
         for chunk, lease in self._by_chunk.items():
             renew_at_s = lease.since_s + chunk.lease_s / CHECKS_PER_LEASE
@@ -91,14 +90,14 @@ class Leases:
         return list(due.values())
 
     def renewed(self, renewal: Renewal, now_s: float) -> None:
-        """Record a renewal that the node confirmed."""
+        """Move the tracked ack deadlines forward after the node confirmed a lease renewal."""
         for chunk, handed in renewal.handed.items():
             if lease := self._by_chunk.get(chunk):
                 lease.since_s, lease.begun = renewal.requested_s, handed
                 lease.until_s = max(lease.until_s, now_s + chunk.lease_s)
 
     def expired(self, now_s: float) -> list[Chunk]:
-        """Return the chunks whose leases have all expired."""
+        """Return the received batches in which every event's ack deadline has passed."""
         expired = [chunk for chunk, lease in self._by_chunk.items() if lease.until_s <= now_s]
         self.stale = bool(expired) and len(expired) == len(self._by_chunk)
         return expired

@@ -1,8 +1,8 @@
 """Group membership across all nodes that lead a topic's partitions.
 
-A background task keeps one subscription per leader, and none while the application is stalled. Each
-subscription reconnects independently. Acks go to the current leader, because positions never
-change. Nacks and extensions need the original connection, because leases end with it.
+A background task keeps one subscription per leader, and unsubscribes while the application has
+stopped consuming. An ack is valid on any connection, so it goes to the current leader. A nack or a
+deadline extension is valid only on the connection that delivered the event.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ ROTATION_S: Final = 0.1
 
 
 class Membership:
-    """One member of a group. Its deliveries go to `inbox`."""
+    """One consumer's membership of a consumer group, with a subscription on each leader node."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Membership:
         inbox.activity.on_return = self._changed.fire
 
     def begin(self, tasks: TaskGroup) -> None:
-        """Start the background task that maintains the membership until `leave`.
+        """Start the background task that keeps this consumer in its group until it leaves.
 
         Raises:
             ConnectionLost: the client is closed.
@@ -90,7 +90,7 @@ class Membership:
             self._end(client_closed())
 
     async def joined(self) -> None:
-        """Wait until every node has confirmed its first subscription.
+        """Wait until every partition leader has confirmed this consumer's subscription.
 
         Raises:
             ChronosError: a node rejected the subscription, or none confirmed before the deadline.
@@ -112,7 +112,7 @@ class Membership:
             )
 
     async def leave(self) -> None:
-        """Leave the group, releasing buffered events and closing the inbox."""
+        """Leave the consumer group and stop receiving. Buffered events will be redelivered."""
         replies = self._end(None)
         self._scope.cancel()
         with anyio.move_on_after(LEAVE_S):
@@ -147,7 +147,7 @@ class Membership:
         return attachment
 
     async def settled(self, number: int, attachment: Attachment, reply: ResponseFuture) -> None:
-        """Wait for a partition leader to confirm a request; see `Cluster.response`."""
+        """Wait for a partition's leader to confirm an ack; fail if the leader changes first."""
         if not self._cluster.clustered:
             await reply.wait(m.Done)
             return
@@ -155,16 +155,18 @@ class Membership:
         await self._cluster.response(partition, attachment.connection, reply, m.Done)
 
     def require_live(self, attachment: Attachment) -> Attachment:
-        """Return `attachment`, or raise LeaseLost if its subscription or connection ended."""
+        """Return the given subscription if it is still connected; otherwise raise LeaseLost."""
         alive = any(
             subscription.attachment is attachment for subscription in self._subscriptions.values()
         )
         if not alive or attachment.connection.lost.is_set():
-            raise LeaseLost("the lease ended with its connection; the event will be redelivered")
+            raise LeaseLost(
+                "the connection that delivered this event has closed; the event will be redelivered"
+            )
         return attachment
 
     def return_credits(self) -> None:
-        """Send any credit grants that are due."""
+        """Grant freed flow-control credits to the nodes, so that they can send more events."""
         for subscription in self._subscriptions.values():
             subscription.return_credits()
         if self._inbox.credits.starved:
@@ -223,7 +225,7 @@ class Membership:
     # ---- leases ------------------------------------------------------------------------------
 
     async def _keep_leases(self) -> None:
-        """Renew the leases of buffered events and drop expired ones."""
+        """Periodically renew the leases of buffered events; drop events whose lease expired."""
         while True:
             await self._inbox.wait_for_lease_check()
             now_s = anyio.current_time()
@@ -264,7 +266,7 @@ class Membership:
             self._rebalance(tasks)
 
     def _rebalance(self, tasks: TaskGroup) -> None:
-        """Move credits from the nodes that have too many to those that have too few."""
+        """Move flow-control credits from nodes that have too many to nodes that have too few."""
         for subscription in self._subscriptions.values():
             if self._inbox.credits.excess(subscription.account):
                 tasks.start_soon(self._recall, subscription)
@@ -278,7 +280,7 @@ class Membership:
     # ---- helpers -----------------------------------------------------------------------------
 
     def _waits_s(self, *, stable: bool) -> Iterator[float]:
-        """Return the delays between leader refreshes, which slow down but go on when stable."""
+        """Return the delays between leader lookups: longer once subscribed on every leader."""
         retry = self._cluster.retry
         return (
             Backoff(FIRST_REFRESH_S, REFRESH_S).delays_s(retry.unit) if stable else retry.delays_s()
@@ -293,7 +295,7 @@ class Membership:
         )
 
     def _end(self, failure: ChronosError | None) -> list[ResponseFuture | None]:
-        """End the membership and return the pending Unsubscribe responses."""
+        """Unsubscribe from every node, and return the futures of the nodes' responses."""
         self._inbox.end(failure)
         replies = [subscription.leave() for subscription in self._subscriptions.values()]
         self._subscriptions.clear()

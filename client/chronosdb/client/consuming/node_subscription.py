@@ -18,7 +18,7 @@ from chronosdb.wire.errors import ChronosError, NotFound
 
 
 class NodeSubscription:
-    """A subscription on the node at `address` ("" for any node) that feeds `inbox`.
+    """A consumer's subscription on one node, which puts received events in a shared buffer.
 
     Its buffered events are dropped when the connection is lost, because they will be redelivered.
     """
@@ -61,7 +61,7 @@ class NodeSubscription:
                 self.detach()
 
     def detach(self) -> None:
-        """Unbind from the connection and drop the events buffered from it."""
+        """Stop receiving events from this node, and drop those already buffered from it."""
         if self.attachment is None:
             return
         self.attachment.connection.unbind(self._number)
@@ -80,13 +80,13 @@ class NodeSubscription:
         return None if attachment is None else attachment.unsubscribe()
 
     def return_credits(self) -> None:
-        """Send the node a credit grant if one is due."""
+        """Grant the node its share of freed flow-control credits, so it can send more events."""
         if self.confirmed and (count := self._inbox.credits.next_grant(self.account)):
             assert self.attachment is not None
             self.attachment.grant(count)
 
     async def recall(self) -> None:
-        """Reclaim credits above the node's share if other nodes need them."""
+        """Take back this node's surplus flow-control credits if other nodes need them."""
         attachment, excess = self.attachment, self._inbox.credits.excess(self.account)
         if attachment is None or not self.confirmed or self.recalling or not excess:
             return

@@ -9,7 +9,7 @@ from chronosdb.wire import EventBatch
 
 
 class ReadBatch(EventBatch):
-    """An `EventBatch` that caches its decoded columns."""
+    """A received batch of events that decodes all ids or payloads on first use and caches them."""
 
     @cached_property
     def message_ids(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Sets of positions represented as runs: half-open (start, stop) ranges."""
+"""Compact sets of event positions, stored as "runs": half-open (start, stop) ranges."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Run: TypeAlias = tuple[int, int]
 
 
 def runs_of(positions: Sequence[int]) -> list[Run]:
-    """Return the runs that cover `positions`, which may be unsorted."""
+    """Compress integer `positions`, in any order, into half-open (start, stop) ranges."""
     if not positions:
         return []
     first = positions[0]
@@ -21,7 +21,7 @@ def runs_of(positions: Sequence[int]) -> list[Run]:
 
 
 def merged(runs: Iterable[Run]) -> list[Run]:
-    """Sort `runs` and merge those that overlap or touch."""
+    """Sort (start, stop) ranges, and merge those that overlap or touch."""
     result: list[Run] = []
     for start, stop in sorted(runs):
         if result and start <= result[-1][1]:
@@ -32,5 +32,5 @@ def merged(runs: Iterable[Run]) -> list[Run]:
 
 
 def encode_runs(runs: Iterable[Run]) -> memoryview:
-    """Encode `runs` as little-endian i64 pairs."""
+    """Encode (start, stop) ranges as pairs of little-endian int64."""
     return memoryview(array("q", chain.from_iterable(runs)).tobytes())

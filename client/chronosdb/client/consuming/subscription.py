@@ -42,8 +42,8 @@ class Subscription:
     async def __anext__(self) -> Delivery:
         """Return the next delivery.
 
-        Buffered deliveries are returned without yielding to the event loop. If none are settled,
-        iteration blocks once the credits are used up.
+        Buffered deliveries are returned without yielding to the event loop. At the limit of unacked
+        events (`credits`), this waits until the application acks or nacks some.
         """
         if not await self._inbox.arrival():
             raise StopAsyncIteration
@@ -67,7 +67,7 @@ class Subscription:
         return taken
 
     async def ack(self, slices: Sequence[Slice]) -> None:
-        """Settle deliveries; see `Delivery.ack`."""
+        """Acknowledge events and wait until the ack is durable; see `Delivery.ack`."""
         runs: defaultdict[Source, list[Run]] = defaultdict(list)
         for part in slices:
             runs[Source(part.chunk.partition, part.chunk.since_ms)] += part.runs()
@@ -77,7 +77,7 @@ class Subscription:
     async def nack(
         self, slices: Sequence[Slice], delay_ms: int | None, reason: str
     ) -> list[LeaseLost]:
-        """Nack deliveries and return the errors for lost leases; see `Delivery.nack`."""
+        """Request redelivery of events; return LeaseLost errors for any no longer leased."""
         self._settle(slices)
         lost: list[LeaseLost] = []
         for group in _nack_groups(slices):
@@ -93,7 +93,7 @@ class Subscription:
                 self._send_nacks(part, None, reason)
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
-        """Move a delivery's deadline; see `Delivery.extend`."""
+        """Extend a delivered event's ack deadline; see `Delivery.extend`."""
         await self._membership.retry(lambda: self._extend_once(event, extend_ms))
 
     def _settle(self, slices: Sequence[Slice]) -> None:
@@ -175,7 +175,7 @@ class _Batches:
 
 
 def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
-    """Split deliveries into groups of at most _NACKS_IN_FLIGHT."""
+    """Split events to nack into groups, to limit the number of nack requests in flight."""
     group: list[Slice] = []
     size = 0
     for chunk, start, stop in slices:

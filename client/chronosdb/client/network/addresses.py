@@ -55,7 +55,9 @@ def _ipv6(host: str, part: str) -> str:
     try:
         ipaddress.IPv6Address(host)
     except ValueError:
-        raise InvalidArgument(f"{part!r}: {host!r} is not an IPv6 address; {_EXAMPLE}") from None
+        raise InvalidArgument(
+            f"address {part!r}: {host!r} is not an IPv6 address; {_EXAMPLE}"
+        ) from None
     return host
 
 
@@ -63,5 +65,5 @@ def _port(port: str | None, part: str) -> int:
     if port is None:
         return DEFAULT_PORT
     if not _PORT.fullmatch(port) or not 1 <= int(port) <= 65_535:
-        raise InvalidArgument(f"{part!r}: {port!r} is not a port; 1 to 65535 are allowed")
+        raise InvalidArgument(f"address {part!r}: {port!r} is not a port; 1 to 65535 are allowed")
     return int(port)

@@ -81,7 +81,7 @@ class Cluster:
         )
 
     async def call_upgraded(self, level: int, make_request: RequestFactory, expected: type[R]) -> R:
-        """Send a request to a node that supports feature `level`; older ones would disconnect.
+        """Send a request to a node whose version is new enough: feature level `level` or higher.
 
         Raises:
             Conflict: every reachable node is older.
@@ -110,7 +110,7 @@ class Cluster:
         )
 
     async def delete(self, make_request: RequestFactory) -> None:
-        """Send a delete request to any node.
+        """Send a request that deletes an object, such as a topic, to any node, with retries.
 
         Raises:
             NotFound: the object does not exist, and no earlier attempt can have deleted it.
@@ -132,7 +132,7 @@ class Cluster:
         await self._on_any_node(once)
 
     async def _on_any_node(self, once: Callable[[Connection], Awaitable[R]]) -> R:
-        """Run `once` on any node with retries. If the node keeps failing, avoid it next time."""
+        """Run a request on any node, with retries. If they all fail, avoid that node next time."""
         tried: Connection | None = None
 
         async def attempt() -> R:
@@ -153,10 +153,10 @@ class Cluster:
         expected: type[R],
         budget: int,
     ) -> list[R]:
-        """Pipeline (partition, request, size) items to leaders; return the responses in order.
+        """Pipeline requests to their partitions' leaders, and return the responses in order.
 
-        The sizes in flight total at most `budget`, but one request is always allowed. Each request
-        has its own deadline.
+        At most `budget` bytes are in flight, except that a larger request is sent alone. Each
+        request has its own deadline.
 
         Raises:
             ChronosError: the first failure. Later requests may have succeeded.
@@ -239,7 +239,7 @@ class Cluster:
             await self.refresh(partition.topic)
 
     async def exists_elsewhere(self, partition: Partition, error: NotFound) -> bool:
-        """Return whether a NotFound came from a lagging node and the partition does exist."""
+        """Return whether a partition exists although a node with stale metadata said NotFound."""
         if not self.clustered or error.details:
             return False
         await self.refresh(partition.topic)
@@ -297,7 +297,7 @@ class Cluster:
         first: SentRequest | None,
         expected: type[R],
     ) -> R:
-        """Complete a request with retries. `first` is an attempt already in flight, if any."""
+        """Retry a request until the leader responds. `first` is an attempt already sent, if any."""
         attempts = iter((first,))
 
         async def attempt() -> R:
@@ -338,7 +338,7 @@ class Cluster:
             raise first from None
 
     def _alternative(self, partition: Partition, tried: str, error: ChronosError) -> str:
-        """Return another node to try immediately after `tried` failed, or "" if none is known."""
+        """Return the address of the likely new leader after a request failed, or "" if unknown."""
         hint = error.details.get("leader")
         if isinstance(hint, str) and hint:
             # Follow the leader hint, but refresh too, because the hint may be stale.

@@ -1,4 +1,4 @@
-"""One open connection: a reader, a writer and a keep-alive around `wire.Session`.
+"""One open connection to a node, with tasks that read, write and send keep-alive pings.
 
 State changes are synchronous: `send_request` queues a request, and the reader resolves its future.
 Only `run` performs I/O. When the connection is lost, all requests in flight fail.
@@ -103,7 +103,7 @@ class Connection:
     # ---- synchronous state changes -----------------------------------------------------------
 
     def send_request(self, make_request: RequestFactory) -> ResponseFuture:
-        """Queue a request and return its future, which also reports a failure to queue it.
+        """Queue a request and return its response future, which fails if the connection is lost.
 
         Raises:
             InvalidArgument: the message exceeds the node's frame size limit.
@@ -118,7 +118,7 @@ class Connection:
         return reply
 
     def send_deferred(self, make_request: RequestFactory) -> ResponseFuture:
-        """Queue a request that is built just before it is written. Errors go to the future."""
+        """Queue a request that is built only when it is sent, and return its response future."""
         reply, accepted = self._register()
         if accepted:
             self._outbox.push(partial(self._encode_late, reply, make_request))
@@ -133,7 +133,7 @@ class Connection:
             self._outbox.push(lambda: self._encode(make()))
 
     def bind(self, subscription: int, sink: Sink) -> None:
-        """Hand the deliveries of `subscription` to `sink`."""
+        """Register the callback `sink` to receive the events delivered for a subscription id."""
         assert subscription not in self._sinks, "the subscription id is already in use"
         self._sinks[subscription] = sink
 
@@ -142,12 +142,12 @@ class Connection:
         self._sinks.pop(subscription, None)
 
     def bind_replay(self, stream: int, sink: ReplaySink) -> None:
-        """Route a replay stream to `sink`, which also gets a ReplayEnd on connection loss."""
+        """Pass a replay's messages to the callback `sink`; on disconnect, pass it a ReplayEnd."""
         assert stream not in self._replays, "the stream id is already in use"
         self._replays[stream] = sink
 
     def unbind_replay(self, stream: int) -> None:
-        """Discard further messages for `stream`."""
+        """Discard further messages for the replay with the id `stream`."""
         self._replays.pop(stream, None)
 
     def loss(self) -> ConnectionLost:
@@ -212,7 +212,7 @@ class Connection:
             await anyio.aclose_forcefully(self._stream)
 
     async def close(self, error: ConnectionLost | None = None) -> None:
-        """Send Closing and flush queued frames, waiting at most FLUSH_S.
+        """Tell the node that the client is closing; flush output for up to FLUSH_S seconds.
 
         Outstanding requests fail with `error`, which defaults to "the client is closed".
         """
@@ -227,7 +227,7 @@ class Connection:
             await self._outbox.idle()
 
     async def discard(self, error: ConnectionLost) -> None:
-        """Close a connection that never ran."""
+        """Close a connection whose reader and writer tasks were never started."""
         self._lose(error)
         await anyio.aclose_forcefully(self._stream)
 

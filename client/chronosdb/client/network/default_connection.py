@@ -20,7 +20,7 @@ STABLE_S: Final = 5.0
 
 
 class DefaultConnection:
-    """A connection that reconnects automatically, calling `on_connect` for each new one."""
+    """A connection to any node that reconnects automatically and calls `on_connect` each time."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class DefaultConnection:
             raise
 
     async def close(self) -> None:
-        """Close the connection gracefully. Cancel `run` afterwards."""
+        """Close the connection gracefully. The caller must then cancel the reconnect task."""
         if self.current is not None:
             await self.current.close()
 

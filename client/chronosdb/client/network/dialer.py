@@ -76,7 +76,10 @@ class Dialer:
             raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s") from None
 
     async def _race(self, address: Address, hosts: list[str]) -> Connection:
-        """Connect to the first host that completes the handshake; a stalled node only accepts."""
+        """Try a host's IP addresses concurrently; keep the first to complete the handshake.
+
+        A TCP connection alone proves too little, because a hung node still accepts connections.
+        """
         connected: list[tuple[ByteStream, Connection]] = []
         failures: list[ChronosError] = []
 

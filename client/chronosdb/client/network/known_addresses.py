@@ -32,7 +32,7 @@ class KnownAddresses:
         self._order = list(dict.fromkeys((*kept, *wanted)))
 
     def failed(self, address: Address) -> None:
-        """Move `address` to the end of the order."""
+        """Record that a connection to `address` failed, so that this address is tried last."""
         if address in self._order:
             self._order.remove(address)
             self._order.append(address)

@@ -67,11 +67,11 @@ class LeaderCache:
         self._topics.pop(topic, None)
 
     def reset_versions(self) -> None:
-        """Accept any version next, since a restore from backup may have lowered the versions."""
+        """Forget cached metadata versions: a cluster restored from backup may report lower ones."""
         self._topics = {name: _Topic(entry.leaders, 0) for name, entry in self._topics.items()}
 
     def _known(self, name: str) -> _Topic | None:
-        """Return a topic's entry and mark it as recently used."""
+        """Return a topic's cached leaders, or None, and mark the topic as recently used."""
         topic = self._topics.pop(name, None)
         if topic is not None:
             self._topics[name] = topic

@@ -26,7 +26,7 @@ RESPONSE_TIMEOUT_S: Final = 1.0
 
 
 class _Refresh:
-    """A running or just completed refresh of one topic."""
+    """The state of a running or just completed lookup of one topic's partition leaders."""
 
     def __init__(self, notifier: Connection | None) -> None:
         #: Set when the refresh succeeds or fails.
@@ -57,7 +57,7 @@ class MetadataRefresher:
             await self._start(topic, None).done.wait()
 
     def notify(self, topic: str, connection: Connection | None = None) -> None:
-        """Refresh a cached topic in the background, asking `connection` first."""
+        """Refresh a cached topic's leaders in the background, trying `connection` first."""
         if self._leaders.all(topic) and not self._nodes.closed:
             self._start(topic, connection)
 
@@ -89,7 +89,7 @@ class MetadataRefresher:
         del self._refreshes[topic]
 
     async def _query_nodes(self, topic: str, notifier: Connection | None, state: _Refresh) -> bool:
-        """Ask nodes for the topic in turn, and return whether one described it."""
+        """Request a topic's leaders from one node after another; return whether any gave them."""
         with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
             await self._nodes.any()
         candidates = self._candidates(topic, notifier)
@@ -112,7 +112,7 @@ class MetadataRefresher:
         return await self._others_describe(topic, state)
 
     async def _others_describe(self, topic: str, state: _Refresh) -> bool:
-        """Ask the nodes not yet connected, and return whether one described the topic."""
+        """Request a topic's leaders from nodes not yet connected; return whether any gave them."""
         for address in self._nodes.others():
             with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
                 connection = await self._nodes.node(address)
@@ -123,10 +123,10 @@ class MetadataRefresher:
         return False
 
     def _candidates(self, topic: str, notifier: Connection | None) -> Sequence[Connection]:
-        """Order the connections to ask: `notifier` first, then the most recently active.
+        """Return the open connections in the order in which to ask them for a topic's leaders.
 
-        The node asked last time comes last, because a partitioned former leader responds quickly
-        but with stale metadata.
+        A node that announced a leader change is first, then the most recently active. The node
+        asked last time is last: it may be cut off from the cluster and keep giving stale answers.
         """
         last = self._last_queried.get(topic)
         found = sorted(

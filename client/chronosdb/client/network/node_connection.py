@@ -51,7 +51,7 @@ class NodeConnection:
 
     @property
     def idle(self) -> bool:
-        """Whether the connection has been unused for IDLE_S."""
+        """Whether the connection has been unused for IDLE_S seconds and can be closed."""
         if self._current is not None and self._current.busy:
             self._used_s = anyio.current_time()
         return anyio.current_time() >= self._used_s + IDLE_S

@@ -19,7 +19,7 @@ Outgoing: TypeAlias = bytes | Callable[[], bytes]
 
 
 class Outbox:
-    """A queue of frames. It is bounded by the requests in flight, which the connection limits."""
+    """A queue of frames to send. The connection's limit on requests in flight bounds its size."""
 
     def __init__(self) -> None:
         self._frames: deque[Outgoing] = deque()
@@ -32,7 +32,7 @@ class Outbox:
         self._thread = this_thread()
 
     def push(self, outgoing: Outgoing) -> None:
-        """Append a frame."""
+        """Queue a frame for sending, and wake the connection's writer task."""
         self._frames.append(outgoing)
         # The finalizer of an abandoned replay can push from any thread. Other threads cannot wake
         # the writer, so that frame goes out with the next one, at the latest a keep-alive ping.
@@ -40,9 +40,9 @@ class Outbox:
             self._filled.set()
 
     async def take(self, limit: int) -> bytes:
-        """Wait for a frame, then return queued frames until their size reaches `limit`.
+        """Wait until a frame is queued, then remove and return up to about `limit` bytes.
 
-        Only the writer calls this, after sending the previous result.
+        Only the connection's writer task calls this, after sending the previous result.
         """
         if not self._frames:
             if self._idle is not None:
@@ -54,7 +54,7 @@ class Outbox:
         return self.take_nowait(limit)
 
     def take_nowait(self, limit: int | None = None) -> bytes:
-        """Return queued frames without waiting, until their size reaches `limit`, if given."""
+        """Remove and return queued frames without waiting: all, or up to about `limit` bytes."""
         taken: list[bytes] = []
         size = 0
         while self._frames and (limit is None or size < limit):
@@ -66,7 +66,7 @@ class Outbox:
         return taken[0] if len(taken) == 1 else b"".join(taken)
 
     async def idle(self) -> None:
-        """Wait until everything is written."""
+        """Wait until all queued frames have been written to the connection."""
         if self._frames or not self._waiting:
             self._idle = self._idle or anyio.Event()
             await self._idle.wait()

@@ -32,7 +32,7 @@ LeadersCallback = Callable[[str, Connection], None]
 
 
 class ConnectionPool:
-    """A pool of connections keyed by node address. `run` must be running."""
+    """A pool of connections keyed by node address. Its `run` method must run in the background."""
 
     def __init__(
         self, dialer: Dialer, retry: Retry, connection: Connection, tasks: TaskGroup
@@ -63,7 +63,7 @@ class ConnectionPool:
         await self._default.run()
 
     async def close(self) -> None:
-        """Close all connections gracefully. Cancel the tasks afterwards."""
+        """Close all connections gracefully. The caller must then cancel their background tasks."""
         self.closed = True
         async with anyio.create_task_group() as tasks:
             for entry in self._by_address.values():
@@ -100,11 +100,11 @@ class ConnectionPool:
         return await self._other() or self.some or await self._default.connection()
 
     def avoid(self, connection: Connection) -> None:
-        """Prefer other nodes for later requests, because this one may be partitioned off."""
+        """Prefer other nodes from now on: this connection's node may be cut off from the rest."""
         self._avoided = connection.welcome.address
 
     async def _other(self) -> Connection | None:
-        """Return a connection to an alternative node, if one is being avoided and one exists."""
+        """If a failing node is being avoided, return a connection to another node; else None."""
         if not self._avoided:
             return None
         for connection in self.open():

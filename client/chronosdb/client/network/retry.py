@@ -1,7 +1,7 @@
-"""Retries within a deadline.
+"""Retrying of failed requests until their deadline.
 
-Every request is safe to repeat: topics are created once, publishes carry message ids, and acks name
-immutable positions. So every retryable error is retried.
+Every retryable error is retried, because all requests are idempotent. For example, publishes are
+deduplicated by message id, and acking an event twice has no further effect.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Pause: TypeAlias = Callable[[ChronosError, float], Awaitable[None]]
 
 
 async def sleep(_error: ChronosError, delay_s: float) -> None:
-    """Sleep for `delay_s` regardless of the error. This is the default `Pause`."""
+    """Sleep for `delay_s` seconds. This is the default way to wait between retries."""
     await anyio.sleep(delay_s)
 
 

@@ -1,9 +1,8 @@
-"""Automatic batching of concurrent `publish` calls into one frame per partition.
+"""Automatic batching of concurrent `publish` calls into one request per partition.
 
-A frame costs about as much as twenty events. A lone publish is sent immediately. Events published
-while a frame is in flight are collected until its response arrives or a short timeout passes.
-
-The fast path starts no task per frame. A slow or rejected frame gets a task that retries it.
+Batching pays because a request's overhead equals the cost of about twenty events. A lone publish is
+sent immediately. Events published while a request is in flight are collected until its response
+arrives or a short timeout passes. Only a slow or rejected request gets its own task, for retries.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ _MAX_WAIT_S: Final = 0.01
 
 
 class Destination(NamedTuple):
-    """The `Publish` parameters that all events in a frame share."""
+    """The partition, partition count and acks level that all events of a publish request share."""
 
     partition: Partition
     partitions: int
@@ -46,9 +45,10 @@ class Destination(NamedTuple):
 
 
 class _Frame:
-    """Events sent in one request.
+    """A batch of events sent in one publish request.
 
-    Invariant: `outcomes` is empty until `done` is set, then has one entry per event.
+    Invariant: `outcomes` is empty until the request completes, then has a result or error per
+    event.
     """
 
     __slots__ = (
@@ -85,7 +85,7 @@ class _Frame:
         self.scope: anyio.CancelScope | None = None
 
     def add(self, event: Event) -> int:
-        """Append `event` and return its index."""
+        """Append `event` to this batch, and return its index in the batch."""
         self.events.append(event)
         self.nbytes += len(event.payload)
         self.open = self.nbytes < FRAME_BYTES and len(self.events) < FRAME_EVENTS
@@ -97,18 +97,18 @@ class _Frame:
         self.stop_if_abandoned()
 
     def stop_if_abandoned(self) -> None:
-        """Cancel the retry task if all callers were cancelled."""
+        """Stop retrying this batch if every `publish` call waiting for it was cancelled."""
         if self.scope is not None and len(self.cancelled) == len(self.events):
             self.scope.cancel()
 
     def end(self, outcomes: Sequence[Outcome]) -> None:
-        """Wake the callers. Empty `outcomes` fails them all with "the client is closed"."""
+        """Give each waiting `publish` call its outcome, or a client-closed error if none exist."""
         self.outcomes = outcomes or [client_closed() for _ in self.events]
         self.done.set()
 
 
 class _Queue:
-    """The batching state of one destination."""
+    """The batch being filled for one partition, and the number of batches in flight before it."""
 
     __slots__ = ("frame", "in_flight")
 
@@ -120,7 +120,7 @@ class _Queue:
 
 
 class AutoBatcher:
-    """A batcher of concurrent publishes. It holds one event per waiting caller."""
+    """A batcher that combines concurrent `publish` calls into one request per partition."""
 
     def __init__(self, cluster: Cluster, tasks: TaskGroup, ids: IdGenerator) -> None:
         self._cluster = cluster
@@ -194,7 +194,7 @@ class AutoBatcher:
             self._start_retry(frame)
 
     def _release(self, frame: _Frame) -> None:
-        """Stop `frame` from holding back the next frame for its destination."""
+        """Stop counting a batch as in flight, so that its partition's next batch can be sent."""
         frame.open = False
         del self._in_flight[frame]
         queue = self._queues[frame.to]
@@ -217,7 +217,7 @@ class AutoBatcher:
         self._watched = False
 
     def _start_retry(self, frame: _Frame) -> None:
-        """Hand `frame` to a task that retries it until the deadline."""
+        """Hand a slow or failed batch to a background task that retries it until the deadline."""
         if self._cluster.closed:
             frame.end(())
         else:
@@ -243,7 +243,7 @@ class AutoBatcher:
         )
 
     async def _store(self, whole: _Frame, events: Sequence[Event]) -> list[PublishResult]:
-        """Publish a subset of a frame's events as a separate frame."""
+        """Publish some events of a rejected batch in a request of their own."""
         frame = _Frame(whole.to)
         frame.events += events
         frame.cancelled = whole.cancelled

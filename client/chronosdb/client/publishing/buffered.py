@@ -43,7 +43,7 @@ class Sent:
         return self._outcome is not None
 
     def settle(self, outcome: Outcome) -> None:
-        """Set the outcome and wake all waiters."""
+        """Store the result or error of this event's publish, and wake the tasks waiting for it."""
         self._outcome = outcome
         self._done.set()
 
@@ -64,7 +64,7 @@ class Sent:
 
 
 class _Queue:
-    """Unsent events for one partition. Invariant: one task is pending while any are waiting."""
+    """The unsent events of one partition. While there are any, one task is waiting to send them."""
 
     def __init__(self) -> None:
         self.waiting: list[Sent] = []

@@ -1,4 +1,4 @@
-"""Conversion of events to columns, without an intermediate object per event."""
+"""Conversion of events to the columnar form (one list per field) used in publish requests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _EXPIRY_BYTES: Final = 8
 class Columns(NamedTuple):
     """Validated events as one list per field.
 
-    Invariant: the lists have equal, non-zero length, except that the last four are empty if unused.
+    Invariant: each list has one item per event. An optional field that no event uses has none.
     """
 
     message_ids: Sequence[str]
@@ -49,7 +49,7 @@ class Columns(NamedTuple):
         return groups
 
     def cut(self, indices: Sequence[int]) -> Iterator[Sequence[int]]:
-        """Split `indices` into pieces that each fit in a frame."""
+        """Split a list of event indices into groups that each fit in one publish request."""
         if len(indices) <= FRAME_EVENTS and self._nbytes(indices) <= FRAME_BYTES:
             yield indices
             return
@@ -76,17 +76,17 @@ class Columns(NamedTuple):
         )
 
     def _nbytes(self, indices: Sequence[int]) -> int:
-        """Return the total encoded size of the events at `indices`; see `_weights`."""
+        """Estimate the total encoded size in bytes of the events at `indices`."""
         lengths = (sum(map(len, column)) for column in self._variable(indices))
         return len(indices) * self._row_bytes + sum(lengths)
 
     def _weights(self, indices: Sequence[int]) -> list[int]:
-        """Return the encoded size of each event, slightly overestimated if only some expire."""
+        """Estimate each event's encoded size in bytes. The estimate may be slightly too high."""
         lengths = (map(len, column) for column in self._variable(indices))
         return [self._row_bytes + sum(one) for one in zip(*lengths, strict=True)]
 
     def _variable(self, indices: Sequence[int]) -> list[Sequence[bytes]]:
-        """Return the variable-length columns of the events at `indices`."""
+        """Return the ids, payloads, keys and headers of the events at `indices`."""
         columns = (self.ids, self.payloads, self.keys, self.metas)
         return [picked(column, indices) for column in columns if column]
 
@@ -142,7 +142,7 @@ def _named(message_ids: Sequence[str | None], new_ids: IdGenerator) -> Sequence[
 
 
 def picked(column: Sequence[T], indices: Sequence[int]) -> Sequence[T]:
-    """Select the ascending `indices` from `column`. An empty column stays empty."""
+    """Return the items of `column` at the sorted `indices`. An empty column stays empty."""
     if not column or len(indices) == len(column):
         return column
     return [column[i] for i in indices]

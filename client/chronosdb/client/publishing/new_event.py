@@ -22,7 +22,7 @@ def new_event(
     expires_after: float | None,
     now_ms: Callable[[], int],
 ) -> Event:
-    """Build an event. `after` counts from `now_ms()`, and `expires_after` from the due time.
+    """Build an `Event` from the arguments of `publish`, converting delays to absolute times.
 
     Raises:
         TypeError: a time is given in both forms, or a datetime is naive.

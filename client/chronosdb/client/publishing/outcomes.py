@@ -23,10 +23,10 @@ async def publish_each(
 ) -> list[Outcome]:
     """Publish `events` together, and return a result or a separate exception for each.
 
-    `first` is an attempt with all events that has already started.
+    If the batch has already been sent, `first` is the awaitable result of that attempt.
 
-    One rejected event fails its whole frame. The event is identified from the error or by
-    bisection, and the rest are republished. Their ids prevent duplicates.
+    The node rejects a whole batch if one event is invalid. That event is identified from the error
+    or by bisection, and the rest are republished. Their ids prevent duplicates.
     """
     try:
         return [*await (first or publish(events))]
@@ -47,7 +47,7 @@ async def publish_each(
 def taken_ids(error: ChronosError, events: Sequence[Event]) -> dict[str | None, Conflict]:
     """Return a Conflict for each message id that `error` reports as conflicting.
 
-    Ids that occur twice in `events` are left to bisection, since the first may be valid.
+    An id shared by several of `events` is omitted, because the first such event may be valid.
     """
     named = error.details.get("message_ids") if isinstance(error, Conflict) else None
     if not isinstance(named, list):

@@ -25,7 +25,7 @@ IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
 
 
 class _Piece(NamedTuple):
-    """The partition and indices of the events in one frame."""
+    """The target partition and the indices of the events that go into one publish request."""
 
     partition: int
     indices: Sequence[int]
@@ -40,13 +40,13 @@ async def publish_events(
     *,
     acks: int | None,
 ) -> list[PublishResult]:
-    """Publish `events` and return their results in order. `acks` is the wire value.
+    """Publish `events` to their partitions, and return one result per event, in order.
 
     Ids are assigned before the first attempt, so retries never store an event twice.
 
     Raises:
         NotFound: no such topic.
-        ChronosError: the first frame's failure. Other frames may have been stored.
+        ChronosError: one request failed. The events of other requests may have been stored.
     """
     if not events:
         return []
@@ -69,12 +69,14 @@ async def _publish(
         if len(pieces) == 1:
             raise
         # Overloaded promises that nothing was stored, but other frames may have been.
-        raise Timeout(f"{error.message}; the outcome of the other events is unknown") from None
+        raise Timeout(
+            f"a batch was rejected: {error.message}; the outcome of the other events is unknown"
+        ) from None
     return _in_order(columns, pieces, responses)
 
 
 def partition_of(event: Event, partitions: int) -> int:
-    """Return the partition of an event that has an id."""
+    """Return the partition for an event, chosen by its key or, without a key, its message id."""
     if partitions == 1:
         return 0
     assert event.message_id is not None
@@ -84,7 +86,8 @@ def partition_of(event: Event, partitions: int) -> int:
 async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Callable[[Event], int]:
     """Return a function that maps an event to its partition, or to 0 if the topic is unknown.
 
-    The partition count is fetched now. Learning it later could reorder events with the same key.
+    The partition count is fetched first: if the mapping changed while events were buffered, events
+    with the same key could be reordered.
     """
     with suppress(ChronosError):
         await topics.partitions(topic)
@@ -127,14 +130,14 @@ def _in_order(
 
 
 def results(names: Sequence[str], partition: int, response: m.Published) -> list[PublishResult]:
-    """Build a result per message id; raise ProtocolError if the response has another count."""
+    """Decode a publish response into one result per event; raise ProtocolError if counts differ."""
     count = len(names)
     offsets: Sequence[int] = range(response.first_offset, response.first_offset + count)
     duplicates: Sequence[bool] = [False] * count
     if response.offsets or response.duplicates:
         if len(response.offsets) != 8 * count or len(response.duplicates) != count:
             raise ProtocolError(
-                f"the response to a publish of {count} events does not have {count} entries"
+                f"invalid response: the result for {count} events does not have {count} entries"
             )
         offsets = array("q", response.offsets)
         duplicates = [flag != 0 for flag in response.duplicates]

@@ -13,12 +13,12 @@ from chronosdb.wire.messages.replay import ReplayBy
 
 
 class ReplayChunk:
-    """A validated, read-only view of a Replayed frame."""
+    """A validated, read-only batch of events that a node sent for a replay."""
 
     __slots__ = ("batch", "by", "fired", "offsets", "partition", "positions", "published", "times")
 
     def __init__(self, message: m.Replayed, by: ReplayBy, partition: int) -> None:
-        """Parse `message`; raise ProtocolError if its column lengths differ."""
+        """Parse a Replayed message; raise ProtocolError if its per-event arrays differ in size."""
         self.by = by
         self.partition = partition
         self.batch = ReadBatch(message.batch)
@@ -32,7 +32,7 @@ class ReplayChunk:
         self.times = {"scheduled": self.batch.due, "fired": self.fired}.get(by, self.published)
 
     def place_after(self, index: int, first: m.ReplayPlace) -> m.ReplayPlace:
-        """Return the resume point after event `index` of a stream opened at `first`."""
+        """Return the point from which a replay resumes after the event at `index` of this batch."""
         if self.by == "scheduled":
             at, offset = self.batch.due[index], self.offsets[index]
         else:
@@ -44,8 +44,8 @@ class ReplayChunk:
 class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
     """An event returned by `Client.replay`. It needs no ack.
 
-    With by="scheduled", `schedule_ts` is the due time when the replay began. With by="fired", it is
-    the final due time. Otherwise it is the due time as published.
+    For a rescheduled event, `schedule_ts` depends on the replay's order: it is the due time when
+    the replay began (by="scheduled"), the final one (by="fired"), or else the original one.
     """
 
     _options: ReplayOptions

@@ -1,4 +1,4 @@
-"""Merging of partition streams by time, then by partition."""
+"""Merging of per-partition replay streams in time order, with ties broken by partition number."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.client.replay.source import Source, Wakeup, open_all
 
 
 class Merge:
-    """A k-way merge of replay sources.
+    """A k-way merge of per-partition replay streams (sources) by event time.
 
     A `strict` merge waits for the next event of every source, which guarantees time order.
     Otherwise it returns the earliest event received so far.
@@ -30,7 +30,7 @@ class Merge:
         self._unknown = list(sources)
 
     def ready(self) -> Source | None:
-        """Return the source of the next event, or None if it is not known yet.
+        """Return the partition stream whose event is next in order, or None if not yet known.
 
         Raises:
             ChronosError: a source failed.
@@ -42,7 +42,7 @@ class Merge:
         return self._heap[0][-1]
 
     async def next(self) -> Source | None:
-        """Wait for the next event and return its source, or None if all sources have ended.
+        """Wait for the next event and return its partition's stream; None once all have ended.
 
         Raises:
             ChronosError: a source failed or could not be opened.
@@ -58,7 +58,7 @@ class Merge:
         return source
 
     def take(self) -> tuple[ReplayChunk, int]:
-        """Remove and return the event of the source that `next` returned."""
+        """Remove the earliest buffered event; return its batch and its index in that batch."""
         source = self._heap[0][-1]
         taken = source.take()
         if not source.has_head:

@@ -90,7 +90,7 @@ def replay_options(
     """
     order = next((known for known in ORDERS if known == by), None)
     if order is None:
-        raise InvalidArgument(f"by must be one of {', '.join(ORDERS)}, not {by!r}")
+        raise InvalidArgument(f"the argument by must be one of {', '.join(ORDERS)}, not {by!r}")
     bound = _offset if order == "offset" else epoch_ms
     return ReplayOptions(
         check_name("topic", topic),
@@ -105,10 +105,10 @@ def replay_options(
 
 
 def check_follow(order: ReplayBy, *, follow: bool) -> bool:
-    """Return `follow`, or raise InvalidArgument if `order` does not support following."""
+    """Validate `follow` (keep waiting for new events), which by="scheduled" does not allow."""
     if follow and order == "scheduled":
         raise InvalidArgument(
-            "by='scheduled' cannot follow, because a new event may be due before those already"
+            "by='scheduled' cannot follow new events, which may be due before those already"
             " returned; use by='published' or by='fired'"
         )
     return follow

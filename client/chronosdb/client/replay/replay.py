@@ -79,7 +79,7 @@ class Replay:
         return self._take(source)
 
     def take(self, limit: int) -> list[ReplayedEvent]:
-        """Return up to `limit` buffered events without waiting; none if `speed` is set.
+        """Return up to `limit` buffered events without waiting. A paced replay returns none.
 
         Raises:
             InvalidArgument: `limit` is not a positive int.
@@ -122,7 +122,7 @@ class Replay:
         if len(partitions) > MAX_REPLAYS and (self._follow or not sequential):
             raise InvalidArgument(
                 f"a replay merges at most {MAX_REPLAYS} partitions, and this topic has"
-                f" {len(partitions)}: replay it by partition, or by='offset' without follow"
+                f" {len(partitions)}: pass partition=, or use by='offset' without follow"
             )
         self._wakeup = Wakeup()
         ahead = ahead_bytes(1 if sequential else len(partitions))

@@ -33,7 +33,7 @@ class Wakeup:
         self._event = anyio.Event()
 
     def set(self) -> None:
-        """Wake the waiter."""
+        """Wake the waiting task, or make the next `wait` return at once if none is waiting."""
         self._event.set()
 
     async def wait(self) -> None:
@@ -45,8 +45,8 @@ class Wakeup:
 class Source:
     """A buffered, resumable stream of one partition's events.
 
-    Invariant: it is reopened only when its buffer is empty, so the last event taken is also the
-    last event received.
+    Invariant: the stream is reopened only when its buffer is empty, so resuming after the last
+    consumed event never fetches an event twice.
     """
 
     def __init__(
@@ -100,12 +100,12 @@ class Source:
 
     @property
     def closed(self) -> bool:
-        """Whether the stream must be opened to receive more events."""
+        """Whether the stream is not open on any connection, but may still have events to read."""
         return self._connection is None and not self._ended
 
     @property
     def place(self) -> m.ReplayPlace | None:
-        """The resume point after the last event taken, or None to start at the beginning."""
+        """The point at which to resume this partition's replay; None for the beginning."""
         if self._last is not None:
             chunk, index = self._last
             return chunk.place_after(index, self.first)
@@ -122,7 +122,7 @@ class Source:
         return self._ended
 
     def take(self) -> tuple[ReplayChunk, int]:
-        """Remove the next event and return its chunk and index."""
+        """Remove the next buffered event; return its batch and its index in that batch."""
         chunk, index = self._last = self._chunks[0], self._next
         self._next = index + 1
         if self._next == chunk.batch.count:
@@ -132,13 +132,13 @@ class Source:
         return self._last
 
     def follow(self) -> None:
-        """Switch an exhausted source to following new commits."""
+        """Make a stream that has reached its end continue with newly committed events."""
         assert self._ended
         self._ended = False
         self._follows = True
 
     def send_request(self, connection: Connection, *, ahead: bool) -> ResponseFuture:
-        """Open the stream on `connection`, granting credit only if `ahead` is set."""
+        """Ask the node to open this replay stream. Unless `ahead` is set, it sends no events."""
         assert self.closed
         assert not self._chunks
         self._connection, self._stream = connection, self._next_stream()
@@ -162,7 +162,7 @@ class Source:
         )
 
     def opened(self, place: m.ReplayPlace) -> None:
-        """Record that the node opened the stream at `place`."""
+        """Save the starting point that the node reported, to resume the replay from it later."""
         self._place, self._last, self.first = place, None, place
 
     def close(self) -> None:
@@ -174,7 +174,7 @@ class Source:
             connection.send_one_way(lambda: m.ReplayEnd(stream))
 
     def abandon(self) -> None:
-        """Reset the source after a failed attempt to open it."""
+        """Close the stream and discard its buffer after a failed open, so it can be retried."""
         self.close()
         self._chunks.clear()
         self._ended = False
@@ -191,7 +191,10 @@ class Source:
         chunk = ReplayChunk(message, self._options.by, self.partition)
         nbytes = len(chunk.batch.blob)
         if self._granted <= 0 or (nbytes > self._granted and chunk.batch.count > 1):
-            raise ProtocolError(f"the node sent {nbytes} bytes; it had credit for {self._granted}")
+            raise ProtocolError(
+                f"replay flow control violated: the node sent {nbytes} bytes;"
+                f" it had credit for {self._granted} bytes"
+            )
         self._granted -= nbytes
         return chunk
 
@@ -207,7 +210,7 @@ class Source:
             )
 
     def _grant(self, nbytes: int) -> None:
-        """Grant consumed bytes again, half a window at a time to keep frames large."""
+        """Let the node send `nbytes` more bytes. Small grants are combined to keep batches big."""
         self._unsent_credits += nbytes
         if self._connection is None or (
             2 * self._unsent_credits < self._ahead_bytes and self._chunks
@@ -220,15 +223,15 @@ class Source:
 
 
 def ahead_bytes(streams: int) -> int:
-    """Return the read-ahead per stream when `streams` are open at once."""
+    """Return how many bytes each replay stream may prefetch, given the number of open streams."""
     return max(_AHEAD_BYTES_MIN, _AHEAD_BYTES // streams)
 
 
 async def fix_end_points(cluster: Cluster, sources: Sequence[Source]) -> None:
-    """Fix the end point of each source, excluding later commits from the replay.
+    """Record where each partition ends now, so that the replay omits events committed later.
 
     Raises:
-        ChronosError: as `open_all`.
+        ChronosError: a partition's replay stream could not be opened.
     """
     for first in range(0, len(sources), MAX_REPLAYS):
         some = sources[first : first + MAX_REPLAYS]
@@ -240,7 +243,7 @@ async def fix_end_points(cluster: Cluster, sources: Sequence[Source]) -> None:
 
 
 async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool = True) -> None:
-    """Open the sources that are closed and empty, granting credit only if `ahead` is set.
+    """Open each closed replay stream whose buffer is empty. With `ahead`, also prefetch events.
 
     Raises:
         ChronosError: a stream was rejected or did not open before the deadline.

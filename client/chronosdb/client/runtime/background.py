@@ -25,7 +25,7 @@ async def background_tasks() -> AsyncIterator[TaskGroup]:
 
 @asynccontextmanager
 async def _inline() -> AsyncIterator[TaskGroup]:
-    """Run a task group in the current task, letting the block's exception bypass the group."""
+    """Run a task group in the current task, without wrapping the body's error in a group."""
     tasks = anyio.create_task_group()
     await tasks.__aenter__()
     try:

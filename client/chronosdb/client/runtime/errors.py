@@ -45,12 +45,12 @@ def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
 
 
 def to_failed(error: ChronosError, request: int = 0) -> Failed:
-    """Convert an exception to a `Failed` message."""
+    """Convert an exception to a `Failed` message, the protocol's error response."""
     return Failed(request, error.code, error.message, error.retryable, error.details)
 
 
 def to_error(failed: Failed) -> ChronosError:
-    """Convert a `Failed` message to a new exception."""
+    """Convert a `Failed` message, the protocol's error response, to a new exception."""
     return error_from_wire(
         failed.code, failed.message, retryable=failed.retryable, details=failed.details
     )

@@ -17,5 +17,5 @@ class Signal:
         self._next = anyio.Event()
 
     async def wait(self) -> None:
-        """Wait for the next call to `fire`."""
+        """Wait until the signal is next fired. Earlier notifications do not count."""
         await self._next.wait()

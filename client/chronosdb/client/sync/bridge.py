@@ -82,7 +82,7 @@ class Bridge:
     def iterate(self, items: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
         """Wrap an async iterator as a blocking one, closing it if the caller stops early.
 
-        A single task drives the iterator, as cancel scopes require.
+        One task runs the whole iteration, because a cancel scope must stay within one task.
         """
         portal = self._live_portal  # May raise, so do this before opening anything.
         reader = _ReadAhead(items)

@@ -80,7 +80,7 @@ class SyncDelivery:
 
     @property
     def lateness_ms(self) -> int:
-        """Milliseconds from `schedule_ts` until the leader sent this delivery."""
+        """Milliseconds from the event's due time until the leader sent this delivery."""
         return self._delivery.lateness_ms
 
     def ack(self) -> None:
@@ -88,7 +88,7 @@ class SyncDelivery:
         self._bridge.call(self._delivery.ack)
 
     def nack(self, delay: float | None = None, reason: str = "") -> None:
-        """Request redelivery after `delay` seconds or the backoff; see `Delivery.nack`."""
+        """Request redelivery after `delay` seconds, or by default after the group's backoff."""
         self._bridge.call(partial(self._delivery.nack, delay, reason))
 
     def extend(self, seconds: float) -> None:
@@ -116,7 +116,7 @@ class SyncDelivery:
 
 
 class SyncBatch:
-    """The blocking version of `DeliveryBatch`: deliveries that can be settled together."""
+    """The blocking version of `DeliveryBatch`: events that can be acked or nacked together."""
 
     def __init__(self, bridge: Bridge, batch: DeliveryBatch) -> None:
         self._bridge = bridge
