@@ -38,7 +38,7 @@ _WATCHED: Final = 120
 
 
 @dataclass(slots=True)
-class Truth:
+class Expected:
     """The expected contents of a log after a crash."""
 
     written: list[Record] = field(default_factory=list)
@@ -54,10 +54,10 @@ class Truth:
         """The end of the log if no record is lost."""
         return self.written[-1].end if self.written else self.origin
 
-    def cut(self, lsn: int) -> Truth:
+    def cut(self, lsn: int) -> Expected:
         """Return the model after truncating at `lsn`, which also syncs the remaining records."""
         kept = [record for record in self.written if record.lsn < lsn]
-        return Truth(kept, lsn, self.starts, self.origin)
+        return Expected(kept, lsn, self.starts, self.origin)
 
     def check(self, log: Log, found: list[Record]) -> None:
         """Assert that the log has all synced records and no phantom ones (I1, I2, I6)."""
@@ -87,17 +87,17 @@ class LogScript:
         self.tally = Tally()
         self._rng = Random(seed)
         #: A separate generator, so that checking states does not affect the workload.
-        self._dice = Random(f"{seed} checks")
-        self._truth = Truth()
+        self._check_rng = Random(f"{seed} checks")
+        self._expected = Expected()
         #: The expected state once the current truncation or reset completes.
-        self._coming: Truth | None = None
+        self._coming: Expected | None = None
         self._disk = MemoryDisk()
         self._log: Log | None = None
         self._appended = 0
 
     def run(self) -> Tally:
         """Run the workload and check every crash state."""
-        with Watch(self._disk, self._dice, self.tally, self._check, self._check_flipped):
+        with Watch(self._disk, self._check_rng, self.tally, self._check, self._check_flipped):
             self._reopen()
             for _ in range(STEPS):
                 action = self._rng.choices(_ACTIONS, _WEIGHTS)[0]
@@ -114,7 +114,7 @@ class LogScript:
             group.pop()
         if self._rng.random() < 0.7:
             log.reserve(sum(draft.nbytes for draft in group))
-        self._truth.written += log.append(group)
+        self._expected.written += log.append(group)
 
     def sync(self) -> None:
         self._opened().sync()
@@ -135,16 +135,16 @@ class LogScript:
             raw += b"".join(buffers)
             expected += records
         # Any of these records may reach the disk before the call returns.
-        self._truth.written += expected
+        self._expected.written += expected
         assert log.copy(raw) == expected
 
     def truncate(self) -> None:
         """Remove the newest records."""
         log = self._opened()
-        ends = [record.lsn for record in self._truth.written if record.lsn >= log.start_lsn]
+        ends = [record.lsn for record in self._expected.written if record.lsn >= log.start_lsn]
         lsn = self._rng.choice([*ends[-8:], *ends[-3:], *ends[:1], log.end_lsn])
         self._note_synced()
-        self._coming = self._truth.cut(lsn)
+        self._coming = self._expected.cut(lsn)
         log.truncate(lsn)
         self._arrive()
 
@@ -154,13 +154,13 @@ class LogScript:
         lsn = self._rng.choice((0, log.start_lsn, log.end_lsn, self._rng.randrange(20_000)))
         start = Point(lsn, self._rng.randrange(99), self._rng.randrange(99), lsn)
         self._note_synced()
-        self._coming = Truth([], lsn, (lsn,), start)
+        self._coming = Expected([], lsn, (lsn,), start)
         log.reset(start)
         self._arrive()
 
     def _arrive(self) -> None:
         assert self._coming is not None
-        self._truth, self._coming = self._coming, None
+        self._expected, self._coming = self._coming, None
 
     def look_up(self) -> None:
         """Look up a random offset, which rebuilds a sealed segment's index if it is missing."""
@@ -181,9 +181,9 @@ class LogScript:
         log = self._opened()
         ends = [segment.start.lsn for segment in log.segments()]
         target = self._rng.choice(ends)
-        self._truth.starts = (log.start_lsn, target)
+        self._expected.starts = (log.start_lsn, target)
         log.drop_before(target)
-        self._truth.starts = (target,)
+        self._expected.starts = (target,)
 
     def close(self) -> None:
         """Close the log cleanly and reopen it."""
@@ -207,11 +207,11 @@ class LogScript:
         self._log = None
         log = open_log(self._disk)
         found = list(log.scan())
-        self._truth.check(log, found)
-        lost = [record for record in self._truth.written if record.lsn < log.start_lsn]
-        self._truth.written = lost + found
-        self._truth.starts = (log.start_lsn,)
-        assert log.point(log.end_lsn) == self._truth.end
+        self._expected.check(log, found)
+        lost = [record for record in self._expected.written if record.lsn < log.start_lsn]
+        self._expected.written = lost + found
+        self._expected.starts = (log.start_lsn,)
+        assert log.point(log.end_lsn) == self._expected.end
         self._log = log
 
     def _opened(self) -> Log:
@@ -233,16 +233,16 @@ class LogScript:
     # Checks.
 
     def _note_synced(self) -> None:
-        self._truth.synced_lsn = max(self._truth.synced_lsn, self._opened().synced_lsn)
+        self._expected.synced_lsn = max(self._expected.synced_lsn, self._opened().synced_lsn)
 
     def _check(self, disk: MemoryDisk) -> None:
         """Recover and check the log after a power cut."""
         if self._log is not None:
             self._note_synced()
-        if self._dice.randrange(_VERIFIED) == 0 and disk.exists(DIRECTORY):
+        if self._check_rng.randrange(_VERIFIED) == 0 and disk.exists(DIRECTORY):
             self._verify(disk)
-        if self._dice.randrange(_WATCHED) == 0:
-            with Watch(disk, self._dice, self.tally, self._check_again, None):
+        if self._check_rng.randrange(_WATCHED) == 0:
+            with Watch(disk, self._check_rng, self.tally, self._check_again, None):
                 log = open_log(disk)
         else:
             log = open_log(disk)
@@ -252,10 +252,10 @@ class LogScript:
         """Check the log after a second power cut during recovery."""
         self._check_opened(disk, open_log(disk))
 
-    def _holds(self, check: Callable[[Truth], None]) -> None:
+    def _holds(self, check: Callable[[Expected], None]) -> None:
         """Require `check` to pass on the state before or after the operation in progress."""
         try:
-            check(self._truth)
+            check(self._expected)
         except AssertionError:
             if self._coming is None:
                 raise
@@ -265,7 +265,7 @@ class LogScript:
         found = list(log.scan())
         self._holds(lambda truth: truth.check(log, found))
         assert log.synced_lsn == log.end_lsn
-        if self._dice.randrange(_LIVES_ON) == 0:
+        if self._check_rng.randrange(_LIVES_ON) == 0:
             # Records synced after recovery must survive the next power cut.
             found += log.append([Draft(1, 0, [b"more"], offsets=1, epoch=self._appended)])
             log.sync()
@@ -286,13 +286,13 @@ class LogScript:
             log = open_log(disk)
             found = list(log.scan())
             damaged = (path, at)
-            self._holds(lambda truth: self._check_testified(truth, log, found, damaged))
+            self._holds(lambda truth: self._check_proven(truth, log, found, damaged))
             for record in found:
                 if record.offsets:
                     assert log.at_offset(record.offset).lsn == record.lsn
 
-    def _check_testified(
-        self, truth: Truth, log: Log, found: list[Record], damaged: tuple[str, int]
+    def _check_proven(
+        self, truth: Expected, log: Log, found: list[Record], damaged: tuple[str, int]
     ) -> None:
         truth.check_bytes(log, found)
         proven = self._proven(truth, log, *damaged)
@@ -300,7 +300,7 @@ class LogScript:
         lost = truth.synced_lsn - log.end_lsn
         assert lost <= 0 or log.recovery.torn_bytes, "I14: synced data was lost silently"
 
-    def _proven(self, truth: Truth, log: Log, path: str, at: int) -> int:
+    def _proven(self, truth: Expected, log: Log, path: str, at: int) -> int:
         """Return the highest synced LSN stored in an intact record."""
         base = log.segments()[-1].start.lsn
         damaged_lsn = base + at - 64 if path.endswith(".log") else -1

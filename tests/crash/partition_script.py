@@ -33,7 +33,7 @@ from chronosdb.wal import Log, LogFailed, LogOptions, MemoryKV, Record, Unreadab
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.errors import ChronosError
 from tests.crash.partition_model import Model
-from tests.crash.views import RememberingViews, store_of
+from tests.crash.views import SnapshotViews, store_of
 from tests.crash.watch import Tally, Watch
 from tests.support.seeded_trio import schedule_by
 
@@ -64,7 +64,7 @@ GROUPS: Final = ("a", "b")
 
 
 @dataclass(slots=True)
-class Truth:
+class Expected:
     """The committed records and the responses that callers received."""
 
     committed: list[Record] = field(default_factory=list)
@@ -112,12 +112,12 @@ class PartitionScript:
         self._seed = seed
         self._rng = Random(f"{seed} partition")
         #: A separate generator, so that checking states does not affect the workload.
-        self._dice = Random(f"{seed} checks")
+        self._check_rng = Random(f"{seed} checks")
         self._disk = MemoryDisk()
-        self._views = RememberingViews()
+        self._views = SnapshotViews()
         self._threads = InlineThreads()
         self._clock = Clock(WallClock(START_MS))
-        self._truth = Truth()
+        self._expected = Expected()
         self._retention = self._rng.choice((RETENTION, RetentionLimits()))
 
     def run(self) -> Tally:
@@ -127,7 +127,7 @@ class PartitionScript:
         return self.tally
 
     async def _live(self) -> None:
-        with Watch(self._disk, self._dice, self.tally, self._check, None):
+        with Watch(self._disk, self._check_rng, self.tally, self._check, None):
             for epoch in range(1, LIVES + 1):
                 await self._one_life(epoch)
 
@@ -183,14 +183,14 @@ class PartitionScript:
         return partition
 
     def _note_committed(self, log: Log) -> None:
-        known = self._truth.committed
-        self._truth.commit(log.scan(known[-1].next_lsn if known else 0))
+        known = self._expected.committed
+        self._expected.commit(log.scan(known[-1].next_lsn if known else 0))
 
     # Workload actions.
 
     def publish(self, partition: Partition) -> None:
         """Publish events with varied due times and occasional duplicates."""
-        rng, truth = self._rng, self._truth
+        rng, truth = self._rng, self._expected
         rows: list[Row] = []
         for _ in range(rng.choice((1, 1, 2, 6))):
             message_id = b"%d" % len(truth.sent)
@@ -211,14 +211,14 @@ class PartitionScript:
 
     def cancel(self, partition: Partition) -> None:
         """Cancel a random event, which may already have fired."""
-        if self._truth.sent:
-            message_id = self._rng.choice(list(self._truth.sent))
+        if self._expected.sent:
+            message_id = self._rng.choice(list(self._expected.sent))
             partition.change(message_id, None, lambda _: None)
 
     def move(self, partition: Partition) -> None:
         """Reschedule a random event, which may already have fired."""
-        if self._truth.sent:
-            message_id = self._rng.choice(list(self._truth.sent))
+        if self._expected.sent:
+            message_id = self._rng.choice(list(self._expected.sent))
             due_ms = self._clock.now_ms() + self._rng.randrange(5000)
             partition.change(message_id, due_ms, lambda _: None)
 
@@ -260,13 +260,13 @@ class PartitionScript:
 
     def _check(self, disk: MemoryDisk) -> None:
         """Check recovery after a power cut in which the view store lost recent or all changes."""
-        age = self._dice.choice((0, 0, 0, 1, 2, 5, None))
+        age = self._check_rng.choice((0, 0, 0, 1, 2, 5, None))
         history = self._views.history
         rows = {} if age is None else history[max(0, len(history) - 1 - age)]
         store = store_of(rows)
         now_ms = self._clock.now_ms()
         log, recovered = self._recover(disk, store, now_ms)
-        model = self._truth.extended_by(log)
+        model = self._expected.extended_by(log)
         model.compare(recovered, now_ms)
         rebuilt = PartitionState(log, IDENTITY.log_id, MemoryKV(), now_ms)
         rebuilt.recover()

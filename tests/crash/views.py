@@ -9,7 +9,7 @@ from chronosdb.wal import KeyValue, MemoryKV
 
 
 @final
-class RememberingViews:
+class SnapshotViews:
     """A view store whose snapshots persist across simulated restarts."""
 
     def __init__(self) -> None:
@@ -18,7 +18,7 @@ class RememberingViews:
         self.history: list[dict[bytes, bytes]] = [{}]
 
     def open(self) -> KeyValue:
-        return _Remembered(self._store, self._remember)
+        return _SnapshotStore(self._store, self._remember)
 
     def revert(self, age: int) -> None:
         """Undo the last `age` changes, as a power cut might."""
@@ -36,7 +36,7 @@ def store_of(rows: dict[bytes, bytes]) -> MemoryKV:
 
 
 @final
-class _Remembered:
+class _SnapshotStore:
     """A store wrapper that takes a snapshot after every change."""
 
     def __init__(self, part: KeyValue, remember: Callable[[], None]) -> None:
@@ -64,7 +64,7 @@ class _Remembered:
         self._remember()
 
     def namespaced(self, prefix: bytes) -> KeyValue:
-        return _Remembered(self._part.namespaced(prefix), self._remember)
+        return _SnapshotStore(self._part.namespaced(prefix), self._remember)
 
     def close(self) -> None:
         self._part.close()

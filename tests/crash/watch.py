@@ -79,7 +79,7 @@ class Watch:
         self._names = 0
 
     def __enter__(self) -> None:
-        self._disk.overheard = self._overhear
+        self._disk.overheard = self._on_disk_call
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._disk.overheard = lambda _call, _details: None
@@ -95,7 +95,7 @@ class Watch:
             for survivor, path, at in flipped(self._disk, self._rng):
                 self._tally.run("flipped", partial(self._flip, survivor, path, at))
 
-    def _overhear(self, call: str, _details: tuple[object, ...]) -> None:
+    def _on_disk_call(self, call: str, _details: tuple[object, ...]) -> None:
         if self._changed or self._disk.pending_names != self._names:
             self._changed = False
             self._look()

@@ -22,7 +22,7 @@ from tests.fuzz.targets import TARGETS
 
 #: The interval between worker reports, and the timeout after which a worker counts as hung.
 _REPORT_S: Final = 1.0
-_SILENCE_S: Final = 120.0
+_HANG_TIMEOUT_S: Final = 120.0
 #: A worker's address space limit, so that a huge allocation raises MemoryError.
 _MEMORY_BYTES: Final = 4 << 30
 _SPAWN: Final = get_context("spawn")
@@ -76,7 +76,7 @@ def fuzz(
                 while waiting and len(running) < jobs:
                     worker = _start(waiting.pop(0), seconds, seed, Path(scratch))
                     running[worker.pipe] = worker
-                for report in _news(running):
+                for report in _poll_reports(running):
                     note(report)
                     if report.corpus is not None:
                         done.append(report)
@@ -95,7 +95,7 @@ def _start(name: str, seconds: float, seed: int, scratch: Path) -> _Worker:
     return _Worker(name, process, ours, trying)
 
 
-def _news(running: dict[Connection, _Worker]) -> Iterator[Report]:
+def _poll_reports(running: dict[Connection, _Worker]) -> Iterator[Report]:
     """Yield worker reports. A dead or hung worker's current input becomes a finding."""
     ready = wait(list(running), timeout=_REPORT_S)
     for pipe, worker in list(running.items()):
@@ -105,10 +105,12 @@ def _news(running: dict[Connection, _Worker]) -> Iterator[Report]:
                 worker.last = worker.pipe.recv()
             except EOFError:
                 worker.process.join()
-                worker.last = _obituary(worker, f"the process ended with {worker.process.exitcode}")
-        elif time.monotonic() - worker.heard_s > _SILENCE_S:
+                worker.last = _failure_report(
+                    worker, f"the process ended with {worker.process.exitcode}"
+                )
+        elif time.monotonic() - worker.heard_s > _HANG_TIMEOUT_S:
             worker.process.kill()
-            worker.last = _obituary(worker, f"no report for {_SILENCE_S:g} s")
+            worker.last = _failure_report(worker, f"no report for {_HANG_TIMEOUT_S:g} s")
         else:
             continue
         if worker.last.corpus is not None:
@@ -117,7 +119,7 @@ def _news(running: dict[Connection, _Worker]) -> Iterator[Report]:
         yield worker.last
 
 
-def _obituary(worker: _Worker, why: str) -> Report:
+def _failure_report(worker: _Worker, why: str) -> Report:
     raw = worker.trying.read_bytes() if worker.trying.exists() else bytes(8)
     data = raw[8 : 8 + int.from_bytes(raw[:8], "little")]
     last, found = worker.last, Found(why, data, why)

@@ -28,14 +28,14 @@ _MEMORY_EVERY: Final = 64
 #: A repaired input may exceed the target's `largest` by this factor.
 INPUT_FACTOR: Final = 2
 #: Half of all mutations start from one of this many newest inputs.
-_LATELY: Final = 32
+_RECENT_INPUTS: Final = 32
 
 
 class Hang(BaseException):
     """An input took too long. This is a BaseException so that targets cannot catch it."""
 
 
-class Greedy(Exception):
+class MemoryLimitExceeded(Exception):
     """An input used too much memory for its size."""
 
 
@@ -91,7 +91,7 @@ class Fuzzer:
         data = self._mutator.mutated(self._picked(), self._random.choice(self.corpus or [b""]))
         if self._random.random() < 0.25:
             return data
-        repairs = self.target.mend(data, self._random)
+        repairs = self.target.fix_up(data, self._random)
         return repairs if len(repairs) <= INPUT_FACTOR * self.target.largest else data
 
     def try_input(self, data: bytes) -> bool:
@@ -118,7 +118,7 @@ class Fuzzer:
     def _picked(self) -> bytes:
         if not self.corpus:
             return b""
-        some = self.corpus[-_LATELY:] if self._random.random() < 0.5 else self.corpus
+        some = self.corpus[-_RECENT_INPUTS:] if self._random.random() < 0.5 else self.corpus
         return self._random.choice(some)
 
 
@@ -150,7 +150,7 @@ def check_memory(target: Target, data: bytes) -> None:
         tracemalloc.stop()
     allowed = MEMORY_FLOOR + target.memory_factor * len(data)
     if peak > allowed:
-        raise Greedy(
+        raise MemoryLimitExceeded(
             f"{peak:,} bytes of memory for {len(data):,} of input; {allowed:,} are allowed"
         )
 

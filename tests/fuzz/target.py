@@ -11,7 +11,7 @@ from typing import TypeAlias
 Feature: TypeAlias = Hashable
 
 
-def as_it_is(data: bytes, random: Random) -> bytes:
+def unchanged(data: bytes, random: Random) -> bytes:
     """Return the input unchanged."""
     del random
     return data
@@ -30,7 +30,7 @@ class Target:
     #: Builds small valid inputs.
     seeds: Callable[[], Iterable[bytes]]
     #: Fixes lengths and checksums, so that a mutation gets past validation.
-    mend: Callable[[bytes, Random], bytes] = as_it_is
+    fix_up: Callable[[bytes, Random], bytes] = unchanged
     #: Tokens of the format, for the mutator to insert.
     words: tuple[bytes, ...] = ()
     #: The maximum input size in bytes.
@@ -39,7 +39,7 @@ class Target:
     memory_factor: int = 64
 
 
-def complaint(error: Exception) -> Feature:
+def error_feature(error: Exception) -> Feature:
     """Return an error's type and message as a feature, without numbers or quoted text."""
     words = str(error).translate(_DIGITS).split('"')[0].split("'")[0]
     return type(error).__name__, words[:60]

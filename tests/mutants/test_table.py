@@ -68,7 +68,7 @@ def test_only_a_failed_test_catches_a_mutant() -> None:
 def test_a_trial_catches_its_mutant_without_changing_the_checkout(
     tmp_path: Path,
 ) -> None:
-    mutant = next(mutant for mutant in MUTANTS if mutant.name == "a_checksum_that_is_not_checked")
+    mutant = next(mutant for mutant in MUTANTS if mutant.name == "checksum_not_checked")
     before = (ROOT / mutant.file).read_text()
     copy_of(ROOT, tmp_path)
     trial = try_mutant(tmp_path, mutant)

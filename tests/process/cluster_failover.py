@@ -45,7 +45,7 @@ class Failover:
     """A failover measurement and its results."""
 
     cluster: Cluster
-    chance: Random
+    rng: Random
     outages_s: list[float] = field(default_factory=list)
     #: The breakdown of each outage.
     phases: list[Phases] = field(default_factory=list)
@@ -60,7 +60,7 @@ class Failover:
                 await db.create_topic(TOPIC, 1, replication=3, acks="quorum")
                 nursery.start_soon(self._publish, db)
                 for _ in kills:
-                    await trio.sleep(self.chance.uniform(*_CALM_S))
+                    await trio.sleep(self.rng.uniform(*_CALM_S))
                     await self._kill_the_leader()
                 nursery.cancel_scope.cancel()
             await self._check()

@@ -44,7 +44,7 @@ class Outage:
 
 
 @dataclass(slots=True)
-class Pulse:
+class Probe:
     """An availability probe that repeatedly publishes an event to every partition."""
 
     world: World
@@ -82,10 +82,10 @@ class Pulse:
 
     async def measure(self, fault: str, since_s: float) -> None:
         """Record the outage from `since_s` until a later probe succeeds."""
-        await self.beaten(since_s)
+        await self.wait_for_success(since_s)
         self.outages.append(Outage(fault, trio.current_time() - since_s))
 
-    async def beaten(self, since_s: float) -> None:
+    async def wait_for_success(self, since_s: float) -> None:
         """Wait, with a timeout, until a probe that began after `since_s` succeeds."""
         with trio.move_on_after(_OUTAGE_S_MAX):
             while not self.beats or self.beats[-1][0] < since_s:
@@ -97,14 +97,14 @@ class Nemesis:
     """A fault injector that lets the cluster recover after each fault."""
 
     def __init__(
-        self, world: World, cluster: Cluster, pulse: Pulse, healed_ms: int = HEALED_MS
+        self, world: World, cluster: Cluster, pulse: Probe, healed_ms: int = HEALED_MS
     ) -> None:
         """Require a publish to succeed within `healed_ms` after each fault."""
         self._world = world
         self._cluster = cluster
         self._pulse = pulse
         self._healed_ms = healed_ms
-        self._chance = world.chance("nemesis")
+        self._rng = world.rng("nemesis")
         self._names = iter(f"n{number}" for number in range(4, 1000))
         self._kinds: dict[str, tuple[float, Callable[[], Awaitable[None]]]] = {
             "kill": (0.3, self._kill),
@@ -125,7 +125,7 @@ class Nemesis:
                 await self.strike("replace")
             else:
                 weights = [weight for weight, _ in self._kinds.values()]
-                [kind] = self._chance.choices(list(self._kinds), weights)
+                [kind] = self._rng.choices(list(self._kinds), weights)
                 await self.strike(kind)
             await trio.sleep_until(began_s + every_s)
 
@@ -139,17 +139,17 @@ class Nemesis:
             world.recorder.saw("fault", {"what": kind, "on": False})
             world.recorder.saw("healed", {"bound_ms": self._healed_ms})
             # Delay the next fault, because the recovery bound applies only to a healthy cluster.
-            await self._pulse.beaten(trio.current_time())
+            await self._pulse.wait_for_success(trio.current_time())
         world.counts[kind] += 1
 
     def _victim(self) -> str:
-        return self._chance.choice(sorted(self._cluster.nodes))
+        return self._rng.choice(sorted(self._cluster.nodes))
 
     async def _away(self) -> None:
-        await trio.sleep(self._chance.uniform(*_AWAY_S))
+        await trio.sleep(self._rng.uniform(*_AWAY_S))
 
     async def _kill(self) -> None:
-        await self._fell(self._victim())
+        await self._kill_and_restart(self._victim())
 
     async def _stop(self) -> None:
         """Stop a node with SIGTERM, require exit code 0, and restart it later."""
@@ -162,9 +162,9 @@ class Nemesis:
         await self._start(name)
 
     async def _kill_all(self) -> None:
-        await self._fell(*self._cluster.nodes)
+        await self._kill_and_restart(*self._cluster.nodes)
 
-    async def _fell(self, *names: str) -> None:
+    async def _kill_and_restart(self, *names: str) -> None:
         await self._cluster.kill(*names)
         for name in names:
             self._world.recorder.saw("crash", {"how": "kill -9"}, name)

@@ -32,8 +32,8 @@ GROUP: Final = "workers"
 OPTIONS: Final = ("--http", "off", "--log-level", "warning")
 #: The target rebalance time.
 SETTLED_S: Final = 5.0
-_PATIENCE_S: Final = 60.0
-_LOOK_S: Final = 0.05
+_TIMEOUT_S: Final = 60.0
+_POLL_S: Final = 0.05
 
 
 @dataclass(slots=True)
@@ -50,7 +50,7 @@ class Load:
         """Run a client with `members` consumers until it is cancelled."""
         with trio.CancelScope() as self.living[number]:
             async with (
-                connect(self.cluster.servers, timeout=_PATIENCE_S) as db,
+                connect(self.cluster.servers, timeout=_TIMEOUT_S) as db,
                 trio.open_nursery() as nursery,
             ):
                 for _ in range(members):
@@ -70,9 +70,9 @@ class Load:
 
     async def settled(self, db: Client, members: int) -> None:
         """Wait until the group is balanced over `members` and every partition delivers."""
-        with trio.fail_after(_PATIENCE_S):
+        with trio.fail_after(_TIMEOUT_S):
             while not self._is_fair(await self._group(db), members):  # noqa: ASYNC110 - polling
-                await trio.sleep(_LOOK_S)
+                await trio.sleep(_POLL_S)
             await self._all_arrive(db)
 
     def _is_fair(self, info: GroupInfo | None, members: int) -> bool:
@@ -103,7 +103,7 @@ class Load:
         await db.publish_many(TOPIC, events)
         awaited = {event.message_id for event in events}
         while not awaited <= self.arrived:  # noqa: ASYNC110 - polling
-            await trio.sleep(_LOOK_S)
+            await trio.sleep(_POLL_S)
 
 
 @dataclass(slots=True)
@@ -122,7 +122,7 @@ class Run:
         everybody = self.clients * self.members
         two = 2 * self.members
         async with cluster.running(), trio.open_nursery() as nursery:
-            async with connect(cluster.servers, timeout=_PATIENCE_S) as db:
+            async with connect(cluster.servers, timeout=_TIMEOUT_S) as db:
                 await db.create_topic(TOPIC, partitions, replication=3)
 
                 async def come(*numbers: int) -> None:

@@ -26,11 +26,11 @@ from rich.console import Console
 from chronosdb.client import ChronosError
 from chronosdb.node.runtime.gc_tuning import collect_rarely
 from chronosdb.wal import OsDisk
-from tests.process.cluster_faults import EVERY_S, Nemesis, NodeGauges, Pulse
+from tests.process.cluster_faults import EVERY_S, Nemesis, NodeGauges, Probe
 from tests.process.cluster_nodes import Cluster
-from tests.process.cluster_traces import file_traces
+from tests.process.cluster_traces import record_traces
 from tests.process.harness import now_ms
-from tests.process.load_display import progress, telling, workplace
+from tests.process.load_display import progress, report_progress, workplace
 from tests.process.mixed_faults import HEALED_MS
 from tests.process.mixed_load import OPTIONS, SETTINGS, lag, steps
 from tests.process.mixed_members import ordered, shared
@@ -49,15 +49,15 @@ MEMBERS: Final = 2
 #: The minimum throughput of a shared group member, allowing for its deliberate delays.
 _SHARED_EVENTS_PER_S: Final = 3000
 #: A member's batch size in seconds of load, and its minimum in events.
-_HAND_S: Final = 0.2
-_HAND_MIN: Final = 300
+_BATCH_S: Final = 0.2
+_BATCH_MIN: Final = 300
 #: A cap on the rate of tiny publishes, each of which costs as much as a batch.
 _SINGLES_PER_S: Final = 50.0
 NODE_OPTIONS: Final = (*OPTIONS, "--segment-bytes", "32MB")
 _HORIZON_S_MIN: Final = 4.0
 _HORIZON_S_MAX: Final = 30.0
 _DRAIN_S: Final = 300.0
-_LOOK_EVERY_S: Final = 0.3
+_POLL_INTERVAL_S: Final = 0.3
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,10 +119,10 @@ class ClusterLoad:
             plan.seed,
             horizon_ms=plan.horizon_ms,
             groups=GROUPS,
-            hand=max(_HAND_MIN, round(plan.rate * _HAND_S)),
+            hand=max(_BATCH_MIN, round(plan.rate * _BATCH_S)),
         )
         self.gauges = NodeGauges()
-        self.pulse = Pulse(self.world)
+        self.pulse = Probe(self.world)
         self._plan = plan
 
     async def run(self, tell: Callable[[World, float], None]) -> None:
@@ -138,7 +138,7 @@ class ClusterLoad:
                 for number in range(self._plan.sharers):
                     nursery.start_soon(shared, world, number)
                 nursery.start_soon(self.gauges.run, self.cluster)
-                nursery.start_soon(telling, world, tell)
+                nursery.start_soon(report_progress, world, tell)
                 await self._work()
                 with trio.fail_after(_DRAIN_S):
                     await self._drain()
@@ -182,7 +182,7 @@ class ClusterLoad:
             horizon_ms = now_ms() + self._plan.horizon_ms + 1000
             for done in (partial(self._settled, db, horizon_ms), self._level):
                 while not await done():  # noqa: ASYNC110 - polling
-                    await trio.sleep(_LOOK_EVERY_S)
+                    await trio.sleep(_POLL_INTERVAL_S)
         recorder.saw("drained", {"topic": TOPIC, "groups": list(GROUPS)})
         recorder.saw("level", {"topic": TOPIC})
 
@@ -214,7 +214,7 @@ def cluster_load(
     with recording(history, time.monotonic_ns, now_ms) as recorder:
         load = make_load(directory, plan, recorder)
         trio.run(load.run, tell)
-        file_traces(recorder, {path.stem: path for path in directory.glob("nodes/*.log")})
+        record_traces(recorder, {path.stem: path for path in directory.glob("nodes/*.log")})
         dump_cluster(recorder, load.directories())
     ran_s = time.monotonic() - began_s
     verdict = check(read_history(history))
@@ -232,7 +232,7 @@ def cluster_load(
     ), verdict
 
 
-def _by_fault(pulse: Pulse) -> dict[str, tuple[float, float, int]]:
+def _by_fault(pulse: Probe) -> dict[str, tuple[float, float, int]]:
     found: dict[str, list[float]] = {}
     for outage in pulse.outages:
         found.setdefault(outage.fault, []).append(outage.seconds)

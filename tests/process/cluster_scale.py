@@ -29,7 +29,7 @@ IDLE_PERCENT: Final = 15.0
 MOVE_S: Final = 1.0
 _SERVES_S_MAX: Final = 180.0
 _PAUSE_S: Final = 0.02
-_LOOK_S: Final = 0.25
+_POLL_S: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ async def _start(cluster: Cluster, topics: dict[str, int]) -> list[Phase]:
     async def all_led() -> None:
         with trio.fail_after(_SERVES_S_MAX):
             while not all([all(await cluster.leaders(topic)) for topic in topics]):  # noqa: ASYNC110
-                await trio.sleep(_LOOK_S)
+                await trio.sleep(_POLL_S)
 
     async def all_take_events() -> None:
         await _all_take_events(cluster, topics, "started")

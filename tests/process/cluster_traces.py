@@ -20,7 +20,7 @@ _LINE: Final = re.compile(
 )
 
 
-def file_traces(recorder: Recorder, logs: Mapping[str, Path]) -> None:
+def record_traces(recorder: Recorder, logs: Mapping[str, Path]) -> None:
     """Record each leader's epoch and starting LSN, in time order."""
     found = sorted(one for node, path in logs.items() for one in _epoch_starts(node, path))
     for _, node, _, seen in found:

@@ -119,7 +119,7 @@ class Run:
         self._world = world
         self._faults = faults
         # A separate generator, so that the faults do not depend on the workload's progress.
-        self._chance = Random(f"{seed}/faults")
+        self._rng = Random(f"{seed}/faults")
         self._note = note
 
     async def run(self, seconds: float, calm_s: float) -> None:
@@ -157,16 +157,16 @@ class Run:
     async def _strike_for(self, seconds: float) -> None:
         until_s = trio.current_time() + seconds
         # Inject each kind once before choosing at random, so that short runs cover them all.
-        coming = self._chance.sample(self._faults, len(self._faults))
+        coming = self._rng.sample(self._faults, len(self._faults))
         while trio.current_time() < until_s:
-            await trio.sleep(self._chance.uniform(0.2, _QUIET_S_MAX))
-            fault = coming.pop() if coming else self._chance.choice(self._faults)
+            await trio.sleep(self._rng.uniform(0.2, _QUIET_S_MAX))
+            fault = coming.pop() if coming else self._rng.choice(self._faults)
             await self._strike(fault)
 
     async def _strike(self, fault: Fault) -> None:
         recorder = self._world.recorder
         recorder.saw("fault", {"what": fault.name, "on": True})
-        await fault.strike(self._world, self._chance)
+        await fault.strike(self._world, self._rng)
         recorder.saw("fault", {"what": fault.name, "on": False})
         self.struck[fault.name] += 1
         self._note(fault.name)

@@ -87,7 +87,7 @@ class Result:
         return median(one.p99_moved for one in self.rounds)
 
 
-def make_room(files: int) -> None:
+def raise_file_limit(files: int) -> None:
     """Raise the open file limit to `files`, or fail with click.ClickException."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < files:
@@ -240,7 +240,7 @@ def main(
     connections: int, seconds: float, rounds: int, slow: int, *, greeted: bool, out: Path | None
 ) -> None:
     """Measure the cost of idle connections. Exit with 1 if it exceeds the targets."""
-    make_room(connections + _SPARE_FILES)
+    raise_file_limit(connections + _SPARE_FILES)
     slow = 0 if greeted else min(slow, connections)
     with tempfile.TemporaryDirectory(prefix="chronos-idle-") as directory:
         work = partial(measure, greeted=greeted, slow=slow)

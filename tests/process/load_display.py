@@ -20,7 +20,7 @@ from tests.process.mixed_world import World
 _LINE_EVERY_S: Final = 15
 
 
-async def telling(world: World, tell: Callable[[World, float], None]) -> None:
+async def report_progress(world: World, tell: Callable[[World, float], None]) -> None:
     """Report progress once per second until cancelled."""
     began_s = trio.current_time()
     while True:

@@ -24,7 +24,7 @@ SETTLE_S: Final = 3.0
 #: The probabilities that a restart uses SIGTERM, deletes the views, or is killed during startup.
 STOPS: Final = 0.3
 VIEWS: Final = 0.2
-STILLBORN: Final = 0.15
+STARTUP_KILL_RATE: Final = 0.15
 START_S: Final = 0.8
 #: The steady group's allowed lateness in healthy periods. It is generous, to suit shared hosts.
 BOUND_MS: Final = 5000
@@ -32,7 +32,7 @@ BOUND_MS: Final = 5000
 HEALED_MS: Final = 10_000
 
 
-class Reaper:
+class Restarter:
     """A fault injector that repeatedly stops or kills the node and restarts it."""
 
     def __init__(self, world: World, node: NodeProcess, run_s: float) -> None:
@@ -40,13 +40,13 @@ class Reaper:
         self.enough = trio.Event()
         self._world = world
         self._node = node
-        self._chance = world.chance("reaper")
+        self._rng = world.rng("reaper")
         self._haste = min(1.0, run_s / (2 * LIFE_S[1]))
 
     async def run(self) -> None:
         """Restart the node repeatedly until the load ends. The node is always left running."""
         for death in itertools.count(1):
-            await self._live(self._chance.uniform(*LIFE_S) * self._haste)
+            await self._live(self._rng.uniform(*LIFE_S) * self._haste)
             with trio.CancelScope(shield=True):
                 await self._die()
                 await self.revive()
@@ -70,8 +70,8 @@ class Reaper:
         self._world.recorder.saw("healthy", seen)
 
     async def _die(self) -> None:
-        world, chance = self._world, self._chance
-        if chance.random() < STOPS:
+        world, rng = self._world, self._rng
+        if rng.random() < STOPS:
             code = await self._node.stop()
             world.recorder.saw("stop", {"code": code})
             world.counts["stops"] += 1
@@ -80,17 +80,17 @@ class Reaper:
             await self._node.kill()
             world.recorder.saw("crash", {"how": "kill -9"})
             world.counts["kills"] += 1
-        if chance.random() < VIEWS:
+        if rng.random() < VIEWS:
             shutil.rmtree(DataDir(str(self._node.data_dir)).views)
             world.counts["views deleted"] += 1
 
     async def revive(self) -> None:
         """Start the node, sometimes killing it during startup first."""
-        world, chance = self._world, self._chance
-        while chance.random() < STILLBORN:
+        world, rng = self._world, self._rng
+        while rng.random() < STARTUP_KILL_RATE:
             world.recorder.saw("start")
             await self._node.launch()
-            await trio.sleep(chance.uniform(0, START_S))
+            await trio.sleep(rng.uniform(0, START_S))
             await self._node.kill()
             world.recorder.saw("crash", {"how": "kill -9 while starting"})
             world.counts["kills"] += 1

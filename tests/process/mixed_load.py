@@ -25,8 +25,8 @@ from rich.console import Console
 from chronosdb.client import ChronosError, NotFound
 from chronosdb.wal import OsDisk
 from tests.process.harness import NodeProcess
-from tests.process.load_display import progress, telling, workplace
-from tests.process.mixed_faults import Gauges, Reaper, folder_bytes
+from tests.process.load_display import progress, report_progress, workplace
+from tests.process.mixed_faults import Gauges, Restarter, folder_bytes
 from tests.process.mixed_members import ordered, shared, steady
 from tests.process.mixed_work import Changer, Publisher, Repeater, Replayer, Undertaker
 from tests.process.mixed_world import GROUPS, PARTITIONS, TOPIC, World, now_ms
@@ -128,14 +128,14 @@ class MixedLoad:
         world = self._world
         world.recorder.saw("settings", SETTINGS)
         async with self._node:
-            await self._live(Reaper(world, self._node, self._plan.seconds), tell)
+            await self._live(Restarter(world, self._node, self._plan.seconds), tell)
             exit_code = await self._node.stop()
             world.recorder.saw("stop", {"code": exit_code})
         return exit_code
 
-    async def _live(self, reaper: Reaper, tell: Callable[[World, float], None]) -> None:
+    async def _live(self, restarter: Restarter, tell: Callable[[World, float], None]) -> None:
         world = self._world
-        await reaper.revive()
+        await restarter.revive()
         async with world.client("admin") as db:
             await db.create_topic(TOPIC, PARTITIONS, **self._plan.topic_settings)
         async with trio.open_nursery() as nursery:
@@ -144,16 +144,16 @@ class MixedLoad:
                 nursery.start_soon(ordered, world, number)
                 nursery.start_soon(shared, world, number)
             nursery.start_soon(self.gauges.run, self._node)
-            nursery.start_soon(telling, world, tell)
-            await self._work(reaper)
+            nursery.start_soon(report_progress, world, tell)
+            await self._work(restarter)
             with trio.fail_after(DRAIN_S):
                 await self._drain()
             nursery.cancel_scope.cancel()
 
-    async def _work(self, reaper: Reaper) -> None:
+    async def _work(self, restarter: Restarter) -> None:
         world, rate = self._world, self._plan.rate
         async with trio.open_nursery() as workers:
-            workers.start_soon(reaper.run)
+            workers.start_soon(restarter.run)
             for publisher, timeout_s in (
                 (Publisher(world, "batches", rate * 0.7, 200), 30.0),
                 (Publisher(world, "hasty", rate * 0.25, 60), 0.5),
@@ -163,7 +163,7 @@ class MixedLoad:
             for worker in (Repeater(world), Changer(world), Replayer(world), Undertaker(world)):
                 workers.start_soon(steps, world, worker.step, type(worker).__name__.lower(), 30.0)
             await trio.sleep(self._plan.seconds)
-            await reaper.enough.wait()
+            await restarter.enough.wait()
             world.finishing.set()
 
     async def _drain(self) -> None:

@@ -46,25 +46,25 @@ async def steady(
 
 async def ordered(world: World, number: int) -> None:
     """Run a succession of ordered group members that occasionally nack."""
-    chance = world.chance(f"ordered {number}")
+    rng = world.rng(f"ordered {number}")
 
     async def handle(batch: RecordedBatch) -> None:
-        if chance.random() < 0.02:
+        if rng.random() < 0.02:
             with suppress(LeaseLost):
-                await batch[0].nack(delay=chance.uniform(0, 0.5))
+                await batch[0].nack(delay=rng.uniform(0, 0.5))
         await _settled(world, batch)
 
-    await _members(world, f"ordered {number}", ORDERED, chance, handle)
+    await _members(world, f"ordered {number}", ORDERED, rng, handle)
 
 
 async def shared(world: World, number: int) -> None:
     """Run a succession of shared group members that are sometimes slow or nack."""
-    chance = world.chance(f"shared {number}")
-    handle = partial(_handle_shared, world, chance)
-    await _members(world, f"shared {number}", SHARED, chance, handle)
+    rng = world.rng(f"shared {number}")
+    handle = partial(_handle_shared, world, rng)
+    await _members(world, f"shared {number}", SHARED, rng, handle)
 
 
-async def _members(world: World, name: str, group: str, chance: Random, handle: Handle) -> None:
+async def _members(world: World, name: str, group: str, rng: Random, handle: Handle) -> None:
     """Repeatedly join, consume for a while, and leave or drop the connection."""
     mode = "shared" if group == SHARED else "ordered"
     for life in count(1):
@@ -76,17 +76,17 @@ async def _members(world: World, name: str, group: str, chance: Random, handle: 
                     TOPIC,
                     group=group,
                     mode=mode,
-                    credits=round(world.hand * chance.choice(_CREDITS)),
+                    credits=round(world.hand * rng.choice(_CREDITS)),
                 ) as events,
             ):
-                with trio.move_on_after(chance.uniform(3, 20)):
+                with trio.move_on_after(rng.uniform(3, 20)):
                     await _work(events, world.hand, handle)
-                if chance.random() < 0.5:
+                if rng.random() < 0.5:
                     cut()
         except* ChronosError as errors:
             for error in errors.exceptions:
                 world.counts[f"{name.split(maxsplit=1)[0]}: {type(error).__name__}"] += 1
-        await trio.sleep(chance.uniform(0, _PAUSE_S))
+        await trio.sleep(rng.uniform(0, _PAUSE_S))
 
 
 async def _work(events: RecordedSubscription, hand: int, handle: Handle) -> None:
@@ -94,10 +94,10 @@ async def _work(events: RecordedSubscription, hand: int, handle: Handle) -> None
         await handle(batch)
 
 
-async def _handle_shared(world: World, chance: Random, batch: RecordedBatch) -> None:
-    kind = chance.random()
+async def _handle_shared(world: World, rng: Random, batch: RecordedBatch) -> None:
+    kind = rng.random()
     if any(one.event.payload.startswith(POISON) for one in batch):
-        await _one_by_one(world, chance, batch)
+        await _one_by_one(world, rng, batch)
     elif kind < 0.01:
         await trio.sleep(SLOW_S)  # An ack after the timeout still counts.
         await _settled(world, batch)
@@ -107,12 +107,12 @@ async def _handle_shared(world: World, chance: Random, batch: RecordedBatch) -> 
         await trio.sleep(SLOW_S)
         await _settled(world, batch)
     elif kind < 0.05:
-        await _one_by_one(world, chance, batch)
+        await _one_by_one(world, rng, batch)
     else:
         await _settled(world, batch)
 
 
-async def _one_by_one(world: World, chance: Random, batch: RecordedBatch) -> None:
+async def _one_by_one(world: World, rng: Random, batch: RecordedBatch) -> None:
     """Settle the first events individually, nacking a few. Poison events are always nacked."""
     #: The index of the first event not yet handled.
     done = 0
@@ -124,8 +124,8 @@ async def _one_by_one(world: World, chance: Random, batch: RecordedBatch) -> Non
                 continue
             if done < at:
                 nursery.start_soon(batch[done:at].ack)
-            if poisoned or chance.random() < 0.05:
-                nursery.start_soon(_refused, one, chance.uniform(0, 0.3))
+            if poisoned or rng.random() < 0.05:
+                nursery.start_soon(_refused, one, rng.uniform(0, 0.3))
             else:
                 nursery.start_soon(one.ack)
             done = at + 1

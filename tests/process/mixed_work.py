@@ -44,22 +44,22 @@ class Publisher:
         self._poison = min(_POISON_MAX, _POISON_PER_S / events_per_s)
         #: When the next batch is due.
         self._next_s = -math.inf
-        self._chance = world.chance(name)
+        self._rng = world.rng(name)
         self._serial = count()
         #: The unacknowledged batch to retry.
         self._again: list[Event] = []
 
     async def step(self, db: Recorded) -> None:
         """Publish one batch, then sleep to maintain the target rate."""
-        chance = self._chance
+        rng = self._rng
         self._next_s = max(self._next_s, trio.current_time() - _MADE_UP_S)
-        batch = self._again or [self._event() for _ in range(chance.randint(1, self._batch_max))]
+        batch = self._again or [self._event() for _ in range(rng.randint(1, self._batch_max))]
         self._again = []
         self._world.pool.extend(batch)
         try:
             await db.publish_many(TOPIC, batch)
         except ChronosError:
-            if chance.random() < 0.7:
+            if rng.random() < 0.7:
                 self._again = batch
             raise
         self._world.counts["published"] += len(batch)
@@ -67,43 +67,43 @@ class Publisher:
         await trio.sleep_until(self._next_s)
 
     def _event(self) -> Event:
-        chance, number = self._chance, next(self._serial)
-        due_ms = due_time(chance, self._world.horizon_ms)
-        poison = POISON if chance.random() < self._poison else b""
+        rng, number = self._rng, next(self._serial)
+        due_ms = due_time(rng, self._world.horizon_ms)
+        poison = POISON if rng.random() < self._poison else b""
         return Event(
-            payload=poison + chance.randbytes(chance.randint(0, 160)),
+            payload=poison + rng.randbytes(rng.randint(0, 160)),
             message_id=f"{self.name}-{number}",
-            key=b"k%d" % chance.randrange(50) if chance.random() < 0.3 else None,
-            meta={"number": number} if chance.random() < 0.1 else {},
+            key=b"k%d" % rng.randrange(50) if rng.random() < 0.3 else None,
+            meta={"number": number} if rng.random() < 0.1 else {},
             schedule_ts=due_ms,
-            relative=due_ms is None or chance.random() < 0.1,
-            expires_ts=expiry(chance, due_ms),
+            relative=due_ms is None or rng.random() < 0.1,
+            expires_ts=expiry(rng, due_ms),
         )
 
 
-def due_time(chance: Random, horizon_ms: int) -> int | None:
+def due_time(rng: Random, horizon_ms: int) -> int | None:
     """Choose a due time: now (None), past, soon, within the horizon, or after the run."""
-    kind = chance.random()
+    kind = rng.random()
     if kind < 0.1:
         return None
     if kind < 0.2:
-        return now_ms() - chance.randint(0, 10_000)
+        return now_ms() - rng.randint(0, 10_000)
     if kind < 0.85:
-        return now_ms() + chance.randint(0, 3000)
+        return now_ms() + rng.randint(0, 3000)
     if kind < 0.99:
-        return now_ms() + chance.randint(3000, horizon_ms)
-    return now_ms() + FAR_MS + chance.randint(0, FAR_MS)
+        return now_ms() + rng.randint(3000, horizon_ms)
+    return now_ms() + FAR_MS + rng.randint(0, FAR_MS)
 
 
-def expiry(chance: Random, due_ms: int | None) -> int | None:
+def expiry(rng: Random, due_ms: int | None) -> int | None:
     """Give 5% of events an expiry time a few seconds after their due time.
 
     Events without a due time get none. They might arrive already expired, and then every retry of
     their batch would be rejected.
     """
-    if due_ms is None or chance.random() >= 0.05:
+    if due_ms is None or rng.random() >= 0.05:
         return None
-    return max(due_ms, now_ms()) + chance.randint(1, 6000)
+    return max(due_ms, now_ms()) + rng.randint(1, 6000)
 
 
 class Repeater:
@@ -111,22 +111,22 @@ class Repeater:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._chance = world.chance("repeater")
+        self._rng = world.rng("repeater")
 
     async def step(self, db: Recorded) -> None:
         """Publish a few duplicates or one conflicting event."""
-        chance, pool = self._chance, self._world.pool
-        await trio.sleep(chance.uniform(0, 0.4))
+        rng, pool = self._rng, self._world.pool
+        await trio.sleep(rng.uniform(0, 0.4))
         if not pool:
             return
-        if chance.random() < 0.1:
-            other = msgspec.structs.replace(chance.choice(pool), payload=b"other content")
+        if rng.random() < 0.1:
+            other = msgspec.structs.replace(rng.choice(pool), payload=b"other content")
             try:
                 await db.publish_many(TOPIC, [other])
             except Conflict:
                 self._world.counts["conflicts"] += 1
         else:
-            events = {one.message_id: one for one in chance.choices(pool, k=chance.randint(1, 30))}
+            events = {one.message_id: one for one in rng.choices(pool, k=rng.randint(1, 30))}
             await db.publish_many(TOPIC, list(events.values()))
             self._world.counts["repeated"] += len(events)
 
@@ -136,33 +136,33 @@ class Changer:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._chance = world.chance("changer")
+        self._rng = world.rng("changer")
 
     async def step(self, db: Recorded) -> None:
         """Perform one random change or query."""
-        chance, pool = self._chance, self._world.pool
-        await trio.sleep(chance.uniform(0, 0.1))
+        rng, pool = self._rng, self._world.pool
+        await trio.sleep(rng.uniform(0, 0.1))
         if not pool:
             return
-        event = chance.choice(pool)
+        event = rng.choice(pool)
         assert event.message_id is not None
         # Without the key, the client queries every partition.
-        key = event.key if chance.random() < 0.8 else None
-        kind = chance.random()
+        key = event.key if rng.random() < 0.8 else None
+        kind = rng.random()
         if kind < 0.35:
             await db.cancel(TOPIC, event.message_id, key=key)
         elif kind < 0.7:
-            at = None if chance.random() < 0.3 else now_ms() + chance.randint(-1000, 5000)
+            at = None if rng.random() < 0.3 else now_ms() + rng.randint(-1000, 5000)
             await db.reschedule(TOPIC, event.message_id, at=at, key=key)
         elif kind < 0.78:
-            await db.group(TOPIC, chance.choice(self._world.groups))
+            await db.group(TOPIC, rng.choice(self._world.groups))
         elif kind < 0.88:
             await db.get(TOPIC, event.message_id, key=key)
         elif kind < 0.95:
             await db.count_pending(TOPIC)
         else:
-            start = now_ms() + chance.randint(0, 3000)
-            await db.pending(TOPIC, start=start, end=start + chance.randint(1, 1000))
+            start = now_ms() + rng.randint(0, 3000)
+            await db.pending(TOPIC, start=start, end=start + rng.randint(1, 1000))
         self._world.counts["changes"] += 1
 
 
@@ -171,17 +171,17 @@ class Replayer:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._chance = world.chance("replayer")
+        self._rng = world.rng("replayer")
 
     async def step(self, db: Recorded) -> None:
         """Run one replay, sometimes interrupting it and resuming on another client."""
-        chance = self._chance
-        await trio.sleep(chance.uniform(0.5, 3))
-        by = chance.choice(_ORDERS)
-        partition = chance.choice([None, *range(PARTITIONS)])
+        rng = self._rng
+        await trio.sleep(rng.uniform(0.5, 3))
+        by = rng.choice(_ORDERS)
+        partition = rng.choice([None, *range(PARTITIONS)])
         start, end = await self._range(db, by)
         replay = db.replay(TOPIC, by=by, start=start, end=end, partition=partition)
-        leave_after = chance.randint(1, 2000) if chance.random() < 0.3 else None
+        leave_after = rng.randint(1, 2000) if rng.random() < 0.3 else None
         seen = 0
         try:
             async for _ in replay:
@@ -198,12 +198,12 @@ class Replayer:
         self._world.counts["replayed"] += seen
 
     async def _range(self, db: Recorded, by: str) -> tuple[int | None, int | None]:
-        chance = self._chance
+        rng = self._rng
         if by == "offset":
-            newest = max((await self._newest(db)) - chance.randint(0, REPLAY_OFFSETS), 0)
-            return newest, None if chance.random() < 0.5 else newest + REPLAY_OFFSETS
-        start = now_ms() - chance.randint(0, REPLAY_MS)
-        return start, None if chance.random() < 0.5 else start + chance.randint(0, REPLAY_MS)
+            newest = max((await self._newest(db)) - rng.randint(0, REPLAY_OFFSETS), 0)
+            return newest, None if rng.random() < 0.5 else newest + REPLAY_OFFSETS
+        start = now_ms() - rng.randint(0, REPLAY_MS)
+        return start, None if rng.random() < 0.5 else start + rng.randint(0, REPLAY_MS)
 
     async def _newest(self, db: Recorded) -> int:
         """Estimate the end of the log from the offset of a recent event."""
@@ -221,14 +221,14 @@ class Undertaker:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._chance = world.chance("undertaker")
+        self._rng = world.rng("undertaker")
 
     async def step(self, db: Recorded) -> None:
         """Redrive or purge all current dead letters."""
-        await trio.sleep(self._chance.uniform(2, 8))
+        await trio.sleep(self._rng.uniform(2, 8))
         if f"{TOPIC}.dlq" not in {topic.name for topic in await db.client.topics()}:
             return
-        if self._chance.random() < 0.7:
+        if self._rng.random() < 0.7:
             self._world.counts["redriven"] += await db.redrive(TOPIC)
         else:
             self._world.counts["purged"] += await db.purge(TOPIC)

@@ -54,7 +54,7 @@ class World:
     #: Set when the workers should stop.
     finishing: trio.Event = field(default_factory=trio.Event)
 
-    def chance(self, name: str) -> Random:
+    def rng(self, name: str) -> Random:
         """Return an independent random generator, derived from the seed and `name`."""
         return Random(f"{self.seed}/{name}")
 

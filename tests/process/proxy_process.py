@@ -53,7 +53,7 @@ class CableProcess:
         os.write(self._process.stdin.fileno(), msgspec.json.encode(words) + b"\n")
 
 
-async def _obey() -> None:
+async def _serve_commands() -> None:
     cables, orders = Cables(), b""
     async with trio.open_nursery() as nursery:
         async for some in trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())):
@@ -71,4 +71,4 @@ async def _obey() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(_obey)
+    trio.run(_serve_commands)

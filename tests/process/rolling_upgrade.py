@@ -167,7 +167,7 @@ class RollingUpgrade(ClusterLoad):
             saw("serving", {}, name)
         saw("fault", {"what": step, "on": False})
         saw("healed", {"bound_ms": HEALED_MS})
-        await self.pulse.beaten(trio.current_time())
+        await self.pulse.wait_for_success(trio.current_time())
         await self._until_in_sync()
         await trio.sleep(self._plan.every_s)
 

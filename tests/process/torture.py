@@ -43,7 +43,7 @@ PARTITIONS = 2
 PUBLISHERS = 2
 LIFE_S_MAX = 0.6
 #: The fraction of starts that are killed before the node is ready.
-STILLBORN = 0.1
+STARTUP_KILL_RATE = 0.1
 BATCH_EVENTS_MAX = 60
 PAUSE_S_MAX = 0.03
 DUE_MS_MAX = 3000
@@ -130,7 +130,7 @@ class Torture:
         self.unanswered_at_a_kill += len(self._unanswered)
 
     async def _revive(self) -> None:
-        while self._kills.random() < STILLBORN:
+        while self._kills.random() < STARTUP_KILL_RATE:
             await self._node.launch()
             await trio.sleep(self._kills.uniform(0, START_S))
             await self._node.kill()

@@ -18,7 +18,7 @@ from tests.proof.history import Recorder
 from tests.proof.metadata_view import metadata_view
 
 #: Records per history line.
-_TOGETHER: Final = 500
+_ROWS_PER_LINE: Final = 500
 _OPTIONS: Final = LogOptions()
 
 
@@ -94,7 +94,7 @@ def copy_lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
         try:
             for record in log.scan():
                 records.append(record)
-                if len(records) == _TOGETHER:
+                if len(records) == _ROWS_PER_LINE:
                     yield _columns(records)
                     records.clear()
         except CorruptRecord:

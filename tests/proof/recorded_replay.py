@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.proof.recorded import Recorded
 
 #: Events per history line.
-_TOGETHER: Final = 500
+_ROWS_PER_LINE: Final = 500
 
 
 class RecordedReplay:
@@ -62,7 +62,7 @@ class RecordedReplay:
         if self._n is None:
             self._n = self._begin()
         try:
-            events = [await anext(self._inner), *self._inner.take(_TOGETHER)]
+            events = [await anext(self._inner), *self._inner.take(_ROWS_PER_LINE)]
         except StopAsyncIteration:
             self._end("ok")
             raise

@@ -42,10 +42,10 @@ async def test_calls_results_and_deliveries_are_recorded(clock: MockClock) -> No
     assert call.args["id"] == ["p.0", "p.1"]
     assert call.args["key"] == ["6b", None]
     assert answer.ret == {"partition": [0, 0], "offset": [0, 1], "duplicate": [0, 0]}
-    [sight] = lines(sink, "deliver")
-    assert sight.seen is not None
-    assert (sight.proc, sight.seen["position"]) == ("m", [0, 1])
-    assert sight.seen["content"] == call.args["content"]
+    [observation] = lines(sink, "deliver")
+    assert observation.seen is not None
+    assert (observation.proc, observation.seen["position"]) == ("m", [0, 1])
+    assert observation.seen["content"] == call.args["content"]
     assert [line.outcome for line in lines(sink, "ack")] == [None, "ok"]
     assert [line.outcome for line in lines(sink, "replay")] == [None, "ok"]
     assert [line.proc for line in lines(sink, "left")] == ["m"]

@@ -10,7 +10,7 @@ import trio
 
 from chronosdb.testing.machine import DATA_DIR
 from tests.simulation.media import corrupt_log
-from tests.simulation.supervisor import Keeper
+from tests.simulation.supervisor import Supervisor
 from tests.simulation.world import World
 from tests.support.data_loss import FileCopy, truncate_journal, truncate_logs
 
@@ -23,55 +23,55 @@ _LATE_S: Final = (0, 3, 6)
 class BadDisk:
     """Data-loss faults on one fixed node, because I18 covers only a minority of the disks."""
 
-    def __init__(self, world: World, keepers: Sequence[Keeper]) -> None:
+    def __init__(self, world: World, supervisors: Sequence[Supervisor]) -> None:
         self._world = world
-        self._keepers = keepers
-        self._founders = tuple(keepers)
-        self._chance = world.chance("bad disk")
-        self._victim = self._chance.choice(keepers)
+        self._supervisors = supervisors
+        self._founders = tuple(supervisors)
+        self._rng = world.rng("bad disk")
+        self._victim = self._rng.choice(supervisors)
 
     async def truncate(self) -> None:
         """Truncate the newest segment of each log, and sometimes the metadata journal."""
         disk = self._victim.computer.disk
 
         def damage() -> None:
-            truncate_logs(disk, self._chance.random())
-            if self._chance.random() < 0.3:
-                truncate_journal(disk, self._chance.random())
+            truncate_logs(disk, self._rng.random())
+            if self._rng.random() < 0.3:
+                truncate_journal(disk, self._rng.random())
 
         await self._strike(damage)
 
     async def roll_back(self) -> None:
         """Copy the data directory, or a part of it, and put the copy back later."""
-        part = self._chance.choice(("", "", "/partitions", "/raft"))
+        part = self._rng.choice(("", "", "/partitions", "/raft"))
         backup = FileCopy(self._victim.computer, DATA_DIR + part)
-        await trio.sleep(self._chance.choice(_AWAY_S))
+        await trio.sleep(self._rng.choice(_AWAY_S))
         await self._strike(backup.restore)
 
     async def corrupt(self) -> None:
         """Give a log of the running node a bad sector or a flipped bit."""
         if not self._is_any_replaced():
-            corrupt_log(self._world, self._victim, self._chance)
+            corrupt_log(self._world, self._victim, self._rng)
 
     def _is_any_replaced(self) -> bool:
         """Tell whether a node is leaving or gone: its disk and this one could be a majority."""
-        return any(keeper.leaves for keeper in self._founders)
+        return any(supervisor.leaves for supervisor in self._founders)
 
     async def _strike(self, damage: Callable[[], None]) -> None:
         """Apply `damage`, usually while some nodes lag and the intact ones restart late."""
-        victim, keepers = self._victim, list(self._keepers)
+        victim, supervisors = self._victim, list(self._supervisors)
         async with AsyncExitStack() as held:
-            for keeper in keepers:
-                await held.enter_async_context(keeper.process)
+            for supervisor in supervisors:
+                await held.enter_async_context(supervisor.process)
             if self._world.calm.is_set() or self._is_any_replaced():
                 return
-            others = [one for one in keepers if one is not victim]
-            self._chance.shuffle(others)
-            if self._chance.random() < 0.25:
+            others = [one for one in supervisors if one is not victim]
+            self._rng.shuffle(others)
+            if self._rng.random() < 0.25:
                 others = []
             away, intact = others[: len(others) // 2], others[len(others) // 2 :]
             await _kill(away)
-            await trio.sleep(self._chance.choice(_AWAY_S))
+            await trio.sleep(self._rng.choice(_AWAY_S))
             await _kill([victim, *intact])
             self._world.check_survival()
             self._world.copies = 1
@@ -80,14 +80,14 @@ class BadDisk:
             victim.computer.disk.abandon()  # disarms an injected error
             damage()
             async with trio.open_nursery() as nursery:
-                for keeper in (victim, *away):
-                    nursery.start_soon(keeper.start)
-                await trio.sleep(self._chance.choice(_LATE_S))
-                for keeper in intact:
-                    nursery.start_soon(keeper.start)
+                for supervisor in (victim, *away):
+                    nursery.start_soon(supervisor.start)
+                await trio.sleep(self._rng.choice(_LATE_S))
+                for supervisor in intact:
+                    nursery.start_soon(supervisor.start)
 
 
-async def _kill(keepers: Sequence[Keeper]) -> None:
-    for keeper in keepers:
-        await keeper.examine()
-        await keeper.end(power=False)
+async def _kill(supervisors: Sequence[Supervisor]) -> None:
+    for supervisor in supervisors:
+        await supervisor.examine()
+        await supervisor.end(power=False)

@@ -125,14 +125,14 @@ def _results(seeds: Sequence[int], jobs: int, run_one: Callable[[int], Result]) 
     for processor in islice(cycle(allowed), jobs):
         processors.put(processor)
     with ProcessPoolExecutor(
-        jobs, mp_context=context, initializer=_settle_down, initargs=(processors,)
+        jobs, mp_context=context, initializer=_init_worker, initargs=(processors,)
     ) as pool:
         futures: list[Future[Result]] = [pool.submit(_run, run_one, seed) for seed in seeds]
         for future in as_completed(futures):
             yield future.result()
 
 
-def _settle_down(processors: SimpleQueue[int]) -> None:
+def _init_worker(processors: SimpleQueue[int]) -> None:
     """Initialize a worker process."""
     # Exclude long-lived objects from garbage collection.
     gc.freeze()

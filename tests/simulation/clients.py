@@ -21,7 +21,7 @@ _DAY_MS: Final = 86_400_000
 _ONE_BY_ONE: Final = 8
 
 
-class Person:
+class Actor:
     """A simulated client on its own host, which can disappear and return."""
 
     #: Whether the run must wait for this client to finish after the faults end.
@@ -30,7 +30,7 @@ class Person:
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.name = name
-        self.random = world.chance(name)
+        self.random = world.rng(name)
         self._activity = trio.CancelScope()
         self._absence_s = 0.0
 
@@ -64,7 +64,7 @@ class Person:
 
 
 @final
-class Shelf:
+class EventPool:
     """The published events, from which other operations pick their targets."""
 
     def __init__(self) -> None:
@@ -76,17 +76,17 @@ class Shelf:
 
 
 @final
-class Publisher(Person):
+class Publisher(Actor):
     """A client that publishes events and retries unacknowledged ones with the same ids."""
 
     has_to_finish = True
 
-    def __init__(self, world: World, name: str, shelf: Shelf) -> None:
+    def __init__(self, world: World, name: str, shelf: EventPool) -> None:
         super().__init__(world, name)
-        self._shelf = shelf
+        self._event_pool = shelf
         self._numbers = count()
         self._unanswered: list[list[Event]] = []
-        self._haste = world.chance(f"{name} in haste")
+        self._haste = world.rng(f"{name} in haste")
 
     async def work(self) -> None:
         timeout_s = self.one_of(1.5, 10)
@@ -102,10 +102,10 @@ class Publisher(Person):
         if self._unanswered and choice < 0.3:
             return self._unanswered.pop(self.random.randrange(len(self._unanswered)))
         batch = [self._event() for _ in range(self.random.randint(1, self.world.swarm.batch_max))]
-        known = self._shelf.any(self.random)
+        known = self._event_pool.any(self.random)
         if known is not None and choice > 0.85:
             batch.insert(self.random.randint(0, len(batch)), known)
-        self._shelf.events += batch
+        self._event_pool.events += batch
         return batch
 
     def _event(self) -> Event:
@@ -161,7 +161,7 @@ class Publisher(Person):
 
 
 @final
-class Member(Person):
+class Member(Actor):
     """A consumer that repeatedly joins a group, each time under a new name."""
 
     def __init__(self, world: World, name: str, group: str, mode: str) -> None:
@@ -219,12 +219,12 @@ class Member(Person):
 
 
 @final
-class Clerk(Person):
+class Clerk(Actor):
     """A client that cancels, reschedules, queries and replays events, and resets groups."""
 
-    def __init__(self, world: World, name: str, shelf: Shelf) -> None:
+    def __init__(self, world: World, name: str, shelf: EventPool) -> None:
         super().__init__(world, name)
-        self._shelf = shelf
+        self._event_pool = shelf
 
     async def work(self) -> None:
         async with self.world.connected(self.name) as db:
@@ -233,13 +233,13 @@ class Clerk(Person):
                     await self._do_something(db)
 
     async def _do_something(self, db: Recorded) -> None:
-        event = self._shelf.any(self.random)
+        event = self._event_pool.any(self.random)
         if event is None:
             return
         soon_ms = self.world.soon(self.random.randint(0, self.world.swarm.horizon_ms))
         topic, message_id, key = TOPIC, event.message_id or "", event.key
         group = self.random.choice(self.world.swarm.groups)[0]
-        deeds: list[tuple[float, Callable[[], Awaitable[object]]]] = [
+        actions: list[tuple[float, Callable[[], Awaitable[object]]]] = [
             (6, lambda: db.cancel(topic, message_id, key=key)),
             (4, lambda: db.reschedule(topic, message_id, at=soon_ms, key=key)),
             (1, lambda: db.reschedule(topic, message_id, key=key)),
@@ -252,9 +252,9 @@ class Clerk(Person):
             (1, lambda: db.redrive(topic)),
             (0.5, lambda: db.reset_group(topic, group, to=self._place(), force=True)),
         ]
-        weights = [weight for weight, _ in deeds]
-        [(_, deed)] = self.random.choices(deeds, weights)
-        await deed()
+        weights = [weight for weight, _ in actions]
+        [(_, action)] = self.random.choices(actions, weights)
+        await action()
 
     def _place(self) -> str | int:
         return self.random.choice(("earliest", "latest", self.world.now_ms - 3000))

@@ -38,7 +38,7 @@ class RepairRegion:
     network: Network
     #: The maximum duration of a disk call.
     disk_s: float
-    disk_chance: Random
+    disk_rng: Random
 
 
 @final
@@ -64,7 +64,7 @@ class Computer(Machine):
         self._around = around
         self._tasks = Process()
         self._workers = self._new_workers()
-        self._chance = random
+        self._rng = random
         self.disk.overheard = self._disk_called
 
     @property
@@ -80,7 +80,7 @@ class Computer(Machine):
             clock=Clock(self.clock),
             threads=self._workers,
             network=self._around.network.interface(self.name),
-            random=self._chance,
+            random=self._rng,
         )
 
     def launch(self) -> None:
@@ -122,7 +122,7 @@ class Computer(Machine):
         self._workers.on_disk_call(call)
 
     def _disk_delay_s(self, call: str) -> float:
-        chance = self._around.disk_chance.random()
-        if call not in _SLOW_CALLS and chance > _SLOW_READS:
+        rng = self._around.disk_rng.random()
+        if call not in _SLOW_CALLS and rng > _SLOW_READS:
             return 0.0
-        return self._around.disk_s * self.disk_factor * chance
+        return self._around.disk_s * self.disk_factor * rng

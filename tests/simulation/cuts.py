@@ -12,23 +12,23 @@ Way = tuple[str, str]
 
 
 def cut_between(
-    nodes: Sequence[str], others: Sequence[str], important: Sequence[str], chance: Random
+    nodes: Sequence[str], others: Sequence[str], important: Sequence[str], rng: Random
 ) -> tuple[str, list[Way]]:
     """Return a description of a random network partition and the links that it blocks.
 
     `others` are client hosts that are partitioned too. `important` are the preferred victims.
     """
-    shape = chance.choice(("isolated", "deaf", "mute", "halves", "ring", "chaos"))
-    victim = chance.choice(important or nodes) if chance.random() < 0.7 else chance.choice(nodes)
+    shape = rng.choice(("isolated", "deaf", "mute", "halves", "ring", "chaos"))
+    victim = rng.choice(important or nodes) if rng.random() < 0.7 else rng.choice(nodes)
     everybody = [*nodes, *others]
     if shape == "ring":
         return f"{shape} {nodes}", _ring(nodes)
     if shape == "halves":
-        side = set(chance.sample(everybody, len(everybody) // 2))
+        side = set(rng.sample(everybody, len(everybody) // 2))
         ways = [way for way in permutations(everybody, 2) if (way[0] in side) != (way[1] in side)]
         return f"{shape} {sorted(side)}", _of_nodes(ways, nodes)
     if shape == "chaos":
-        ways = [way for way in permutations(nodes, 2) if chance.random() < 0.4]
+        ways = [way for way in permutations(nodes, 2) if rng.random() < 0.4]
         return f"{shape} {ways}", ways
     into = [(one, victim) for one in everybody if one != victim]
     out = [(victim, one) for one in everybody if one != victim]

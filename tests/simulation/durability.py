@@ -20,7 +20,7 @@ _Place = tuple[int, int]
 
 
 @final
-class AttentiveRecorder(Recorder):
+class DurabilityRecorder(Recorder):
     """A recorder that also tracks one topic's acknowledged and delivered events."""
 
     def __init__(self, topic: str, *args: Any) -> None:
@@ -54,7 +54,7 @@ class AttentiveRecorder(Recorder):
             self.delivered.update(zip(places, seen["offset"], strict=True))
 
 
-def lost(known: AttentiveRecorder, disks: Sequence[MemoryDisk], *, copies: int) -> list[str]:
+def lost(known: DurabilityRecorder, disks: Sequence[MemoryDisk], *, copies: int) -> list[str]:
     """Describe each acknowledged or delivered event that is on fewer than `copies` disks."""
     held = [_Held(log) for log in _logs(disks, known.topic)]
     return [

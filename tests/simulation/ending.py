@@ -13,7 +13,7 @@ from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
 from tests.simulation.media import unrepaired
 from tests.simulation.nemesis import Nemesis
-from tests.simulation.traces import copies_of
+from tests.simulation.traces import replicas_of
 from tests.simulation.world import TOPIC, World
 
 #: Time allowed beyond the configured timeouts for reconnects, restarts and retry pauses.
@@ -22,8 +22,8 @@ _GRACE_MS: Final = 15_000
 _WAITS: Final = ("idle_timeout_ms", "ack_timeout_ms", "backoff_max_ms")
 _PUBLISH_MS: Final = 10_000
 #: Time allowed after the last delivery for every replica to catch up.
-_LEVEL_S: Final = 30.0
-_LOOK_EVERY_S: Final = 0.25
+_CATCH_UP_S: Final = 30.0
+_POLL_INTERVAL_S: Final = 0.25
 #: Time allowed for a due event to fire when there are no faults.
 _FIRED_S: Final = 1.0
 #: The final latency check: the number of events, their spread, and the allowed lateness.
@@ -39,7 +39,7 @@ class Ending:
     def __init__(self, world: World, nemesis: Nemesis) -> None:
         self._world = world
         self._nemesis = nemesis
-        self._random = world.chance("ending")
+        self._random = world.rng("ending")
 
     @property
     def bound_ms(self) -> int:
@@ -76,7 +76,7 @@ class Ending:
             await trio.sleep(max(0, due_ms - world.now_ms) / 1000 + _FIRED_S)
             await self._drain(db)
             if world.swarm.thorough:
-                await self._be_punctual(db)
+                await self._check_latency(db)
                 await self._drain(db)
         world.check_survival()
         groups = [name for name, _, _ in world.swarm.groups]
@@ -93,7 +93,7 @@ class Ending:
     async def stop(self) -> None:
         """Stop a standalone node cleanly, or kill a whole cluster once its replicas catch up."""
         if self._world.is_cluster:
-            await self._wait_until_level()
+            await self._wait_for_replicas()
             await self._nemesis.kill_all()
         else:
             await self._nemesis.stop()
@@ -101,7 +101,7 @@ class Ending:
     async def _wait_for_leaders(self) -> None:
         with trio.move_on_after(_PUBLISH_MS / 1000):
             while self._unserved():  # noqa: ASYNC110 - polls the nodes
-                await trio.sleep(_LOOK_EVERY_S)
+                await trio.sleep(_POLL_INTERVAL_S)
             return
         self._world.violation(f"I16: no leader {_PUBLISH_MS} ms after healing: {self._unserved()}")
 
@@ -110,18 +110,18 @@ class Ending:
         served = {
             identity.partition
             for computer in self._world.computers
-            for identity, _, leads in copies_of(computer)
+            for identity, _, leads in replicas_of(computer)
             if leads and identity.topic == TOPIC
         }
         return sorted(set(range(self._world.swarm.partitions)) - served)
 
-    async def _wait_until_level(self) -> None:
-        with trio.move_on_after(_LEVEL_S):
+    async def _wait_for_replicas(self) -> None:
+        with trio.move_on_after(_CATCH_UP_S):
             while behind := [*self._behind(), *unrepaired(self._world)]:  # noqa: ASYNC110
-                await trio.sleep(_LOOK_EVERY_S)
+                await trio.sleep(_POLL_INTERVAL_S)
             self._world.recorder.saw("level", {"topic": TOPIC})
             return
-        self._world.violation(f"I10: replicas still lag {_LEVEL_S} s after healing: {behind}")
+        self._world.violation(f"I10: replicas still lag {_CATCH_UP_S} s after healing: {behind}")
 
     def _behind(self) -> Iterator[str]:
         """Describe the replicas that are out of sync or have a stale high watermark."""
@@ -131,7 +131,7 @@ class Ending:
             return
         ends: dict[tuple[str, int], list[tuple[int, int]]] = {}
         for computer in self._world.computers:
-            for identity, status, _ in copies_of(computer):
+            for identity, status, _ in replicas_of(computer):
                 place = identity.topic, identity.partition
                 ends.setdefault(place, []).append((status.end_lsn, status.high_watermark))
         for topic in view.topics.values():
@@ -144,7 +144,7 @@ class Ending:
                 if len(some) < len(replicas) or len({end for both in some for end in both}) > 1:
                     yield f"{place}: ends and high watermarks {some} of {replicas}"
 
-    async def _be_punctual(self, db: Recorded) -> None:
+    async def _check_latency(self, db: Recorded) -> None:
         """Wait for vanished members to time out, then publish events that must arrive on time."""
         world, settings = self._world, self._world.swarm.settings
         await trio.sleep((settings["idle_timeout_ms"] + settings["ack_timeout_ms"]) / 1000)
@@ -172,7 +172,7 @@ class Ending:
                 # Extend the deadline per event: with one credit, each ack needs its own sync.
                 most = max(most, lag)
                 patience.deadline = began_s + self.bound_ms / 1000 + most * self._settling_s
-                await trio.sleep(_LOOK_EVERY_S)
+                await trio.sleep(_POLL_INTERVAL_S)
         left, _ = await self._left(db)
         waited_ms = round((trio.current_time() - began_s) * 1000)
         self._world.violation(f"I4: {left} after {waited_ms} ms without faults")

@@ -10,25 +10,27 @@ from chronosdb.testing.random_source import Random
 from chronosdb.wal import DataDir, layout
 from chronosdb.wal.segment import file_position
 from tests.simulation.computer import Computer
-from tests.simulation.supervisor import Keeper
+from tests.simulation.supervisor import Supervisor
 from tests.simulation.world import World
 
 
-def corrupt_log(world: World, keeper: Keeper, random: Random) -> None:
+def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
     """Corrupt a random log position on `keeper`'s node, if two other nodes have the segment."""
-    others = [list(_segments(one)) for one in world.computers if one is not keeper.computer]
+    others = [list(_segments(one)) for one in world.computers if one is not supervisor.computer]
     places = [
-        place for place in _segments(keeper.computer) if sum(place in held for held in others) >= 2
+        place
+        for place in _segments(supervisor.computer)
+        if sum(place in held for held in others) >= 2
     ]
     if not places:
         return
     path, size = random.choice(places)
-    disk, position = keeper.computer.disk, random.randrange(size)
+    disk, position = supervisor.computer.disk, random.randrange(size)
     damage = random.choice((disk.break_sector, disk.flip_bit))
     if damage == disk.break_sector:
-        keeper.excused = True  # an append to that block fails, which stops the node
-    world.trace.say(keeper.computer.name, damage.__name__, path, position, "of", size)
-    world.bad_disk = keeper.computer.name
+        supervisor.excused = True  # an append to that block fails, which stops the node
+    world.trace.say(supervisor.computer.name, damage.__name__, path, position, "of", size)
+    world.bad_disk = supervisor.computer.name
     damage(path, position)
 
 

@@ -241,7 +241,7 @@ class Network:
         self._connections: list[Connection] = []
         self._listeners: dict[tuple[str, int], MemoryListener] = {}
         #: Machines without power.
-        self._dark: set[str] = set()
+        self._powered_off: set[str] = set()
 
     def link(self, source: str, target: str) -> Link:
         """Return the link from `source` to `target`, creating a fast one on first use."""
@@ -275,13 +275,13 @@ class Network:
     def power_lost(self, machine: str) -> None:
         """Take a host offline silently. Peers notice only by timeout or when it returns."""
         self._close_ports(machine)
-        self._dark.add(machine)
+        self._powered_off.add(machine)
         for connection in self.connections(machine):
             connection.desert(machine)
 
     def power_back(self, machine: str) -> None:
         """Bring a host back online and reset its old connections."""
-        self._dark.discard(machine)
+        self._powered_off.discard(machine)
         for connection in self.connections(machine):
             connection.sever(self.random)
 
@@ -310,7 +310,7 @@ class Network:
         """
         there, back = self.link(source, target), self.link(target, source)
         await trio.sleep(there.latency_s + back.latency_s)
-        if there.blocked or back.blocked or target in self._dark:
+        if there.blocked or back.blocked or target in self._powered_off:
             await trio.sleep_forever()
         listener = self._listeners.get((target, port))
         if listener is None:

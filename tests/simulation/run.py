@@ -19,12 +19,12 @@ from tests.proof.checker import check
 from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import read_history
-from tests.simulation.clients import Clerk, Member, Person, Publisher, Shelf
+from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher
 from tests.simulation.ending import Ending
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
-from tests.simulation.schedule_client import Planner
+from tests.simulation.schedule_client import ScheduleClient
 from tests.simulation.swarm import Swarm, swarm
 from tests.simulation.trace import EndlessRun, Trace
 from tests.simulation.traces import Tracer
@@ -67,11 +67,11 @@ def run(
     gc.disable()
     schedule_by(seed)
     try:
-        with _complaints() as complaints:
-            peculiar = swarm(seed, nodes, trouble_s)
-            world = trio.run(_live, peculiar, seed, clock, trace, trouble_s, clock=clock)
+        with _capture_errors() as error_log:
+            config = swarm(seed, nodes, trouble_s)
+            world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
-        violations = [*world.violations, *complaints.unexcused(world), *_judged(history)]
+        violations = [*world.violations, *error_log.unexcused(world), *_judged(history)]
     except BaseException as error:
         if not _is_endless(error):
             raise
@@ -104,13 +104,13 @@ def _is_endless(error: BaseException) -> bool:
 
 
 async def _live(
-    peculiar: Swarm, seed: int, clock: LeapingClock, trace: Trace, trouble_s: float
+    config: Swarm, seed: int, clock: LeapingClock, trace: Trace, trouble_s: float
 ) -> World:
     async with trio.open_nursery() as nursery:
-        world = World(seed, peculiar, clock, trace, nursery)
+        world = World(seed, config, clock, trace, nursery)
         trace.say("seed", seed, world.swarm)
         try:
-            await _story(world, trouble_s)
+            await _scenario(world, trouble_s)
         except Exception as error:  # noqa: BLE001 - any exception is a violation
             world.violation("".join(format_exception(error)))
         for computer in world.computers:
@@ -119,17 +119,17 @@ async def _live(
     return world
 
 
-async def _story(world: World, trouble_s: float) -> None:
-    people: list[Person] = []
-    nemesis = Nemesis(world, people)
-    people += _people(world, nemesis)
+async def _scenario(world: World, trouble_s: float) -> None:
+    actors: list[Actor] = []
+    nemesis = Nemesis(world, actors)
+    actors += _actors(world, nemesis)
     world.recorder.saw("settings", dict(world.swarm.settings))
     await nemesis.begin()
     async with world.connected("founder") as db:
         await db.create_topic(TOPIC, world.swarm.partitions, **world.swarm.topic)
     async with trio.open_nursery() as living:
         publishing = trio.Event()
-        living.start_soon(_until_all_have_ended, people, publishing)
+        living.start_soon(_until_all_have_ended, actors, publishing)
         living.start_soon(Tracer(world).run)
         living.start_soon(nemesis.supervise)
         with trio.move_on_after(trouble_s):
@@ -151,34 +151,34 @@ def _dump(world: World) -> None:
         dump(world.recorder, world.computers[0].disk, DATA_DIR)
 
 
-async def _until_all_have_ended(people: list[Person], published: trio.Event) -> None:
+async def _until_all_have_ended(actors: list[Actor], published: trio.Event) -> None:
     """Run all clients, and set `published` when those that must finish have done so."""
 
     async def publish() -> None:
         async with trio.open_nursery() as nursery:
-            for person in people:
-                if person.has_to_finish:
-                    nursery.start_soon(person.live)
+            for actor in actors:
+                if actor.has_to_finish:
+                    nursery.start_soon(actor.live)
         published.set()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(publish)
-        for person in people:
-            if not person.has_to_finish:
-                nursery.start_soon(person.live)
+        for actor in actors:
+            if not actor.has_to_finish:
+                nursery.start_soon(actor.live)
 
 
-def _people(world: World, nemesis: Nemesis) -> list[Person]:
-    shelf = Shelf()
-    people: list[Person] = [
+def _actors(world: World, nemesis: Nemesis) -> list[Actor]:
+    shelf = EventPool()
+    actors: list[Actor] = [
         Publisher(world, f"publisher-{n}", shelf) for n in range(world.swarm.publishers)
     ]
     for group, mode, members in world.swarm.groups:
-        people += [Member(world, f"{group}-{n}", group, mode) for n in range(members)]
-    people += [Planner(world, f"planner-{n}") for n in range(world.swarm.planners)]
+        actors += [Member(world, f"{group}-{n}", group, mode) for n in range(members)]
+    actors += [ScheduleClient(world, f"planner-{n}") for n in range(world.swarm.planners)]
     if world.swarm.operated_s:
-        people.append(Operator(world, "operator", nemesis))
-    return [*people, Clerk(world, "clerk", shelf)]
+        actors.append(Operator(world, "operator", nemesis))
+    return [*actors, Clerk(world, "clerk", shelf)]
 
 
 def only_of_disk(error: BaseException) -> bool:
@@ -189,7 +189,7 @@ def only_of_disk(error: BaseException) -> bool:
 
 
 @final
-class _Complaints(logging.Handler):
+class _ErrorLog(logging.Handler):
     """A log handler that collects node errors, which indicate bugs even if the node survives."""
 
     def __init__(self) -> None:
@@ -205,7 +205,7 @@ class _Complaints(logging.Handler):
         ]
 
     def emit(self, record: logging.LogRecord) -> None:
-        error = record.exc_info[1] if record.exc_info else _told(record)
+        error = record.exc_info[1] if record.exc_info else _logged_exception(record)
         if error is None or not only_of_disk(error):
             cause = "".join(format_exception(error)) if error else ""
             self._logged.append(
@@ -213,15 +213,15 @@ class _Complaints(logging.Handler):
             )
 
 
-def _told(record: logging.LogRecord) -> BaseException | None:
+def _logged_exception(record: logging.LogRecord) -> BaseException | None:
     """Return the first exception among a log record's arguments."""
     told = record.args if isinstance(record.args, tuple) else ()
     return next((one for one in told if isinstance(one, BaseException)), None)
 
 
 @contextmanager
-def _complaints() -> Iterator[_Complaints]:
-    handler, logger = _Complaints(), logging.getLogger("chronosdb")
+def _capture_errors() -> Iterator[_ErrorLog]:
+    handler, logger = _ErrorLog(), logging.getLogger("chronosdb")
     propagated = logger.propagate
     logger.addHandler(handler)
     logger.propagate = False

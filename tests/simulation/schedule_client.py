@@ -11,7 +11,7 @@ import trio
 from chronosdb.client import NotFound
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
-from tests.simulation.clients import Person
+from tests.simulation.clients import Actor
 from tests.simulation.world import TOPIC, World
 
 #: How long a node keeps trying to commit a change, even after the client has gone.
@@ -19,7 +19,7 @@ _TRIED_S: Final = 10.0
 
 
 @final
-class Planner(Person):
+class ScheduleClient(Actor):
     """A client that repeatedly replaces or pauses one schedule, and pauses it at the end."""
 
     has_to_finish = True

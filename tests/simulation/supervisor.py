@@ -17,18 +17,18 @@ from tests.simulation.world import World
 #: The interval between checks for a dead node.
 _SUPERVISION_S: Final = 0.25
 #: How long to wait for a cluster node to be ready. Without a majority it never will be.
-_PATIENCE_S: Final = 3.0
+_START_TIMEOUT_S: Final = 3.0
 #: The capacity in bytes of a disk that is not full.
-ROOM: Final = 1 << 40
+DISK_CAPACITY: Final = 1 << 40
 #: The errors with which a node may exit when its disk fails.
-_EXCUSES: Final = (WalError, RaftError, OSError)
+_DISK_ERRORS: Final = (WalError, RaftError, OSError)
 
 
 @final
-class Keeper:
+class Supervisor:
     """The supervisor of one host. It serializes all operations on the node process."""
 
-    def __init__(self, world: World, computer: Computer, chance: Random) -> None:
+    def __init__(self, world: World, computer: Computer, rng: Random) -> None:
         self.computer = computer
         #: Held while starting or stopping the process.
         self.process = trio.Lock()
@@ -41,7 +41,7 @@ class Keeper:
         #: Whether the disk was full during the current incarnation.
         self.was_full = False
         self._world = world
-        self._chance = chance
+        self._rng = rng
         #: Whether "serving" was recorded for the current incarnation.
         self._serves = False
 
@@ -54,7 +54,7 @@ class Keeper:
                     self._look()
                     if self.computer.died:
                         errors = await self.computer.failure()
-                        self._judge_death(errors)
+                        self._check_exit(errors)
                         await self.computer.kill()
                         self.saw("stop", code=1)
                         if any(isinstance(error, RemovedFromCluster) for error in errors):
@@ -87,7 +87,7 @@ class Keeper:
         async with self.process:
             await self.examine()
             await (self.lose_power if power else self.kill)()
-            await trio.sleep(self._chance.choice((0, 0.1, 3)))
+            await trio.sleep(self._rng.choice((0, 0.1, 3)))
             await self.start()
 
     async def crash_in_a_call(self, *, power: bool) -> None:
@@ -96,9 +96,9 @@ class Keeper:
             if not self.computer.running:  # The node was removed.
                 return
             self.excused = True
-            self.computer.disk.cut_power_at(self._chance.randint(1, 12))
+            self.computer.disk.cut_power_at(self._rng.randint(1, 12))
             with trio.move_on_after(2):
-                self._judge_death(await self.computer.failure())
+                self._check_exit(await self.computer.failure())
             await (self.lose_power if power else self.kill)()
             await self.start()
 
@@ -121,16 +121,16 @@ class Keeper:
         while not self.scrapped:
             self.saw("start")
             self.excused, self._serves = self.computer.disk.armed, False
-            self.was_full = self.computer.disk.capacity < ROOM
+            self.was_full = self.computer.disk.capacity < DISK_CAPACITY
             try:
                 self.computer.launch()
-                with trio.move_on_after(_PATIENCE_S if self._world.is_cluster else 3600):
+                with trio.move_on_after(_START_TIMEOUT_S if self._world.is_cluster else 3600):
                     await self.computer.settled()
             except RemovedFromCluster as error:
-                self._judge_death([error])
+                self._check_exit([error])
                 return
-            except _EXCUSES as error:
-                self._judge_death([error])
+            except _DISK_ERRORS as error:
+                self._check_exit([error])
                 self._world.trace.say("did not start:", repr(error))
                 await self.lose_power()
                 await trio.sleep(1)
@@ -151,7 +151,7 @@ class Keeper:
     async def end(self, *, power: bool) -> None:
         """Cut the power or kill the process. The caller must check durability."""
         if power:
-            kept = self._chance if self._chance.random() < 0.6 else None
+            kept = self._rng if self._rng.random() < 0.6 else None
             await self.computer.lose_power(kept)
         else:
             await self.computer.kill()
@@ -160,7 +160,7 @@ class Keeper:
     async def examine(self) -> None:
         """Check the cause of death if the node exited by itself."""
         if self.computer.died:
-            self._judge_death(await self.computer.failure())
+            self._check_exit(await self.computer.failure())
 
     def saw(self, f: str, **seen: object) -> None:
         """Record an observation in the history and the verbose log."""
@@ -171,8 +171,8 @@ class Keeper:
     async def _stop(self) -> None:
         try:
             await self.computer.stop()
-        except _EXCUSES as error:
-            self._judge_death([error])
+        except _DISK_ERRORS as error:
+            self._check_exit([error])
             await self.computer.kill()
             self.saw("stop", code=1)
         else:
@@ -184,20 +184,24 @@ class Keeper:
             self._serves = True
             self.saw("serving")
 
-    def _judge_death(self, errors: Sequence[BaseException]) -> None:
+    def _check_exit(self, errors: Sequence[BaseException]) -> None:
         """Report a violation unless a disk fault or removal explains the exit.
 
         LogCorrupt is always a violation.
         """
         for error in errors:
-            if self._is_for_want_of_space(error) or (
+            if self._is_disk_full_exit(error) or (
                 self.leaves and isinstance(error, RemovedFromCluster)
             ):
                 continue
-            if not self.excused or not isinstance(error, _EXCUSES) or isinstance(error, LogCorrupt):
+            if (
+                not self.excused
+                or not isinstance(error, _DISK_ERRORS)
+                or isinstance(error, LogCorrupt)
+            ):
                 self._world.violation(f"{self.computer.name} died: {error!r} ({error.__cause__!r})")
 
-    def _is_for_want_of_space(self, error: BaseException) -> bool:
+    def _is_disk_full_exit(self, error: BaseException) -> bool:
         """Return whether a full disk justifies this exit.
 
         A standalone node must survive a full disk once it is ready, but has to write its term at

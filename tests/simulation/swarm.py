@@ -46,7 +46,7 @@ BAD_DISK_FAULTS: Final[Mapping[str, float]] = {"files truncated": 30, "files rol
 MEDIA_FAULTS: Final[Mapping[str, float]] = {"log corrupted": 4}
 #: Runs shorter than the first limit are compressed, and further below the second. See `_brief`.
 BRIEF_S: Final = 30.0
-GLIMPSE_S: Final = 20.0
+VERY_BRIEF_S: Final = 20.0
 #: Faults that are disabled with periodic fsync, where they may lose acknowledged events.
 LOSING: Final = frozenset({"power cut", "crash in a call", "disk error"})
 
@@ -93,7 +93,7 @@ class Swarm:
     #: The maximum duration of a disk call in a worker thread.
     disk_s: float
     short_reads: float
-    #: The one-way network latency.
+    #: The one-way latency that the final delivery deadlines allow for.
     latency_s: float
     #: Whether to run the slow final checks of delivery latency and rebuilt views.
     thorough: bool
@@ -102,7 +102,7 @@ class Swarm:
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
     """Derive the configuration of a run from its seed."""
     long = _long(seed, nodes)
-    return long if trouble_s >= BRIEF_S else _brief(seed, long, min(1.0, trouble_s / GLIMPSE_S))
+    return long if trouble_s >= BRIEF_S else _brief(seed, long, min(1.0, trouble_s / VERY_BRIEF_S))
 
 
 def _brief(seed: int, long: Swarm, share: float) -> Swarm:

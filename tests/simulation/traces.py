@@ -32,7 +32,7 @@ class Tracer:
         while True:
             await trio.sleep(_EVERY_S)
             for computer in self._world.computers:
-                for identity, status, leads in copies_of(computer):
+                for identity, status, leads in replicas_of(computer):
                     seen = {
                         "topic": identity.topic,
                         "partition": identity.partition,
@@ -58,7 +58,7 @@ class Tracer:
         return f"{number}.{computer.node.mode.replica_manager.repairs.quarantined}"
 
 
-def copies_of(computer: Computer) -> Iterator[tuple[PartitionId, ReplicaStatus, bool]]:
+def replicas_of(computer: Computer) -> Iterator[tuple[PartitionId, ReplicaStatus, bool]]:
     """Yield (partition, status, is leader) for each replica of a running cluster node."""
     node = computer.node
     if not computer.serves or node is None or not isinstance(node.mode, ClusterMode):

@@ -22,7 +22,7 @@ from chronosdb.testing.random_source import Random
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
 from tests.simulation.computer import Computer, RepairRegion
-from tests.simulation.durability import AttentiveRecorder, lost
+from tests.simulation.durability import DurabilityRecorder, lost
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.network import Network
 from tests.simulation.swarm import Swarm
@@ -48,11 +48,11 @@ class World:
         self.seed = seed
         self.swarm = swarm
         self.trace = trace
-        self.network = Network(trace, self.chance("network"), short_reads=swarm.short_reads)
+        self.network = Network(trace, self.rng("network"), short_reads=swarm.short_reads)
         self._clock = clock
-        self._clock_chance = self.chance("clocks")
+        self._clock_rng = self.rng("clocks")
         self._around = RepairRegion(
-            nursery, clock, trace, self.network, swarm.disk_s, self.chance("disk")
+            nursery, clock, trace, self.network, swarm.disk_s, self.rng("disk")
         )
         self._numbers = count(1)
         self._founders = [self.next_name() for _ in range(swarm.nodes)]
@@ -63,7 +63,7 @@ class World:
         #: The node whose disk has lost synced data, if any.
         self.bad_disk = ""
         self.history = io.BytesIO()
-        self.recorder = AttentiveRecorder(
+        self.recorder = DurabilityRecorder(
             TOPIC, self.history, lambda: round(clock.current_time() * 1e9), lambda: self.now_ms
         )
         #: Set when the fault phase ends. Consumers then ack everything and publishers finish.
@@ -92,7 +92,7 @@ class World:
         """Return the step that resynchronizes a host's clock; 0 for a standalone node."""
         if not self.is_cluster:
             return 0
-        right_ms = self.now_ms + self._clock_chance.randint(-_SYNCHRONIZED_MS, _SYNCHRONIZED_MS)
+        right_ms = self.now_ms + self._clock_rng.randint(-_SYNCHRONIZED_MS, _SYNCHRONIZED_MS)
         return right_ms - computer.now_ms
 
     def metadata(self) -> list[Metadata]:
@@ -113,7 +113,7 @@ class World:
             names.update(*(topic.leaders for topic in metadata.view.topics.values()))
         return [one.name for one in self.computers if one.name in names]
 
-    def chance(self, name: str) -> Random:
+    def rng(self, name: str) -> Random:
         """Return an independent random generator, derived from the seed and `name`."""
         return Random(f"{self.seed} {name}")
 
@@ -148,8 +148,8 @@ class World:
     @asynccontextmanager
     async def connected(self, machine: str, timeout_s: float = 10.0) -> AsyncIterator[Recorded]:
         """Connect a recording client from host `machine`, retrying until a node accepts."""
-        chance = self.chance(f"{machine} {self.recorder.lines}")
-        seams = Seams(now_ms=lambda: self.now_ms, random_bytes=chance.randbytes, unit=chance.random)
+        rng = self.rng(f"{machine} {self.recorder.lines}")
+        seams = Seams(now_ms=lambda: self.now_ms, random_bytes=rng.randbytes, unit=rng.random)
 
         async def dial(host: str, port: int) -> anyio.abc.ByteStream:
             return AnyioStream(await self.network.dial(machine, host, port))
@@ -193,14 +193,14 @@ class World:
         return self.computers[-1]
 
     def _computer(self, name: str, others: Sequence[str]) -> Computer:
-        chance, most_ms = self._clock_chance, _SYNCHRONIZED_MS
-        apart_ms = chance.randint(-most_ms, most_ms) if self.is_cluster else 0
+        rng, most_ms = self._clock_rng, _SYNCHRONIZED_MS
+        apart_ms = rng.randint(-most_ms, most_ms) if self.is_cluster else 0
         return Computer(
             self._around,
             {**self.swarm.settings, **self._place_of(name, others)},
             name=name,
             start_ms=START_MS + int(self._clock.current_time() * 1000) + apart_ms,
-            random=self.chance(name),
+            random=self.rng(name),
         )
 
     def _place_of(self, name: str, others: Sequence[str]) -> dict[str, Any]:

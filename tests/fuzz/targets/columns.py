@@ -20,8 +20,8 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.messages.replay import ReplayBy
 from tests.fuzz.samples import BATCH, FROM_SERVER, PLACE, ROWS
-from tests.fuzz.target import Feature, Target, complaint
-from tests.fuzz.targets.wire import mend_message
+from tests.fuzz.target import Feature, Target, error_feature
+from tests.fuzz.targets.wire import mutate_message
 
 _FIXED = struct.Struct("<I")
 
@@ -46,7 +46,7 @@ def _batch(data: bytes) -> Feature:
     try:
         batch = EventBatch(data)
     except ProtocolError as error:
-        return complaint(error)
+        return error_feature(error)
     rows = _rows(batch)
     assert encode_batch(rows) == data
     assert [row.message_id for row in rows] == batch.ids()
@@ -62,7 +62,7 @@ def _batch(data: bytes) -> Feature:
     try:
         batch.check_limits()
     except InvalidArgument as error:
-        return complaint(error)
+        return error_feature(error)
     return min(batch.count, 5)
 
 
@@ -88,7 +88,7 @@ def _builder(data: bytes) -> Feature:
     return min(len(expected), 5), len(blobs) > 1
 
 
-def _mend_batch(data: bytes, random: Random) -> bytes:
+def _fix_up_batch(data: bytes, random: Random) -> bytes:
     """Build a structurally valid batch from pieces of `data`."""
     rows = [
         Row(
@@ -105,8 +105,8 @@ def _mend_batch(data: bytes, random: Random) -> bytes:
     return encode_batch([row for row in rows if len(row.message_id) < 256] or ROWS)
 
 
-def _mend_builder(data: bytes, random: Random) -> bytes:
-    parts = [_mend_batch(part, random) for part in data[1:].split(b"|cut|")]
+def _fix_up_builder(data: bytes, random: Random) -> bytes:
+    parts = [_fix_up_batch(part, random) for part in data[1:].split(b"|cut|")]
     return data[:1] + b"|cut|".join(parts)
 
 
@@ -116,7 +116,7 @@ def _reply(data: bytes) -> Feature:
         message = m.decode_from_server(data)
         return type(message).__name__, _read(message)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ProtocolError) as error:
-        return complaint(error)
+        return error_feature(error)
 
 
 def _read(message: Any) -> int | None:
@@ -143,7 +143,7 @@ def _runs(data: bytes) -> Feature:
     try:
         runs = decode_runs(memoryview(data))
     except (ProtocolError, InvalidArgument) as error:
-        return complaint(error)
+        return error_feature(error)
     assert all(0 <= start < stop for start, stop in runs)
     assert struct.pack(f"<{2 * len(runs)}q", *(n for run in runs for n in run)) == data
     return min(len(runs), 3)
@@ -155,7 +155,7 @@ def _meta(data: bytes) -> Feature:
     try:
         said = encode_meta(found)
     except InvalidArgument as error:
-        return complaint(error)
+        return error_feature(error)
     assert encode_meta(decode_meta(said)) == said
     return frozenset(type(value).__name__ for value in found.values())
 
@@ -166,11 +166,15 @@ def _reply_seeds() -> Iterator[bytes]:
 
 
 TARGETS = (
-    Target("batch", _batch, lambda: [BATCH, encode_batch(ROWS[:1])], _mend_batch),
+    Target("batch", _batch, lambda: [BATCH, encode_batch(ROWS[:1])], _fix_up_batch),
     Target(
-        "builder", _builder, lambda: [b"\1" + BATCH + b"|cut|" + BATCH], _mend_builder, (b"|cut|",)
+        "builder",
+        _builder,
+        lambda: [b"\1" + BATCH + b"|cut|" + BATCH],
+        _fix_up_builder,
+        (b"|cut|",),
     ),
-    Target("columns_of_nodes", _reply, _reply_seeds, mend_message),
+    Target("columns_of_nodes", _reply, _reply_seeds, mutate_message),
     Target("runs", _runs, lambda: [struct.pack("<4q", 0, 3, 5, 6)]),
     Target(
         "meta",
@@ -179,6 +183,6 @@ TARGETS = (
             b"\x81\xa1k\xa1v",
             encode_meta({"a": 1, "b": 1.5, "c": None, "d": True, "e": b"x"}),
         ],
-        mend_message,
+        mutate_message,
     ),
 )

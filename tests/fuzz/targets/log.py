@@ -17,7 +17,7 @@ from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.layout import segment_path, sidecar_path
 from chronosdb.wal.record import Point, Record
 from chronosdb.wal.segment import file_position
-from tests.fuzz.target import Feature, Target, complaint
+from tests.fuzz.target import Feature, Target, error_feature
 
 _DIRECTORY: Final = "/log"
 _LOG_ID: Final = b"fuzz" * 4
@@ -70,7 +70,7 @@ def _log(data: bytes) -> Feature:
     try:
         report = verify(disk, _DIRECTORY)
     except WalError as error:
-        return complaint(error)
+        return error_feature(error)
     try:
         found = _read_back(disk)
     except WalError as error:
@@ -78,7 +78,7 @@ def _log(data: bytes) -> Feature:
     else:
         return _agreed(disk, report, found)
     assert not report.ok, f"verify passed, but reading failed: {refusal}"
-    return "refused", complaint(refusal)
+    return "refused", error_feature(refusal)
 
 
 def _agreed(disk: MemoryDisk, report: VerifyReport, found: Log) -> Feature:
@@ -88,7 +88,7 @@ def _agreed(disk: MemoryDisk, report: VerifyReport, found: Log) -> Feature:
         return "damaged", report.problems_total > 1
     assert report.records == len(list(found.scan()))
     _find_all(found)
-    _goes_on(disk, found.end_lsn)
+    _check_appendable(disk, found.end_lsn)
     return report.segments, min(report.records, 9), report.torn_bytes > 0
 
 
@@ -134,7 +134,7 @@ def _find_all(log: Log) -> None:
                 continue
 
 
-def _goes_on(disk: MemoryDisk, end_lsn: int) -> None:
+def _check_appendable(disk: MemoryDisk, end_lsn: int) -> None:
     """Check that an intact log accepts a record and still has it after reopening."""
     try:
         log = Log.open(disk, _DIRECTORY, _OPTIONS, log_id=None)
@@ -151,7 +151,7 @@ def _goes_on(disk: MemoryDisk, end_lsn: int) -> None:
     assert bytes(records[-1].body) == b"one more"
 
 
-def _mend(data: bytes, random: Random) -> bytes:
+def _fix_up(data: bytes, random: Random) -> bytes:
     """Recompute most checksums to match the mutated fields."""
     files = [file if random.random() < 0.1 else _repairs(file, random) for file in _unpacked(data)]
     return b"".join(file.packed() for file in files)
@@ -187,7 +187,7 @@ def _sidecar(data: bytes) -> Feature:
     try:
         index, end_lsn = SparseIndex.decode(data, 0, 128)
     except ValueError as error:
-        return complaint(error)
+        return error_feature(error)
     assert index.encode(end_lsn) == data
     for column in ("offset", "position", "ts_ms"):
         index.floor(column, 5)
@@ -228,6 +228,6 @@ def _sidecar_seeds() -> list[bytes]:
 
 
 TARGETS = (
-    Target("log", _log, _seeds, _mend, (b"CHRN", bytes(64), bytes(8)), memory_factor=256),
+    Target("log", _log, _seeds, _fix_up, (b"CHRN", bytes(64), bytes(8)), memory_factor=256),
     Target("sidecar", _sidecar, _sidecar_seeds, lambda data, _: _sealed_sidecar(data), (b"CIDX",)),
 )

@@ -26,8 +26,8 @@ from chronosdb.raft.machine import commands as c
 from chronosdb.raft.machine import encoding
 from chronosdb.raft.machine.result import Status
 from chronosdb.raft.machine.state import ClusterState
-from tests.fuzz.target import Feature, Target, complaint
-from tests.fuzz.targets.wire import mend_message
+from tests.fuzz.target import Feature, Target, error_feature
+from tests.fuzz.targets.wire import mutate_message
 from tests.raft.fake_storage import MemoryStorage
 
 COMMANDS: tuple[c.Command, ...] = (
@@ -73,7 +73,7 @@ def _command(data: bytes) -> Feature:
         request = encoding.decode(data)
     except UnsupportedCommandError as error:
         assert result.status is Status.UNSUPPORTED
-        return complaint(error)
+        return error_feature(error)
     assert encoding.decode(encoding.encode(request)) == request
     return type(request.command).__name__, result.status
 
@@ -133,7 +133,7 @@ def _journal(data: bytes) -> Feature:
     try:
         journal = Journal.open(storage, "journal")
     except StorageCorruptError as error:
-        return complaint(error)
+        return error_feature(error)
     entries = list(journal.entries)
     first = entries[0].idx if entries else 0
     assert [entry.idx for entry in entries] == [*range(first, first + len(entries))]
@@ -157,7 +157,7 @@ def _sealed(data: bytes) -> Feature:
             return "ballot", type(hard_state.voted_for).__name__
         snapshot = decode_snapshot(data, "file")
     except StorageCorruptError as error:
-        return complaint(error)
+        return error_feature(error)
     return "snapshot", len(snapshot.voters)
 
 
@@ -173,13 +173,13 @@ def _sealed_seeds() -> list[bytes]:
     return [encode_snapshot(snapshot), hard_state, seal(BALLOT, 1, msgpack.packb([0, None]))]
 
 
-def _mend_sealed(data: bytes, random: Random) -> bytes:
+def _fix_up_sealed(data: bytes, random: Random) -> bytes:
     """Change a value in a sealed file and recompute its checksum."""
     magic = data[:8] if data[:8] in {BALLOT, SNAPSHOT} else BALLOT
-    return seal(magic, 1, mend_message(data[24:], random))
+    return seal(magic, 1, mutate_message(data[24:], random))
 
 
-def _mend_journal(data: bytes, random: Random) -> bytes:
+def _fix_up_journal(data: bytes, random: Random) -> bytes:
     """Recompute the checksums of the journal's header and most of its records."""
     repairs = bytearray(data)
     if len(repairs) < 24:
@@ -199,8 +199,8 @@ def _mend_journal(data: bytes, random: Random) -> bytes:
 
 
 TARGETS = (
-    Target("commands", _command, _requests, mend_message, largest=70_000, memory_factor=128),
-    Target("raft_messages", _raft_message, raft_messages, mend_message),
-    Target("journal", _journal, _journal_seeds, _mend_journal, (b"\xc5\x9fR1",)),
-    Target("sealed", _sealed, _sealed_seeds, _mend_sealed),
+    Target("commands", _command, _requests, mutate_message, largest=70_000, memory_factor=128),
+    Target("raft_messages", _raft_message, raft_messages, mutate_message),
+    Target("journal", _journal, _journal_seeds, _fix_up_journal, (b"\xc5\x9fR1",)),
+    Target("sealed", _sealed, _sealed_seeds, _fix_up_sealed),
 )

@@ -22,26 +22,26 @@ from chronosdb.raft import Message, Result, Status
 from chronosdb.raft.consensus.messages import check
 from chronosdb.wire.errors import ProtocolError
 from tests.fuzz.samples import FROM_CLIENT, FROM_SERVER
-from tests.fuzz.target import Feature, Target, complaint
+from tests.fuzz.target import Feature, Target, error_feature
 from tests.fuzz.targets.metadata import raft_messages
-from tests.fuzz.targets.wire import mend_message
+from tests.fuzz.targets.wire import mutate_message
 
 #: Deeply nested lists and maps, and huge declared lengths.
 DEEP: Final = (b"\x91" * 40, b"\x81\xa1a" * 40, b"\xdd\xff\xff\xff\xff", b"\xc6\x7f\xff\xff\xff")
 
 
-def _mend_call(data: bytes, random: Random) -> bytes:
+def _fix_up_call(data: bytes, random: Random) -> bytes:
     """Change a value in an RPC envelope or its response body."""
     try:
         kind, number, ok, body = msgpack.unpackb(data)
         if random.random() < 0.5 and kind == 1:
-            return msgpack.packb([1, number, ok, mend_message(body, random)])
+            return msgpack.packb([1, number, ok, mutate_message(body, random)])
     except (ValueError, TypeError):
         return data
-    return mend_message(data, random)
+    return mutate_message(data, random)
 
 
-class _Line:
+class _FakePeers:
     """A fake peer transport that collects outgoing messages."""
 
     def __init__(self) -> None:
@@ -76,14 +76,14 @@ async def _echo(_peer: str, body: bytes) -> bytes:
 
 def _call(data: bytes) -> Feature:
     """Check that a request gets one matching response, and a stray response is ignored."""
-    line = _Line()
+    line = _FakePeers()
     calls = RpcEndpoint(cast("Peers", line), Random(1))
     calls.serve("echo", _echo)
     calls._nursery = cast("Any", line)
     try:
         line.handlers[Channel.CALLS]("n1", data)
     except BadFrame as error:
-        return complaint(error)
+        return error_feature(error)
     assert calls._waiting == {}
     if not line.sent:
         return "answer", _outcome(data)
@@ -114,7 +114,7 @@ def _call_seeds() -> Iterator[bytes]:
 
 def _raft(data: bytes) -> Feature:
     """Check that the Raft channel delivers a valid message or raises BadFrame."""
-    line, heard = _Line(), list[Message]()
+    line, heard = _FakePeers(), list[Message]()
 
     def deliver(_peer: str, message: Message) -> None:
         check(message)
@@ -153,14 +153,14 @@ def _body(data: bytes) -> Feature:
     try:
         message = r.decode(data[1:], kind)
     except r.BadMessage as error:
-        return kind, complaint(error)
+        return kind, error_feature(error)
     said = r.encode(message)
     assert r.decode(said, kind) == message
     return kind
 
 
-def _mend_body(data: bytes, random: Random) -> bytes:
-    return data[:1] + mend_message(data[1:], random)
+def _fix_up_body(data: bytes, random: Random) -> bytes:
+    return data[:1] + mutate_message(data[1:], random)
 
 
 def _body_seeds() -> Iterator[bytes]:
@@ -174,7 +174,7 @@ def _asked(data: bytes) -> Feature:
     try:
         message = decode("n1", data[1:])
     except ProtocolError as error:
-        return complaint(error)
+        return error_feature(error)
     said = f.encode(message)
     assert f.encode(decode("n1", said)) == said
     return type(getattr(message, "message", message)).__name__
@@ -195,8 +195,8 @@ def _asked_seeds() -> Iterator[bytes]:
 
 
 TARGETS = (
-    Target("peer_calls", _call, _call_seeds, _mend_call, DEEP, memory_factor=128),
-    Target("peer_raft", _raft, raft_messages, mend_message, (*DEEP, b"\x81\xa4type" * 300)),
-    Target("replication_messages", _body, _body_seeds, _mend_body, DEEP, memory_factor=128),
-    Target("messages_between_nodes", _asked, _asked_seeds, _mend_body, DEEP, largest=70_000),
+    Target("peer_calls", _call, _call_seeds, _fix_up_call, DEEP, memory_factor=128),
+    Target("peer_raft", _raft, raft_messages, mutate_message, (*DEEP, b"\x81\xa4type" * 300)),
+    Target("replication_messages", _body, _body_seeds, _fix_up_body, DEEP, memory_factor=128),
+    Target("messages_between_nodes", _asked, _asked_seeds, _fix_up_body, DEEP, largest=70_000),
 )

@@ -28,14 +28,14 @@ from chronosdb.node.peers.handshake import (
     _transcript,
 )
 from chronosdb.node.peers.membership import PeerInfo, PeerList
-from tests.fuzz.target import Feature, Target, complaint
+from tests.fuzz.target import Feature, Target, error_feature
 from tests.fuzz.targets.peer_calls import DEEP
-from tests.fuzz.targets.wire import mend_message
+from tests.fuzz.targets.wire import mutate_message
 
 _SECRET = b"the secret of the fuzzer"
 _DIALLER, _ACCEPTOR = (LocalNode("c1", name, f"birth of {name}", _SECRET) for name in ("n1", "n2"))
 _NONCES = bytes(32), b"\1" * 32
-_ROSTER = PeerList(
+_PEER_LIST = PeerList(
     {
         "n1": PeerInfo("n1:1", _DIALLER.birth),
         "n2": PeerInfo("n2:1", _ACCEPTOR.birth),
@@ -54,7 +54,7 @@ def _frames(stream: bytes, step: int) -> tuple[list[bytes], Feature]:
             while (frame := reader.next_frame()) is not None:
                 found.append(frame)
     except BadFrame as error:
-        return found, complaint(error)
+        return found, error_feature(error)
     return found, None
 
 
@@ -70,19 +70,19 @@ def _handshake(data: bytes) -> Feature:
 
 def _as_acceptor(frames: list[bytes]) -> Feature:
     """Check that an accepted peer proved the secret, and a rejected one is told the reason."""
-    answering = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1])
+    answering = InboundHandshake(_ACCEPTOR, _PEER_LIST, _NONCES[1])
     try:
         challenge = answering.challenge(frames[0]) if frames else b""
         if len(frames) < 2:
             return len(challenge)
         verdict, keys = answering.conclude(frames[1])
     except BadFrame as error:
-        return complaint(error)
+        return error_feature(error)
     except Refused as refused:
         return _as_told(refused)
     transcript = _transcript(frames[0], challenge)
     assert _mac(_SECRET, "dialler", transcript) in frames[1]
-    assert _ROSTER.check_peer(answering.peer, _DIALLER.birth, _DIALLER.level) is None
+    assert _PEER_LIST.check_peer(answering.peer, _DIALLER.birth, _DIALLER.level) is None
     assert len(framed(verdict)) < HANDSHAKE_BYTES_MAX
     assert keys.dialler != keys.acceptor
     return "let in"
@@ -91,7 +91,7 @@ def _as_acceptor(frames: list[bytes]) -> Feature:
 def _as_told(refused: Refused) -> Feature:
     """Check that a rejection fits in a frame and that the connecting side can decode it."""
     told = framed(refused.answer)[4:]
-    hearing = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0])
+    hearing = OutboundHandshake(_DIALLER, "n2", _PEER_LIST, _NONCES[0])
     read = hearing.conclude if refused.proven else hearing.prove
     with pytest.raises(Refused) as heard:
         read(told)
@@ -102,14 +102,14 @@ def _as_told(refused: Refused) -> Feature:
 
 def _as_dialler(frames: list[bytes]) -> Feature:
     """Feed frames to the connecting side as the responses to a fixed hello."""
-    dialling = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0])
+    dialling = OutboundHandshake(_DIALLER, "n2", _PEER_LIST, _NONCES[0])
     try:
         proof = dialling.prove(frames[0]) if frames else b""
         if len(frames) < 2:
             return len(proof)
         keys = dialling.conclude(frames[1])
     except BadFrame as error:
-        return complaint(error)
+        return error_feature(error)
     except Refused as refused:
         return refused.refusal, refused.proven
     transcript = _transcript(dialling.hello, frames[0])
@@ -122,10 +122,10 @@ def _handshake_seeds() -> Iterator[bytes]:
     for name, me in (("n2", _DIALLER), ("n2", LocalNode("c1", "gone", "", _SECRET)),
                      ("n3", _DIALLER), ("n2", LocalNode("c2", "n1", "", b"")),
                      ("n2", LocalNode("c1", "\N{OLD HUNGARIAN CAPITAL LETTER A}" * 220, "", _SECRET))):  # fmt: skip
-        dialling = OutboundHandshake(me, name, _ROSTER, _NONCES[0])
+        dialling = OutboundHandshake(me, name, _PEER_LIST, _NONCES[0])
         yield b"\0" + _with_proof(framed(dialling.hello))
-    answering = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1])
-    hello = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0]).hello
+    answering = InboundHandshake(_ACCEPTOR, _PEER_LIST, _NONCES[1])
+    hello = OutboundHandshake(_DIALLER, "n2", _PEER_LIST, _NONCES[0]).hello
     challenge = framed(answering.challenge(hello))
     for refusal in ("", "removed", "no such refusal"):
         yield b"\1" + _with_verdict(challenge, refusal, "why")
@@ -135,7 +135,7 @@ def _handshake_seeds() -> Iterator[bytes]:
 def _with_proof(hello: bytes) -> bytes:
     """Return a hello frame followed by its valid proof."""
     try:
-        challenge = InboundHandshake(_ACCEPTOR, _ROSTER, _NONCES[1]).challenge(hello[4:])
+        challenge = InboundHandshake(_ACCEPTOR, _PEER_LIST, _NONCES[1]).challenge(hello[4:])
     except (BadFrame, Refused):
         challenge = b""
     mac = _mac(_SECRET, "dialler", _transcript(hello[4:], challenge))
@@ -144,22 +144,22 @@ def _with_proof(hello: bytes) -> bytes:
 
 def _with_verdict(challenge: bytes, refusal: str, text: str) -> bytes:
     """Return a challenge frame followed by an authenticated verdict."""
-    hello = OutboundHandshake(_DIALLER, "n2", _ROSTER, _NONCES[0]).hello
+    hello = OutboundHandshake(_DIALLER, "n2", _PEER_LIST, _NONCES[0]).hello
     said = f"{refusal}:{text}" if refusal else ":"
     mac = _mac(_SECRET, "acceptor", _transcript(hello, challenge[4:]) + said.encode())
     verdict = [Verdict.__struct_config__.tag, *said.split(":", 1), mac]
     return challenge + framed(msgpack.packb(verdict))
 
 
-def _mend_handshake(data: bytes, random: Random) -> bytes:
+def _fix_up_handshake(data: bytes, random: Random) -> bytes:
     """Change the first frame and authenticate it again, or else change every frame."""
     frames, _ = _frames(data[1:], len(data) or 1)
     if not frames:
         return data
     if random.random() < 0.3:
-        changed = [mend_message(frame, random)[:HANDSHAKE_BYTES_MAX] for frame in frames]
+        changed = [mutate_message(frame, random)[:HANDSHAKE_BYTES_MAX] for frame in frames]
         return data[:1] + b"".join(map(framed, changed))
-    first = framed(mend_message(frames[0], random)[:HANDSHAKE_BYTES_MAX])
+    first = framed(mutate_message(frames[0], random)[:HANDSHAKE_BYTES_MAX])
     if data[:1] == b"\1":
         return data[:1] + _with_verdict(first, random.choice(("", "birth", "secret")), "why")
     return data[:1] + _with_proof(first)
@@ -178,7 +178,7 @@ def _sealed(data: bytes) -> Feature:
             kinds.append(channel)
             found += sealer.seal(channel, body)
     except BadFrame as error:
-        ended = complaint(error)
+        ended = error_feature(error)
     assert data.startswith(found)
     return len(kinds) > 1, kinds[-1:] == [Channel.PING], ended
 
@@ -189,7 +189,7 @@ def _sealed_seeds() -> Iterator[bytes]:
     yield Sealer(_KEY).seal(Channel.PING, b"")
 
 
-def _mend_sealed(data: bytes, random: Random) -> bytes:
+def _fix_up_sealed(data: bytes, random: Random) -> bytes:
     """Recompute the length and MAC of most frames."""
     sealer, repairs, at = Sealer(_KEY), b"", 0
     while at + 21 < len(data):
@@ -202,6 +202,6 @@ def _mend_sealed(data: bytes, random: Random) -> bytes:
 
 
 TARGETS = (
-    Target("peer_handshake", _handshake, _handshake_seeds, _mend_handshake, DEEP, largest=2100),
-    Target("peer_frames", _sealed, _sealed_seeds, _mend_sealed),
+    Target("peer_handshake", _handshake, _handshake_seeds, _fix_up_handshake, DEEP, largest=2100),
+    Target("peer_frames", _sealed, _sealed_seeds, _fix_up_sealed),
 )

@@ -39,8 +39,8 @@ from chronosdb.wire.units import (
     parse_size_bytes,
 )
 from tests.fuzz.samples import INTERVAL, SPEC
-from tests.fuzz.target import Feature, Target, complaint
-from tests.fuzz.targets.wire import mend_message
+from tests.fuzz.target import Feature, Target, error_feature
+from tests.fuzz.targets.wire import mutate_message
 
 NOW_MS = 1_900_000_000_000
 _NEW_IDS = IdGenerator(Seams(now_ms=lambda: NOW_MS, random_bytes=bytes, unit=float))
@@ -58,7 +58,7 @@ def _cron(data: bytes) -> Feature:
     try:
         pattern = CronPattern(_text(data))
     except RecurrenceError as error:
-        return complaint(error)
+        return error_feature(error)
     start = _local(2030)
     found = list(islice(pattern.matches(start), 5))
     assert found == sorted(set(found))
@@ -78,11 +78,11 @@ def _schedule(data: bytes) -> Feature:
     try:
         spec = msgspec.msgpack.decode(data, type=m.ScheduleSpec)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        return complaint(error)
+        return error_feature(error)
     try:
         rule, catch_up = rule_of(spec.timetable, NOW_MS), catch_up_of(spec)
     except InvalidArgument as error:
-        return complaint(error)
+        return error_feature(error)
     away = NOW_MS + 3_600_000  # The node was down for an hour.
     found = wanted(rule, catch_up, done_ms=NOW_MS, now_ms=away, until_ms=away + LEAD_MS, limit=100)
     assert found.occurrences == sorted(set(found.occurrences))
@@ -105,17 +105,17 @@ def _quantity(data: bytes) -> Feature:
         (parse_setting, None),
         (parse_addresses, None),
     ):
-        features.append(_there_and_back(text, parse, show))
+        features.append(_round_trip(text, parse, show))
     return tuple(features)
 
 
-def _there_and_back(
+def _round_trip(
     text: str, parse: Callable[[str], Any], show: Callable[[Any], str] | None
 ) -> Feature:
     try:
         value = parse(text)
     except ValueError as error:
-        return complaint(error)
+        return error_feature(error)
     if show is format_time:
         show(value)  # Times outside the calendar are formatted for display only.
     elif show is not None:
@@ -128,7 +128,7 @@ def _config(data: bytes) -> Feature:
     try:
         config = load_config(["--config", "node.toml"], {}, lambda _: data)
     except ConfigError as error:
-        return complaint(error), min(len(error.problems), 3)
+        return error_feature(error), min(len(error.problems), 3)
     printed = render_config(config).encode()
     assert load_config(["--config", "node.toml"], {}, lambda _: printed) == config
     return "read"
@@ -155,7 +155,7 @@ def _line(line: bytes) -> Feature:
         event = parse_line(line, lambda: NOW_MS)
         columns = columns_of([event], _NEW_IDS)
     except ValueError as error:
-        return complaint(error)
+        return error_feature(error)
     batch = EventBatch(columns.encode([0]))
     batch.check_limits()
     assert batch.payload(0) == event.payload
@@ -167,7 +167,7 @@ def _token(data: bytes) -> Feature:
     try:
         token = decode_token(data)
     except InvalidArgument as error:
-        return complaint(error)
+        return error_feature(error)
     said = encode_token(token)
     assert encode_token(decode_token(said)) == said
     return token.by, token.start is None, token.key is None, min(len(token.places), 2)
@@ -180,7 +180,7 @@ def _views(data: bytes) -> Feature:
         try:
             view: Cursor | PendingSet = decode(data)
         except CorruptStateError as error:
-            features.append(complaint(error))
+            features.append(error_feature(error))
             continue
         if isinstance(view, Cursor):
             assert view.to_bytes() == data
@@ -188,7 +188,7 @@ def _views(data: bytes) -> Feature:
     return tuple(features)
 
 
-def _mend_line(data: bytes, random: Random) -> bytes:
+def _fix_up_line(data: bytes, random: Random) -> bytes:
     """Replace one JSON value in the first line."""
     try:
         fields = json.loads(data.split(b"\n")[0])
@@ -274,7 +274,7 @@ TARGETS = (
             encode_spec(SPEC),
             encode_spec(m.ScheduleSpec("t", b"", None, b"", INTERVAL, 60_000)),
         ],
-        mend_message,
+        mutate_message,
         (b"* * * * * *", b"Europe/Paris", b"all", b"latest", b"none"),
     ),
     Target(
@@ -288,7 +288,7 @@ TARGETS = (
         largest=8192,
         memory_factor=512,
     ),
-    Target("jsonl", _jsonl, lambda: _LINES, _mend_line, (b'{"', b'":', b"[", b"\\ud800", b"\n")),
-    Target("tokens", _token, lambda: [encode_token(_TOKEN)], mend_message),
+    Target("jsonl", _jsonl, lambda: _LINES, _fix_up_line, (b'{"', b'":', b"[", b"\\ud800", b"\n")),
+    Target("tokens", _token, lambda: [encode_token(_TOKEN)], mutate_message),
     Target("views", _views, _view_seeds, words=(b"\1", b"\x80", b"\xff")),
 )

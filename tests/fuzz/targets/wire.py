@@ -16,7 +16,7 @@ from chronosdb.wire.frames import FrameDecoder, frame
 from chronosdb.wire.limits import MAX_FRAME_BYTES, PROTOCOL_VERSION
 from tests.fuzz.plain import changed
 from tests.fuzz.samples import FROM_CLIENT, FROM_SERVER
-from tests.fuzz.target import Feature, Target, complaint
+from tests.fuzz.target import Feature, Target, error_feature
 
 _LIMIT = 200
 _HELLO = m.Hello(PROTOCOL_VERSION, "fuzz")
@@ -47,7 +47,7 @@ def _drained(decoder: FrameDecoder) -> tuple[list[bytes], Feature]:
         while (body := decoder.next_frame()) is not None:
             found.append(body)
     except ProtocolError as error:
-        return found, complaint(error)
+        return found, error_feature(error)
     return found, None
 
 
@@ -77,7 +77,7 @@ def _heard(session: Session, stream: bytes, step: int) -> tuple[list[bytes], Fea
         assert session.state is State.CLOSED
         assert session.next_message() is None
         session.send(m.Closing(str(error)[:1024]))
-        return heard, complaint(error)
+        return heard, error_feature(error)
     return heard, session.state
 
 
@@ -105,7 +105,7 @@ def _message(role: Role, data: bytes) -> Feature:
     try:
         message = session.next_message()
     except ProtocolError as error:
-        return complaint(error)
+        return error_feature(error)
     assert message is not None
     said = m.encode(message)
     decode = m.decode_from_client if role is Role.SERVER else m.decode_from_server
@@ -117,7 +117,7 @@ def _fields(message: m.Message) -> Iterator[object]:
     return (getattr(message, name) for name in message.__struct_fields__)
 
 
-def mend_message(data: bytes, random: Random) -> bytes:
+def mutate_message(data: bytes, random: Random) -> bytes:
     """Change one value inside a msgpack message, keeping the encoding valid."""
     try:
         plain = msgpack.unpackb(data, strict_map_key=False)
@@ -126,21 +126,21 @@ def mend_message(data: bytes, random: Random) -> bytes:
     return changed(plain, random, data)
 
 
-def mend_frames(data: bytes, random: Random) -> bytes:
+def fix_up_frames(data: bytes, random: Random) -> bytes:
     """Split the bytes into frames with correct lengths, and mutate their messages."""
     places = sorted(random.sample(range(len(data) + 1), min(len(data) + 1, random.randint(2, 4))))
     parts = [data[a:b] for a, b in pairwise(places)]
-    return b"".join(frame(mend_message(part, random)) for part in parts if part)
+    return b"".join(frame(mutate_message(part, random)) for part in parts if part)
 
 
-def _mend_session(data: bytes, random: Random) -> bytes:
+def _fix_up_session(data: bytes, random: Random) -> bytes:
     """Keep the complete frames and change one message."""
     decoder, first = FrameDecoder(MAX_FRAME_BYTES), data[:1]
     decoder.feed(data[1:])
     bodies, _ = _drained(decoder)
     if not bodies:
-        return first + mend_frames(data[1:], random)
-    bodies[random.randrange(len(bodies))] = mend_message(random.choice(bodies), random)
+        return first + fix_up_frames(data[1:], random)
+    bodies[random.randrange(len(bodies))] = mutate_message(random.choice(bodies), random)
     return first + b"".join(map(frame, bodies))
 
 
@@ -176,13 +176,13 @@ _WORDS = (
 )
 
 TARGETS = (
-    Target("frames", _frames, _frame_seeds, mend_frames),
-    Target("session", _session, _session_seeds, _mend_session, _WORDS, largest=8192),
+    Target("frames", _frames, _frame_seeds, fix_up_frames),
+    Target("session", _session, _session_seeds, _fix_up_session, _WORDS, largest=8192),
     Target(
         "messages_of_clients",
         lambda data: _message(Role.SERVER, data),
         lambda: map(m.encode, FROM_CLIENT),
-        mend_message,
+        mutate_message,
         _WORDS,
         largest=70_000,
     ),
@@ -190,7 +190,7 @@ TARGETS = (
         "messages_of_nodes",
         lambda data: _message(Role.CLIENT, data),
         lambda: map(m.encode, FROM_SERVER),
-        mend_message,
+        mutate_message,
         _WORDS,
         largest=70_000,
     ),

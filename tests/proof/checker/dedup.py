@@ -17,7 +17,7 @@ def check_dedup(case: Case, verdict: Verdict) -> None:
     table = case.tables.published
     answered = table.where((table["outcome"] == OK) & (table["log"] != NONE))
     _check_answers(case, answered, verdict)
-    _check_silence(case, answered.where(answered["duplicate"] != 0), verdict)
+    _check_duplicates(case, answered.where(answered["duplicate"] != 0), verdict)
     _check_refusals(case, verdict)
 
 
@@ -100,13 +100,13 @@ def _may_change(case: Case, rows: Rows, i: int) -> bool:
     return offset - log.events.base in log.records_of(int(rows["id"][i]), least, most)
 
 
-def _check_silence(case: Case, rows: Rows, verdict: Verdict) -> None:
+def _check_duplicates(case: Case, rows: Rows, verdict: Verdict) -> None:
     """Report duplicates that differ from the stored event, which should have been conflicts."""
     for log, some in case.by_log(rows):
-        _check_silence_of(log, some.where(log.events.holds(some["offset"])), verdict)
+        _check_log_duplicates(log, some.where(log.events.holds(some["offset"])), verdict)
 
 
-def _check_silence_of(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
+def _check_log_duplicates(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
     events, at = log.events, log.events.at(rows["offset"])
     free = (rows["due"] == NONE) | (rows["relative"] != 0) | (events.relative[at] != 0)
     differs = (events.content[at] != rows["content"]) & (events.id[at] == rows["id"])

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from tests.proof.checker.columns import NONE, numbers
 from tests.proof.checker.intake_log import take_log
-from tests.proof.checker.intake_replicas import take_copy, take_trace
-from tests.proof.checker.tables import ANSWERS, OK, Operation, Sight, Tables
+from tests.proof.checker.intake_replicas import take_replica, take_trace
+from tests.proof.checker.tables import ANSWERS, OK, Observation, Operation, Tables
 from tests.proof.history import Line
 
 #: Frequent calls, which are kept only as table rows to save memory.
@@ -30,7 +30,7 @@ def read_tables(lines: Iterable[Line]) -> Tables:
             at, call = open_calls.pop(line.n)
             _take_operation(tables, Operation(at, call, line))
         else:
-            _take_sight(tables, number, line)
+            _take_observation(tables, number, line)
     for at, call in open_calls.values():
         operation = Operation(at, call, None)
         tables.stuck.append(operation)
@@ -46,23 +46,23 @@ def _take_operation(tables: Tables, operation: Operation) -> None:
         tables.operations.setdefault(f, []).append(operation)
 
 
-def _take_sight(tables: Tables, number: int, line: Line) -> None:
+def _take_observation(tables: Tables, number: int, line: Line) -> None:
     seen = line.seen or {}
-    sight = Sight(number, line.t_ns, line.wall_ms, line.f, line.proc, seen)
+    observation = Observation(number, line.t_ns, line.wall_ms, line.f, line.proc, seen)
     if line.f == "deliver":
-        _deliver(tables, sight)
+        _deliver(tables, observation)
     elif line.f == "replayed":
-        _replayed(tables, sight)
+        _replayed(tables, observation)
     elif line.f == "log":
-        take_log(tables, sight)
+        take_log(tables, observation)
     elif line.f == "copy":
-        take_copy(tables, sight)
+        take_replica(tables, observation)
     elif line.f == "trace":
-        take_trace(tables, sight)
+        take_trace(tables, observation)
     elif line.f == "settings":
         tables.defaults.update(seen)
     else:
-        tables.sights.append(sight)
+        tables.observations.append(observation)
 
 
 def _asked(operation: Operation, rows: int) -> dict[str, Any]:
@@ -160,19 +160,19 @@ _OPERATIONS: Final[dict[str, Callable[[Tables, Operation], None]]] = {
 }
 
 
-def _deliver(tables: Tables, sight: Sight) -> None:
-    seen = sight.seen
+def _deliver(tables: Tables, observation: Observation) -> None:
+    seen = observation.seen
     rows = len(seen["position"])
     base = tables.log(seen["topic"], 0)
     tables.delivered.add(
         rows,
-        line=sight.line,
+        line=observation.line,
         row=range(rows),
-        t=sight.t_ns,
-        wall=sight.wall_ms,
+        t=observation.t_ns,
+        wall=observation.wall_ms,
         log=[base + partition for partition in seen["partition"]],
         group=tables.groups.number(seen["group"]),
-        member=tables.procs.number(sight.proc),
+        member=tables.procs.number(observation.proc),
         position=seen["position"],
         offset=seen["offset"],
         attempt=seen["attempt"],
@@ -183,13 +183,13 @@ def _deliver(tables: Tables, sight: Sight) -> None:
     )
 
 
-def _replayed(tables: Tables, sight: Sight) -> None:
-    seen = sight.seen
+def _replayed(tables: Tables, observation: Observation) -> None:
+    seen = observation.seen
     rows = len(seen["offset"])
     base = tables.log(seen["topic"], 0)
     tables.replayed.add(
         rows,
-        line=sight.line,
+        line=observation.line,
         row=range(rows),
         n=seen["n"],
         log=[base + partition for partition in seen["partition"]],

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tests.proof.checker.columns import NONE, numbers
-from tests.proof.checker.tables import Sight, Tables
+from tests.proof.checker.tables import Observation, Tables
 
 REASONS: Final = {"acked": 0, "dead_lettered": 1, "expired": 2, "purged": 3}
 #: The id of an event from a recurring schedule: name/generation/occurrence.
@@ -16,36 +16,39 @@ OCCURRENCE: Final = re.compile(r"[^/]+/\d+/\d+")
 STATED: Final = 4
 
 
-def take_log(tables: Tables, sight: Sight) -> None:
+def take_log(tables: Tables, observation: Observation) -> None:
     """Load one log record, or a log's begin or end marker."""
-    log = tables.log(sight.seen["topic"], sight.seen["partition"])
-    what = sight.seen["what"]
+    log = tables.log(observation.seen["topic"], observation.seen["partition"])
+    what = observation.seen["what"]
     if what == "begin":
-        tables.begins[log] = sight
+        tables.begins[log] = observation
     elif what == "end":
-        tables.ends[log] = sight
+        tables.ends[log] = observation
     elif what in _RECORDS:
-        _RECORDS[what](tables, sight, log)
+        _RECORDS[what](tables, observation, log)
 
 
-def _publish(tables: Tables, sight: Sight, log: int) -> None:
-    seen = sight.seen
+def _publish(tables: Tables, observation: Observation, log: int) -> None:
+    seen = observation.seen
     first, rows = seen["first"], len(seen["id"])
-    _occurrences(tables, sight, log)
+    _occurrences(tables, observation, log)
     tables.stored.add(
-        rows, offset=range(first, first + rows), ts=seen["ts_ms"], **_events(tables, sight, log)
+        rows,
+        offset=range(first, first + rows),
+        ts=seen["ts_ms"],
+        **_events(tables, observation, log),
     )
 
 
-def _occurrences(tables: Tables, sight: Sight, log: int) -> None:
+def _occurrences(tables: Tables, observation: Observation, log: int) -> None:
     """Load the events of a PUBLISH record that came from recurring schedules."""
-    seen = sight.seen
+    seen = observation.seen
     for row, message_id in enumerate(seen["id"]):
         if OCCURRENCE.fullmatch(message_id):
             series, _, occurrence = message_id.rpartition("/")
             tables.occurred.add(
                 1,
-                line=sight.line,
+                line=observation.line,
                 row=row,
                 log=log,
                 offset=seen["first"] + row,
@@ -57,20 +60,20 @@ def _occurrences(tables: Tables, sight: Sight, log: int) -> None:
             )
 
 
-def _carry(tables: Tables, sight: Sight, log: int) -> None:
-    seen = sight.seen
+def _carry(tables: Tables, observation: Observation, log: int) -> None:
+    seen = observation.seen
     tables.carried.add(
         len(seen["id"]),
         offset=seen["offset"],
         ts=seen["published_ms"],
         due_now=seen["due_now"],
         pending=seen["pending"],
-        **_events(tables, sight, log),
+        **_events(tables, observation, log),
     )
 
 
-def _events(tables: Tables, sight: Sight, log: int) -> dict[str, Any]:
-    seen = sight.seen
+def _events(tables: Tables, observation: Observation, log: int) -> dict[str, Any]:
+    seen = observation.seen
     rows = len(seen["id"])
     letters = seen.get("letter", [None] * rows)
     tables.letters.update(
@@ -79,7 +82,7 @@ def _events(tables: Tables, sight: Sight, log: int) -> dict[str, Any]:
         if letter is not None
     )
     return {
-        "line": sight.line,
+        "line": observation.line,
         "row": range(rows),
         "log": log,
         "id": list(map(hash, seen["id"])),
@@ -98,14 +101,14 @@ def _events(tables: Tables, sight: Sight, log: int) -> dict[str, Any]:
     }
 
 
-def _groups(tables: Tables, sight: Sight, log: int) -> None:
-    seen = sight.seen
+def _groups(tables: Tables, observation: Observation, log: int) -> None:
+    seen = observation.seen
     columns = (seen["group"], seen["low"], seen["above"], seen["since_ms"])
     for name, low, above, since_ms in zip(*columns, strict=True):
         runs = [(low, low), *above]
         tables.stated.add(
             len(runs),
-            line=sight.line,
+            line=observation.line,
             row=range(len(runs)),
             log=log,
             group=tables.groups.number(name),
@@ -117,12 +120,12 @@ def _groups(tables: Tables, sight: Sight, log: int) -> None:
         )
 
 
-def _fire(tables: Tables, sight: Sight, log: int) -> None:
-    seen = sight.seen
+def _fire(tables: Tables, observation: Observation, log: int) -> None:
+    seen = observation.seen
     rows = len(seen["offset"])
     tables.fired.add(
         rows,
-        line=sight.line,
+        line=observation.line,
         row=range(rows),
         log=log,
         position=range(seen["first"], seen["first"] + rows),
@@ -132,20 +135,25 @@ def _fire(tables: Tables, sight: Sight, log: int) -> None:
     )
 
 
-def _cancel(tables: Tables, sight: Sight, log: int) -> None:
-    offsets = sight.seen["offset"]
+def _cancel(tables: Tables, observation: Observation, log: int) -> None:
+    offsets = observation.seen["offset"]
     rows = len(offsets)
     tables.cancelled.add(
-        rows, line=sight.line, row=range(rows), log=log, offset=offsets, ts=sight.seen["ts_ms"]
+        rows,
+        line=observation.line,
+        row=range(rows),
+        log=log,
+        offset=offsets,
+        ts=observation.seen["ts_ms"],
     )
 
 
-def _move(tables: Tables, sight: Sight, log: int) -> None:
-    seen = sight.seen
+def _move(tables: Tables, observation: Observation, log: int) -> None:
+    seen = observation.seen
     rows = len(seen["offset"])
     tables.moved.add(
         rows,
-        line=sight.line,
+        line=observation.line,
         row=range(rows),
         log=log,
         offset=seen["offset"],
@@ -154,12 +162,12 @@ def _move(tables: Tables, sight: Sight, log: int) -> None:
     )
 
 
-def _settle(tables: Tables, sight: Sight, log: int) -> None:
-    seen = sight.seen
+def _settle(tables: Tables, observation: Observation, log: int) -> None:
+    seen = observation.seen
     rows = len(seen["runs"])
     tables.settled.add(
         rows,
-        line=sight.line,
+        line=observation.line,
         row=range(rows),
         log=log,
         group=tables.groups.number(seen["group"]),
@@ -170,25 +178,30 @@ def _settle(tables: Tables, sight: Sight, log: int) -> None:
     )
 
 
-def _group(tables: Tables, sight: Sight, log: int) -> None:
+def _group(tables: Tables, observation: Observation, log: int) -> None:
     tables.begun.add(
         1,
-        line=sight.line,
+        line=observation.line,
         row=0,
         log=log,
-        group=tables.groups.number(sight.seen["group"]),
-        position=sight.seen["position"],
-        ts=sight.seen["ts_ms"],
+        group=tables.groups.number(observation.seen["group"]),
+        position=observation.seen["position"],
+        ts=observation.seen["ts_ms"],
     )
 
 
-def _epoch(tables: Tables, sight: Sight, log: int) -> None:
+def _epoch(tables: Tables, observation: Observation, log: int) -> None:
     tables.epochs.add(
-        1, line=sight.line, row=0, log=log, epoch=sight.seen["epoch"], ts=sight.seen["ts_ms"]
+        1,
+        line=observation.line,
+        row=0,
+        log=log,
+        epoch=observation.seen["epoch"],
+        ts=observation.seen["ts_ms"],
     )
 
 
-_RECORDS: Final[dict[str, Callable[[Tables, Sight, int], None]]] = {
+_RECORDS: Final[dict[str, Callable[[Tables, Observation, int], None]]] = {
     "publish": _publish,
     "fire": _fire,
     "cancel": _cancel,

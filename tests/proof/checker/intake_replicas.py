@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from tests.proof.checker.tables import Sight, Tables
+from tests.proof.checker.tables import Observation, Tables
 
 
-def take_copy(tables: Tables, sight: Sight) -> None:
+def take_replica(tables: Tables, observation: Observation) -> None:
     """Load a chunk of a replica's records. The last chunk also has its start and end LSN."""
-    seen = sight.seen
+    seen = observation.seen
     log, node = tables.log(seen["topic"], seen["partition"]), tables.procs.number(seen["node"])
     tables.copied.add(
         len(seen["lsn"]),
-        line=sight.line,
+        line=observation.line,
         row=range(len(seen["lsn"])),
         log=log,
         node=node,
@@ -20,19 +20,19 @@ def take_copy(tables: Tables, sight: Sight) -> None:
         sum=list(map(hash, seen["sum"])),
     )
     if "end" in seen:
-        tables.copy_ends.setdefault(log, {})[node] = sight
+        tables.copy_ends.setdefault(log, {})[node] = observation
 
 
-def take_trace(tables: Tables, sight: Sight) -> None:
+def take_trace(tables: Tables, observation: Observation) -> None:
     """Load a sample of a replica's epoch, role and high watermark."""
-    seen = sight.seen
+    seen = observation.seen
     tables.traced.add(
         1,
-        line=sight.line,
+        line=observation.line,
         row=0,
         log=tables.log(seen["topic"], seen["partition"]),
-        node=tables.procs.number(sight.proc),
-        life=tables.procs.number(f"{sight.proc} {seen['life']}"),
+        node=tables.procs.number(observation.proc),
+        life=tables.procs.number(f"{observation.proc} {seen['life']}"),
         epoch=seen["epoch"],
         leads=int(seen["leads"]),
         hw=seen["hw"],

@@ -21,18 +21,22 @@ def check_liveness(case: Case, verdict: Verdict) -> None:
     verdict.judge("I16", "calls returned", len(table) + len(case.tables.acked))
     for one in case.tables.stuck:
         verdict.violate("I16", f"{one.call.f} of {one.call.proc} never returned", (one.line, None))
-    for sight in case.tables.seen("healed"):
-        until = sight.t_ns + sight.seen["bound_ms"] * _MS
-        tried = (table["t_call"] >= sight.t_ns) & (table["t_call"] < until)
-        done = (table["outcome"] == OK) & (table["t_ret"] >= sight.t_ns) & (table["t_ret"] <= until)
+    for observation in case.tables.seen("healed"):
+        until = observation.t_ns + observation.seen["bound_ms"] * _MS
+        tried = (table["t_call"] >= observation.t_ns) & (table["t_call"] < until)
+        done = (
+            (table["outcome"] == OK)
+            & (table["t_ret"] >= observation.t_ns)
+            & (table["t_ret"] <= until)
+        )
         # Skip the check if the history ends before the deadline or has no publish attempt.
         if done.any() or (tried.any() and until <= case.tables.end_t_ns):
             verdict.judge("I16", "healings", 1)
             if not done.any():
                 verdict.violate(
                     "I16",
-                    f"no publish succeeded within {sight.seen['bound_ms']} ms of healing",
-                    (sight.line, None),
+                    f"no publish succeeded within {observation.seen['bound_ms']} ms of healing",
+                    (observation.line, None),
                 )
 
 

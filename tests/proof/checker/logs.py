@@ -36,7 +36,7 @@ class Settled:
 
 
 @dataclass(frozen=True, slots=True)
-class Life:
+class Incarnation:
     """One incarnation of a group, from one GROUP record to the next."""
 
     #: All earlier positions count as settled.
@@ -188,7 +188,7 @@ class PartitionLog:
         known = np.concatenate([self.parts.begun["group"], self.parts.stated["group"]])
         return [int(group) for group in np.unique(known)]
 
-    def _lives(self, group: int) -> list[Life]:
+    def _lives(self, group: int) -> list[Incarnation]:
         begun = self.parts.begun.where(self.parts.begun["group"] == group)
         settled = self.parts.settled.where(self.parts.settled["group"] == group)
         stated = self.parts.stated.where(self.parts.stated["group"] == group)
@@ -215,7 +215,7 @@ class PartitionLog:
         death: tuple[int, int],
         settled: Rows,
         stated: Rows | None,
-    ) -> Life:
+    ) -> Incarnation:
         start, line, ts = birth
         own = settled.where((settled["line"] > line) & (settled["line"] < death[0]))
         size = max(0, self.end_position - start)
@@ -224,7 +224,7 @@ class PartitionLog:
             columns.fill(stated, np.full(len(stated), STATED))
         columns.fill(own, own["reason"])
         passed = np.maximum.accumulate(columns.line) if size else columns.line
-        return Life(start, ts, line, death[1], death[0], columns, passed)
+        return Incarnation(start, ts, line, death[1], death[0], columns, passed)
 
 
 @dataclass(frozen=True, slots=True)

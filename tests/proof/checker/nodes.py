@@ -15,7 +15,7 @@ from tests.proof.checker.verdict import Verdict
 
 def check_nodes(case: Case, verdict: Verdict) -> None:
     _check_epochs(case, verdict)
-    _check_damage(case, verdict)
+    _check_corruption(case, verdict)
     _check_fail_stop(case, verdict)
 
 
@@ -36,7 +36,7 @@ def _check_growing(case: Case, rows: Rows, verdict: Verdict) -> None:
     )
 
 
-def _check_damage(case: Case, verdict: Verdict) -> None:
+def _check_corruption(case: Case, verdict: Verdict) -> None:
     """I14: no log is corrupt unless the test corrupted it."""
     if case.tables.seen("damage"):
         return
@@ -48,18 +48,22 @@ def _check_damage(case: Case, verdict: Verdict) -> None:
 
 def _check_fail_stop(case: Case, verdict: Verdict) -> None:
     """I15: between a failed write or sync and the next start, no publish or ack succeeds."""
-    for sight in case.tables.seen("disk failed"):
-        starts = [one.t_ns for one in case.tables.seen("start") if one.proc == sight.proc]
-        until = min((t_ns for t_ns in starts if t_ns > sight.t_ns), default=case.tables.end_t_ns)
+    for observation in case.tables.seen("disk failed"):
+        starts = [one.t_ns for one in case.tables.seen("start") if one.proc == observation.proc]
+        until = min(
+            (t_ns for t_ns in starts if t_ns > observation.t_ns), default=case.tables.end_t_ns
+        )
         verdict.judge("I15", "failures", 1)
         for table, what in ((case.tables.published, "publish"), (case.tables.acked, "ack")):
             rows = table.where(
-                (table["outcome"] == OK) & (table["t_call"] > sight.t_ns) & (table["t_ret"] < until)
+                (table["outcome"] == OK)
+                & (table["t_call"] > observation.t_ns)
+                & (table["t_ret"] < until)
             )
             for line in np.unique(rows["line"]).tolist():
                 verdict.violate(
                     "I15",
                     f"a {what} succeeded after the disk had failed",
-                    (sight.line, None),
+                    (observation.line, None),
                     (line, None),
                 )

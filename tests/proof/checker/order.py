@@ -180,10 +180,10 @@ def _disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
     topic = case.tables.topics.all[case.tables.log_topic(log)]
     place = {"topic": topic, "group": case.tables.groups.all[group]}
     times = [
-        (sight.t_ns, sight.wall_ms)
-        for sight in case.tables.sights
-        if sight.f in {"crash", "stop", "start", "serving", "fault"}
-        or (sight.f == "left" and place.items() <= sight.seen.items())
+        (observation.t_ns, observation.wall_ms)
+        for observation in case.tables.observations
+        if observation.f in {"crash", "stop", "start", "serving", "fault"}
+        or (observation.f == "left" and place.items() <= observation.seen.items())
     ]
     times += [
         (one.call.t_ns, min(one.wall_ret, case.tables.end_wall_ms))

@@ -7,7 +7,7 @@ import numpy as np
 from tests.proof.checker.case import Case
 from tests.proof.checker.columns import NEVER, NONE, Int64s, Rows, mixed
 from tests.proof.checker.intake_log import REASONS
-from tests.proof.checker.logs import Life, PartitionLog
+from tests.proof.checker.logs import Incarnation, PartitionLog
 from tests.proof.checker.tables import FAIL, OK, Operation
 from tests.proof.checker.verdict import Verdict
 
@@ -82,7 +82,13 @@ def _check_monotone(case: Case, reads: list[Operation], verdict: Verdict) -> Non
 
 
 def _check_backed(
-    case: Case, log: PartitionLog, group: int, life: Life, *, backed: Int64s, verdict: Verdict
+    case: Case,
+    log: PartitionLog,
+    group: int,
+    life: Incarnation,
+    *,
+    backed: Int64s,
+    verdict: Verdict,
 ) -> None:
     """Check that every position logged as acked was acked by a client."""
     acked = np.flatnonzero(life.settled.reason == REASONS["acked"])
@@ -112,12 +118,12 @@ def check_settled(case: Case, verdict: Verdict) -> None:
     for log, rows in case.by_log(delivered):
         for group, own in rows.by("group").items():
             for life in log.lives.get(group, []):
-                _check_silent(case, log, own, life, verdict)
-    _check_silent_to_clients(case, acked, delivered, verdict)
+                _check_not_resent(case, log, own, life, verdict)
+    _check_not_resent_unlogged(case, acked, delivered, verdict)
     _check_letters(case, verdict)
 
 
-def _check_durable(log: PartitionLog, rows: Rows, life: Life, verdict: Verdict) -> None:
+def _check_durable(log: PartitionLog, rows: Rows, life: Incarnation, verdict: Verdict) -> None:
     # Ignore acks sent before the group was reset or recreated.
     own = rows.where((rows["wall_call"] > life.ts) & (rows["position"] >= life.start))
     own = own.where(own["position"] >= log.first_position)
@@ -134,7 +140,9 @@ def _check_durable(log: PartitionLog, rows: Rows, life: Life, verdict: Verdict) 
     )
 
 
-def _check_silent(case: Case, log: PartitionLog, rows: Rows, life: Life, verdict: Verdict) -> None:
+def _check_not_resent(
+    case: Case, log: PartitionLog, rows: Rows, life: Incarnation, verdict: Verdict
+) -> None:
     """Check that no event is sent after its SETTLE record."""
     slack = case.tables.slack_ms()
     own = rows.where(
@@ -158,7 +166,7 @@ def _check_silent(case: Case, log: PartitionLog, rows: Rows, life: Life, verdict
     )
 
 
-def _check_silent_to_clients(case: Case, acked: Rows, delivered: Rows, verdict: Verdict) -> None:
+def _check_not_resent_unlogged(case: Case, acked: Rows, delivered: Rows, verdict: Verdict) -> None:
     """Check that no event is sent after its confirmed ack, when no log was dumped.
 
     Histories that reset a group are skipped.

@@ -7,8 +7,8 @@ import numpy as np
 from tests.proof.checker.case import Case
 from tests.proof.checker.columns import NEVER, NONE, Int64s, Rows
 from tests.proof.checker.intake_log import REASONS
-from tests.proof.checker.logs import Life, PartitionLog
-from tests.proof.checker.tables import Sight
+from tests.proof.checker.logs import Incarnation, PartitionLog
+from tests.proof.checker.tables import Observation
 from tests.proof.checker.verdict import Verdict
 
 
@@ -82,7 +82,7 @@ def check_delivered(case: Case, verdict: Verdict) -> None:
                 _check_bound(log, first, begin, end, verdict)
 
 
-def _check_fired(log: PartitionLog, end: Sight, verdict: Verdict) -> None:
+def _check_fired(log: PartitionLog, end: Observation, verdict: Verdict) -> None:
     """Check that every due event fired or was cancelled."""
     events, rows = log.events, log.events.rows()
     at = events.at(rows["offset"])
@@ -98,7 +98,9 @@ def _check_fired(log: PartitionLog, end: Sight, verdict: Verdict) -> None:
     )
 
 
-def _check_drained(case: Case, log: PartitionLog, name: str, end: Sight, verdict: Verdict) -> None:
+def _check_drained(
+    case: Case, log: PartitionLog, name: str, end: Observation, verdict: Verdict
+) -> None:
     """Check that every event since the group's start was delivered or otherwise settled."""
     group = case.tables.groups.number(name)
     lives = log.lives.get(group)
@@ -116,11 +118,11 @@ def _check_drained(case: Case, log: PartitionLog, name: str, end: Sight, verdict
         verdict.violate(
             "I4", f"{log.name} position {position} was never delivered to {name}", (end.line, None)
         )
-    _check_given_up(log, life, name, verdict, slack_ms=case.tables.slack_ms())
+    _check_expired(log, life, name, verdict, slack_ms=case.tables.slack_ms())
 
 
-def _check_given_up(
-    log: PartitionLog, life: Life, name: str, verdict: Verdict, *, slack_ms: int
+def _check_expired(
+    log: PartitionLog, life: Incarnation, name: str, verdict: Verdict, *, slack_ms: int
 ) -> None:
     """Check that events settled as expired had expired by the leader's clock.
 
@@ -141,21 +143,21 @@ def _check_given_up(
             )
 
 
-def _healthy_times(case: Case) -> dict[tuple[str, str], list[tuple[Sight, Sight]]]:
+def _healthy_times(case: Case) -> dict[tuple[str, str], list[tuple[Observation, Observation]]]:
     """Return the start and end of each healthy period, by topic and group."""
-    begun: dict[tuple[str, str], Sight] = {}
-    times: dict[tuple[str, str], list[tuple[Sight, Sight]]] = {}
-    for sight in case.tables.seen("healthy"):
-        key = sight.seen["topic"], sight.seen["group"]
-        if sight.seen["on"]:
-            begun[key] = sight
+    begun: dict[tuple[str, str], Observation] = {}
+    times: dict[tuple[str, str], list[tuple[Observation, Observation]]] = {}
+    for observation in case.tables.seen("healthy"):
+        key = observation.seen["topic"], observation.seen["group"]
+        if observation.seen["on"]:
+            begun[key] = observation
         elif key in begun:
-            times.setdefault(key, []).append((begun.pop(key), sight))
+            times.setdefault(key, []).append((begun.pop(key), observation))
     return times
 
 
 def _check_bound(
-    log: PartitionLog, first_sent: Int64s, begin: Sight, end: Sight, verdict: Verdict
+    log: PartitionLog, first_sent: Int64s, begin: Observation, end: Observation, verdict: Verdict
 ) -> None:
     bound = begin.seen["bound_ms"]
     events, rows = log.events, log.events.rows()

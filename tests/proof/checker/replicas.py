@@ -11,7 +11,7 @@ import numpy as np
 
 from tests.proof.checker.case import Case
 from tests.proof.checker.columns import NONE, Int64s, Mask, Rows, mixed
-from tests.proof.checker.tables import Sight
+from tests.proof.checker.tables import Observation
 from tests.proof.checker.verdict import Verdict, place
 
 
@@ -25,8 +25,8 @@ def check_replicas(case: Case, verdict: Verdict) -> None:
     for number, rows in copied.by("log").items():
         _check_epochs(case, rows, verdict)
         _check_prefixes(case, number, rows, traces.get(number), verdict)
-    for sight in case.tables.seen("level"):
-        _check_level(case, sight, verdict)
+    for observation in case.tables.seen("level"):
+        _check_caught_up(case, observation, verdict)
 
 
 def _check_one_leader(case: Case, rows: Rows, verdict: Verdict) -> None:
@@ -119,7 +119,7 @@ def _check_prefixes(
 ) -> None:
     """I10: a replica matches the leader below its own high watermark."""
     ends = case.tables.copy_ends.get(number, {})
-    leads = next((node for node, sight in ends.items() if sight.seen["leads"]), None)
+    leads = next((node for node, observation in ends.items() if observation.seen["leads"]), None)
     if leads is None:
         return
     reference = rows.where(rows["node"] == leads)
@@ -132,9 +132,9 @@ def _check_prefixes(
         _compare(case, committed, reference, verdict)
 
 
-def _check_level(case: Case, sight: Sight, verdict: Verdict) -> None:
+def _check_caught_up(case: Case, observation: Observation, verdict: Verdict) -> None:
     """Check that caught-up replicas match the leader from their common start to the end."""
-    for log in case.logs_of(sight.seen["topic"]):
+    for log in case.logs_of(observation.seen["topic"]):
         rows = case.tables.copied.where(case.tables.copied["log"] == log.number)
         ends = case.tables.copy_ends.get(log.number, {})
         leads = next((node for node, end in ends.items() if end.seen["leads"]), None)

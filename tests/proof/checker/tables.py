@@ -88,7 +88,7 @@ class Operation:
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class Observation:
     """An observation: a history line that is neither a call nor a result."""
 
     line: int
@@ -150,7 +150,7 @@ class Tables:
     operations: dict[str, list[Operation]] = field(default_factory=dict)
     #: Calls that never returned.
     stuck: list[Operation] = field(default_factory=list)
-    sights: list[Sight] = field(default_factory=list)
+    observations: list[Observation] = field(default_factory=list)
 
     # Log records. `line` increases along each log.
     stored: Table = field(
@@ -186,7 +186,7 @@ class Tables:
     copied: Table = field(
         default_factory=lambda: Table("line", "row", "log", "node", "lsn", "epoch", "sum")
     )
-    copy_ends: dict[int, dict[int, Sight]] = field(default_factory=dict)
+    copy_ends: dict[int, dict[int, Observation]] = field(default_factory=dict)
     #: Samples of replica state. `life` identifies the node's incarnation.
     traced: Table = field(
         default_factory=lambda: Table("line", "row", "log", "node", "life", "epoch", "leads", "hw")
@@ -200,8 +200,8 @@ class Tables:
     #: The original log, group and offset of each stored dead letter.
     letters: set[tuple[int, str, int]] = field(default_factory=set)
     #: The begin and end markers, by log number.
-    begins: dict[int, Sight] = field(default_factory=dict)
-    ends: dict[int, Sight] = field(default_factory=dict)
+    begins: dict[int, Observation] = field(default_factory=dict)
+    ends: dict[int, Observation] = field(default_factory=dict)
 
     def log(self, topic: str, partition: int) -> int:
         """Return the number that identifies a partition's log."""
@@ -225,9 +225,9 @@ class Tables:
         """Return the calls of operation `f`."""
         return self.operations.get(f, [])
 
-    def seen(self, f: str) -> list[Sight]:
+    def seen(self, f: str) -> list[Observation]:
         """Return the observations of kind `f`."""
-        return [sight for sight in self.sights if sight.f == f]
+        return [observation for observation in self.observations if observation.f == f]
 
     def slack_ms(self) -> int:
         """Return the largest possible disagreement between wall times in this history.
@@ -235,9 +235,15 @@ class Tables:
         This is the sum of the clock steps for a standalone node, and the largest skew for a
         cluster.
         """
-        sights = self.seen("clock")
-        apart = [abs(int(sight.seen["offset_ms"])) for sight in sights if "offset_ms" in sight.seen]
-        steps = [abs(int(one.seen["step_ms"])) for one in sights if "offset_ms" not in one.seen]
+        observations = self.seen("clock")
+        apart = [
+            abs(int(observation.seen["offset_ms"]))
+            for observation in observations
+            if "offset_ms" in observation.seen
+        ]
+        steps = [
+            abs(int(one.seen["step_ms"])) for one in observations if "offset_ms" not in one.seen
+        ]
         return sum(steps) + 2 * max(apart, default=0)
 
 
