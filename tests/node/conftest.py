@@ -10,7 +10,7 @@ from chronosdb.node.runtime.clock import Clock
 
 @pytest.fixture
 def steady(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody sets the wall clock: without a look at it twice a second, months pass quickly."""
+    """Skip the frequent wall-clock checks, so that months of virtual time pass quickly."""
 
     async def sleep(_clock: Clock) -> None:
         await trio.sleep_forever()

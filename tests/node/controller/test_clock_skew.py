@@ -45,7 +45,7 @@ def _controller() -> Controller:
     return Controller(env, "a", metadata, calls, OPTIONS)
 
 
-def _hear(controller: Controller, **ahead_ms: int) -> dict[str, bool]:
+def _report_clocks(controller: Controller, **ahead_ms: int) -> dict[str, bool]:
     """Deliver heartbeats with the given clock offsets, and return which nodes count as skewed."""
     for node, ms in ahead_ms.items():
         controller.record_heartbeat(node, Heartbeat(1, "a", ClockReading(-ms, 1), 0, False, []))
@@ -57,14 +57,14 @@ async def test_skew_is_confirmed_only_after_all_nodes_report_new_readings(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
 ) -> None:
     controller = _controller()
-    nobody = dict.fromkeys("abc", False)
-    assert _hear(controller, a=0, b=0, c=0) == nobody
+    no_skew = dict.fromkeys("abc", False)
+    assert _report_clocks(controller, a=0, b=0, c=0) == no_skew
     # The controller's clock was set back by three seconds; "b" is the first to notice.
-    assert _hear(controller, b=3_000) == nobody
+    assert _report_clocks(controller, b=3_000) == no_skew
     await trio.sleep(0.2)
-    assert _hear(controller, c=3_000) == nobody
+    assert _report_clocks(controller, c=3_000) == no_skew
     await trio.sleep(OPTIONS.all_read_s - 0.01)
-    assert _hear(controller, a=0, b=3_000, c=3_000) == nobody
+    assert _report_clocks(controller, a=0, b=3_000, c=3_000) == no_skew
     await trio.sleep(0.02)
-    assert _hear(controller, a=0, b=3_000, c=3_000) == {"a": True, "b": False, "c": False}
-    assert _hear(controller, a=0, b=100, c=100) == nobody
+    assert _report_clocks(controller, a=0, b=3_000, c=3_000) == {"a": True, "b": False, "c": False}
+    assert _report_clocks(controller, a=0, b=100, c=100) == no_skew

@@ -79,10 +79,10 @@ class CommitChecker:
         self._looked[key] = max(high_watermark, before)
         self.high = max(self.high, high_watermark)
 
-    def saw(self, who: str, record: Record) -> None:
+    def saw(self, node: str, record: Record) -> None:
         seen = _plain(record)
         known = self._truth.setdefault(record.lsn, seen)
-        assert known == seen, f"{who} has {seen} at {record.lsn}, another had {known}"
+        assert known == seen, f"{node} has {seen} at {record.lsn}, another had {known}"
 
 
 def _plain(record: Record) -> tuple[Any, ...]:
