@@ -27,9 +27,9 @@ class Wanted(NamedTuple):
 def wanted(
     rule: Recurrence, catch_up: CatchUp, *, done_ms: int, now_ms: int, until_ms: int, limit: int
 ) -> Wanted:
-    """Return up to `limit` occurrences in (`done_ms`, `until_ms`].
+    """Return up to `limit` times in (`done_ms`, `until_ms`] at which a schedule should publish.
 
-    Occurrences before `now_ms` were missed, and are included according to `catch_up`.
+    Times before `now_ms` were missed; the `catch_up` policy decides which of them are included.
     """
     assert now_ms <= until_ms, (now_ms, until_ms)
     found: list[int] = []

@@ -1,8 +1,8 @@
-"""A group's progress in a partition: a low mark, plus the settled runs above it.
+"""A consumer group's progress: its lowest unsettled position, plus the settled ranges above it.
 
-Encoding, version 1: the byte 1, then LEB128 varints: `low`, and for each run the length of the gap
-before it and its own length. Both are at least 1, so the encoding is unique. For example, settled
-positions {0..9, 12, 13} encode as 01 0a 02 02.
+Encoding, version 1: the byte 1, then LEB128 varints: that position, and for each range the length
+of the gap before it and its own length. Both are at least 1, so the encoding is unique. For
+example, settled positions {0..9, 12, 13} encode as 01 0a 02 02.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ POSITION_MAX: Final = varint.VALUE_MAX
 
 
 class Cursor:
-    """The set of positions that a group has settled in a partition."""
+    """The delivery positions that a consumer group has settled (is done with) in a partition."""
 
     __slots__ = ("_above", "_low")
 
@@ -52,15 +52,15 @@ class Cursor:
 
     @property
     def low(self) -> int:
-        """The lowest unsettled position."""
+        """The lowest delivery position that the group is not done with yet."""
         return self._low
 
     def above(self) -> RunSet:
-        """Return a copy of the settled runs above the low mark."""
+        """Return a copy of the ranges of delivery positions that were settled out of order."""
         return self._above.copy()
 
     def settle(self, start: int, stop: int) -> list[Run]:
-        """Settle `[start, stop)`; return the runs of it that were not settled before."""
+        """Mark positions `[start, stop)` as done; return the subranges not done before."""
         assert 0 <= start < stop <= POSITION_MAX
         if stop <= self._low:
             return []
@@ -76,7 +76,7 @@ class Cursor:
         return position < self._low or position in self._above
 
     def unsettled(self, start: int, stop: int) -> list[Run]:
-        """Return the unsettled runs within `[start, stop)`."""
+        """Return the ranges of positions in `[start, stop)` that the group is not done with."""
         return self._above.gaps(max(start, self._low), stop)
 
     def lag(self, end: int) -> int:
@@ -95,10 +95,14 @@ class Cursor:
     def from_bytes(cls, data: bytes) -> Cursor:
         """Decode a cursor. Raises CorruptStateError for invalid bytes or another version."""
         if data[:1] != bytes([VERSION]):
-            raise CorruptStateError(f"not a cursor of version {VERSION}: it begins {data[:4]!r}")
+            raise CorruptStateError(
+                f"expected a stored cursor of version {VERSION}, but got {data[:4]!r}"
+            )
         numbers = list(varint.decode(data[1:]))
         if len(numbers) % 2 == 0 or 0 in numbers[1:] or sum(numbers) > POSITION_MAX:
-            raise CorruptStateError("a cursor's low mark or runs are missing, empty or too high")
+            raise CorruptStateError(
+                "a stored cursor is corrupt: its position ranges are missing, empty or too high"
+            )
         reached = numbers[0]
         cursor = cls(reached)
         for skipped, length in zip(numbers[1::2], numbers[2::2], strict=True):

@@ -12,7 +12,7 @@ class PolicyError(SchedError):
 
 
 class CorruptStateError(SchedError):
-    """A stored cursor or pending set is invalid: the view must be rebuilt from the log."""
+    """Checkpointed state, such as a cursor, is invalid and must be rebuilt from the log."""
 
 
 class RecurrenceError(SchedError):

@@ -102,7 +102,7 @@ class GroupQueue:
 
     @property
     def cursor(self) -> Cursor:
-        """The settled positions. Callers must not modify the cursor."""
+        """The delivery positions that the group is done with. Callers must not modify them."""
         return self._cursor
 
     @property
@@ -127,11 +127,11 @@ class GroupQueue:
 
     @property
     def is_full(self) -> bool:
-        """Whether first deliveries are paused by `max_waiting`. Retries continue."""
+        """Whether new deliveries are paused because too many failed ones wait. Retries continue."""
         return len(self._retries) + len(self._parked) >= self.policy.max_waiting
 
     def parked(self) -> list[Run]:
-        """Return the runs of positions waiting to be dead-lettered."""
+        """Return the ranges of delivery positions waiting to be dead-lettered."""
         return list(self._parked)
 
     def is_parked(self, position: int) -> bool:
@@ -141,7 +141,7 @@ class GroupQueue:
     def take(self, member: int, limit: int, end: int, now_ms: int) -> list[Grant]:
         """Lease up to `limit` positions below `end` to `member`.
 
-        Due retries first, then fresh positions, each in position order.
+        Due retries come first, then positions never delivered, each in ascending order.
         """
         deadline_ms = now_ms + self.policy.ack_timeout_ms
         fresh_end = 0 if self.is_full else end
@@ -157,7 +157,7 @@ class GroupQueue:
         return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
 
     def undo_take(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
-        """Undo the last `take`, which returned `grants`, except for its first `sent` positions.
+        """Cancel the leases just granted by `take`, except for the first `sent` positions.
 
         The unsent positions are leased next, with the same attempt numbers.
         """
@@ -178,13 +178,13 @@ class GroupQueue:
     untake = undo_take  # Former name, kept for compatibility.
 
     def ack(self, start: int, stop: int, end: int = 0) -> list[Run]:
-        """Mark `[start, stop)` as acked, regardless of member and attempt.
+        """Mark delivery positions `[start, stop)` as acked, regardless of member and attempt.
 
         Positions below `end` are accepted even if this queue never leased them, because they may
         have been delivered before a restart.
 
         Returns:
-            The newly acked runs, without undelivered, acked or settled positions. The caller makes
+            The ranges of positions that were delivered and not acked before. The caller makes
                 them durable, then calls `commit`.
         """
         ended = self._leases.settle(start, stop)
@@ -201,7 +201,7 @@ class GroupQueue:
         return acked
 
     def commit(self, start: int, stop: int) -> None:
-        """Settle `[start, stop)` after its ack has become durable."""
+        """Mark delivery positions `[start, stop)` as done, once their ack is durable."""
         if self._acked.remove(start, stop) != [(start, stop)]:
             self._forget(start, stop)
             self._reserve(start, stop)
@@ -232,7 +232,7 @@ class GroupQueue:
     def expire(self, now_ms: int, unit: float) -> list[Failure]:
         """Fail every delivery whose lease has expired, in position order.
 
-        A member that is not `present` could not extend its leases, so they are released instead.
+        A member that lost the partition could not extend its leases, so they count as no failure.
         """
         failures: list[Failure] = []
         for piece in self._leases.expired(now_ms):
@@ -243,10 +243,10 @@ class GroupQueue:
         return failures
 
     def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
-        """Shift deadlines after the clock stepped back by `by_ms`, to `now_ms`.
+        """Move lease and retry deadlines earlier after the clock stepped back by `by_ms`.
 
-        Deadlines within the policy's limits are kept, because they may predate the clock error.
-        Returns the rescheduled retries, for the caller to save.
+        A deadline no further away than the retry policy allows is kept: it may have been set before
+        the clock went wrong. Returns the rescheduled retries, for the caller to save.
         """
         self._leases.set_back(by_ms, now_ms + self.policy.ack_timeout_ms)
         # After a step of years, long delays set by the correct clock can be told apart and kept.
@@ -282,7 +282,7 @@ class GroupQueue:
         return min((time_ms for time_ms in times if time_ms is not None), default=None)
 
     def has_work(self, end: int, now_ms: int) -> bool:
-        """Tell whether `take` would lease any position."""
+        """Tell whether a due retry or a new event is ready to be delivered."""
         if self._retries.has_due(end, now_ms):
             return True
         return self._ahead.next_gap(self._fresh, end) is not None and not self.is_full
@@ -302,7 +302,7 @@ class GroupQueue:
         return taken
 
     def _delivered(self, start: int, stop: int, end: int) -> list[Run]:
-        """Return the runs of `[start, stop)` that may have been delivered, and so can be acked."""
+        """Return the ranges of positions in `[start, stop)` that a consumer may have received."""
         known = max(self._fresh, end)
         if stop <= known:
             return [(start, stop)]
@@ -318,12 +318,12 @@ class GroupQueue:
             self._parked.remove(start, stop)
 
     def _reserve(self, start: int, stop: int) -> None:
-        """Exclude `[start, stop)` from first deliveries."""
+        """Prevent positions `[start, stop)` from being delivered later as new events."""
         if stop > self._fresh:
             self._ahead.add(max(start, self._fresh), stop)
 
     def _take_back(self, piece: Piece, now_ms: int) -> None:
-        """Queue a released run for immediate redelivery, without counting a failure."""
+        """Queue a released lease's events for immediate redelivery, without counting a failure."""
         start, stop, lease = piece
         retry = Retry(_next(lease.attempt), now_ms, lease.failures)
         self._retries.put(start, retry, stop - start)
@@ -331,7 +331,7 @@ class GroupQueue:
     def _failed(
         self, piece: Piece, now_ms: int, unit: float, delay_ms: int | None = None
     ) -> list[Failure]:
-        """Schedule a retry for a failed run, or park it if its attempts are exhausted."""
+        """Schedule retries for a failed lease, or hold it for dead-lettering if out of attempts."""
         start, stop, lease = piece
         failures = _next(lease.failures)
         if self.policy.exhausted(failures):
@@ -350,7 +350,7 @@ def _next(number: int) -> int:
 
 
 def _coalesced(leases: Iterable[tuple[int, Lease]]) -> list[Piece]:
-    """Merge consecutive positions with equal leases into runs."""
+    """Merge consecutive delivery positions with equal leases into (start, stop, lease) ranges."""
     pieces: list[Piece] = []
     for position, lease in leases:
         if pieces and pieces[-1][1:] == (position, lease):

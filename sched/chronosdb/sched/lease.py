@@ -1,8 +1,8 @@
 """Delivery leases: the member, attempt and deadline of each position in flight.
 
-A lease covers a run of positions, so a batch is one entry until it is partly settled. Each distinct
-deadline records its runs and how many of their positions are still leased. Settling only lowers
-that count; the runs are examined once, when the deadline passes.
+A lease covers a range of positions, so a batch is one entry until it is partly acked. Each distinct
+deadline records its ranges and how many of their positions are still leased. An ack only lowers
+that count; the ranges are examined once, when the deadline passes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """One delivery: `member` has until `deadline_ms` to settle `attempt`."""
+    """One delivery attempt, which a group member must ack before `deadline_ms`."""
 
     member: int
     attempt: int
@@ -33,7 +33,7 @@ Piece: TypeAlias = tuple[int, int, Lease]
 
 
 class _Deadline:
-    """The positions that share a deadline."""
+    """The delivery positions whose leases expire at the same time."""
 
     __slots__ = ("positions", "runs")
 

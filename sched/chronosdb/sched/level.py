@@ -36,7 +36,7 @@ def unpacked(timers: Packed) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
 
 
 class Level:
-    """A ring whose slots are each `1 << shift` milliseconds wide."""
+    """One level of the timing wheel: a ring of slots, each `1 << shift` milliseconds wide."""
 
     __slots__ = ("_occupied", "_rings", "_tail_bytes_max", "_tails", "shift")
 
@@ -87,15 +87,15 @@ class Level:
         return lowest_bit.bit_length() - 1 if lowest_bit else None
 
     def pop(self, slot: int) -> tuple[bytearray, Level | None]:
-        """Remove a slot, and return its tail and its nested ring, if any."""
+        """Empty a slot; return its buffer of timers and its nested finer-grained ring, if any."""
         self._occupied &= ~(1 << slot)
         return self._tails.pop(slot, bytearray()), self._rings.pop(slot, None)
 
     def count_into(self, counts: list[int], edges_ms: Sequence[int], start_ms: int) -> None:
-        """Add the number of timers due in [edges_ms[i - 1], edges_ms[i]) to each `counts[i]`.
+        """Add this ring's timers to the histogram `counts`, whose bucket bounds are `edges_ms`.
 
-        The first and last counts are open-ended. Slot 0 of this ring begins at `start_ms`. Only
-        slots that contain an edge have their timers examined.
+        The first and last buckets are open-ended. Slot 0 of this ring begins at `start_ms`. Only
+        slots that straddle a bucket bound have their timers examined.
         """
         for slot in self._tails.keys() | self._rings.keys():
             first_ms = start_ms + (slot << self.shift)
@@ -113,7 +113,7 @@ class Level:
                 ring.count_into(counts, edges_ms, first_ms)
 
     def peek_into(self, found: list[bytes], span_ms: range, start_ms: int, limit: int) -> int:
-        """Append packed timers that are due in `span_ms`, earliest slots first, until `limit` is reached.
+        """Copy about the `limit` earliest timers due in the range `span_ms` to the list `found`.
 
         Slot 0 of this ring begins at `start_ms`. Returns how many were appended.
         """
@@ -137,10 +137,9 @@ class Level:
         return count
 
     def due_at(self, rank: int, start_ms: int) -> int:
-        """Return the approximate due time of the timer at index `rank` in time order.
+        """Estimate the due time of the n-th earliest timer, where n is `rank`, counted from 0.
 
-        The tail of a slot that has a nested ring is not examined. Slot 0 of this ring begins at
-        `start_ms`, and the ring must hold more than `rank` timers.
+        Slot 0 of this ring begins at `start_ms`. The ring must hold more than `rank` timers.
         """
         for slot in sorted(self._tails.keys() | self._rings.keys()):
             tail, ring = self._tails.get(slot, b""), self._rings.get(slot)
@@ -154,7 +153,7 @@ class Level:
                 return int(np.partition(unpacked(tail)[0], rank)[rank])
             else:
                 return first_ms
-        raise AssertionError("rank exceeds the number of timers in the ring")
+        raise AssertionError("the requested timer index exceeds the number of timers in the ring")
 
     def drop_from(self, due_ms: int, start_ms: int) -> int:
         """Remove the timers due at `due_ms` or later, and return their number.
@@ -182,7 +181,7 @@ class Level:
 
     @property
     def nbytes(self) -> int:
-        """The memory used by timers, including spare buffer capacity."""
+        """The bytes of memory used by timers, including spare buffer capacity."""
         tails = sum(tail.__sizeof__() for tail in self._tails.values())
         return tails + sum(ring.nbytes for ring in self._rings.values())
 

@@ -46,7 +46,7 @@ class PendingSet:
 
     @property
     def nbytes(self) -> int:
-        """The approximate memory used by the bitmap."""
+        """The approximate memory used by the bitmap, in bytes."""
         sizes = self._bitmap.get_statistics()
         contents = (
             sizes["n_bytes_array_containers"]
@@ -128,7 +128,9 @@ class PendingSet:
     def from_bytes(cls, data: bytes) -> PendingSet:
         """Decode a set. Raises CorruptStateError for invalid bytes or another version."""
         if len(data) <= _HEADER.size or data[0] != VERSION:
-            raise CorruptStateError(f"not a pending set of version {VERSION}: {data[:8]!r}")
+            raise CorruptStateError(
+                f"expected a stored pending set of version {VERSION}, but got {data[:8]!r}"
+            )
         _, checksum = _HEADER.unpack_from(data)
         body = data[_HEADER.size :]
         if zlib.crc32(body) != checksum:
@@ -137,7 +139,9 @@ class PendingSet:
         try:
             pending._bitmap = BitMap64.deserialize(body)
         except ValueError as error:
-            raise CorruptStateError("a stored pending set is not a bitmap") from error
+            raise CorruptStateError(
+                "a stored set of pending offsets is corrupt: not a bitmap"
+            ) from error
         return pending
 
 

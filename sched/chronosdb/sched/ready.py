@@ -69,7 +69,7 @@ class ReadyQueue:
 
     @property
     def nbytes(self) -> int:
-        """The memory in use, including the consumed parts of runs."""
+        """The bytes of memory in use, including timers already popped but not yet freed."""
         return sum(run.due_ms.nbytes + run.keys.nbytes for run in self._runs)
 
     def push(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
@@ -101,7 +101,7 @@ class ReadyQueue:
     def _first_of_all(
         self, counts: list[int], limit: int
     ) -> tuple[NDArray[np.int64], NDArray[np.int64], list[int]]:
-        """Merge the first `limit` timers of all runs, and count how many came from each run."""
+        """Merge the sorted arrays; return the first `limit` timers and how many each array gave."""
         heads = [run.head(count) for run, count in zip(self._runs, counts, strict=True)]
         due_ms = np.concatenate([head[0] for head in heads])
         keys = np.concatenate([head[1] for head in heads])

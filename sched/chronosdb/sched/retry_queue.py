@@ -1,4 +1,4 @@
-"""Positions whose last delivery failed, waiting for their next attempt."""
+"""Failed deliveries that wait for their next attempt."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ class RetryQueue:
         return snapshot
 
     def put(self, position: int, retry: Retry, count: int = 1) -> None:
-        """Queue `count` consecutive positions, none of which is queued."""
+        """Queue the same retry for `count` consecutive positions, which must not be queued yet."""
         assert position not in self
         self._waiting.put(position, position + count, retry)
 
     def drop(self, start: int, stop: int) -> None:
-        """Remove the retries within `[start, stop)`."""
+        """Remove the retries of the delivery positions in `[start, stop)`."""
         self._waiting.drop(start, stop)
         self._due.drop(start, stop)
 
     def set_back(self, by_ms: int, latest_ms: int) -> RetryRows:
-        """Move retries due after `latest_ms` earlier by `by_ms`, and return the new rows."""
+        """Move retries due after `latest_ms` earlier by `by_ms`, and return the changed retries."""
         changed = RetryTable()
         for table in (self._waiting, self._due):
             rows = table.rows()
@@ -59,7 +59,7 @@ class RetryQueue:
         return changed.rows()
 
     def take(self, limit: int, end: int, now_ms: int) -> list[tuple[int, Retry]]:
-        """Take up to `limit` due retries below `end`, in position order."""
+        """Remove and return up to `limit` due retries of positions below `end`, lowest first."""
         return self._due.pop_first(limit, end) if limit and self.has_due(end, now_ms) else []
 
     def has_due(self, end: int, now_ms: int) -> bool:

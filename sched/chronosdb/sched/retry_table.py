@@ -1,4 +1,4 @@
-"""Retries by position, packed at 20 bytes each.
+"""A table of scheduled retries by delivery position, packed into rows of 20 bytes.
 
 Rows are sorted by position and stored in pages of a few kilobytes. Pages are immutable: a change
 replaces one, so a copy of the table shares all of them and costs nothing per row.
@@ -28,7 +28,7 @@ _PAGE_ROWS: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """The number and the earliest time of a delivery's next attempt."""
+    """The attempt number and the earliest time of a failed delivery's next attempt."""
 
     attempt: int
     due_ms: int
@@ -71,15 +71,15 @@ class RetryTable(Mapping[int, Retry]):
         raise KeyError(position)
 
     def rows(self) -> RetryRows:
-        """Return all rows in position order, read-only."""
+        """Return all retries as a read-only array, sorted by delivery position."""
         return _rows(b"".join(self._pages))
 
     def has_below(self, end: int) -> bool:
-        """Return whether there is a position below `end`."""
+        """Tell whether any delivery position below `end` has a retry."""
         return bool(self._pages) and self._firsts[0] < end
 
     def earliest_ms(self) -> int | None:
-        """Return the earliest due time."""
+        """Return the earliest due time of any retry, or None if the table is empty."""
         return int(np.frombuffer(self._earliest, np.int64).min()) if self._pages else None
 
     def put(self, start: int, stop: int, retry: Retry) -> None:
@@ -90,7 +90,7 @@ class RetryTable(Mapping[int, Retry]):
             self._replace_range(start, stop, packed)
 
     def update(self, rows: RetryRows) -> None:
-        """Set many retries, in any order. The last row of a position wins."""
+        """Add or replace many retries. If a delivery position is given twice, the last one wins."""
         if len(rows) == 1:  # a single nack
             position, *fields = _ROW.unpack(rows.tobytes())
             self.put(position, position + 1, Retry(*fields))
@@ -106,12 +106,12 @@ class RetryTable(Mapping[int, Retry]):
             stop = start
 
     def drop(self, start: int, stop: int) -> None:
-        """Remove the positions in `[start, stop)`."""
+        """Remove the retries of the delivery positions in `[start, stop)`."""
         if self.has_below(stop):
             self._replace_range(start, stop, b"")
 
     def pop_first(self, limit: int, end: int) -> list[tuple[int, Retry]]:
-        """Remove and return the lowest positions below `end`, at most `limit`."""
+        """Remove and return up to `limit` retries of positions below `end`, lowest first."""
         taken: list[tuple[int, Retry]] = []
         while len(taken) < limit and self.has_below(end):
             rows = _ROW.iter_unpack(self._pages[0][: (limit - len(taken)) * _ROW.size])
@@ -120,7 +120,7 @@ class RetryTable(Mapping[int, Retry]):
         return taken
 
     def pop_due(self, now_ms: int) -> RetryRows:
-        """Remove and return the rows that are due at `now_ms`."""
+        """Remove and return the retries that are due at `now_ms`."""
         due = []
         # Last page first: replacing a page renumbers only those after it.
         indices = np.flatnonzero(np.frombuffer(self._earliest, np.int64) <= now_ms)
@@ -139,7 +139,7 @@ class RetryTable(Mapping[int, Retry]):
         return max(0, bisect_right(self._firsts, position) - 1)
 
     def _locate(self, position: int) -> tuple[int, int]:
-        """Return the page and the byte offset at which the row of `position` is, or belongs."""
+        """Return the page index and byte offset where the retry of `position` is or would go."""
         index = self._page_of(position)
         page = self._pages[index]
         if position > _ROW.unpack_from(page, -_ROW.size)[0]:  # Failures mostly come in order.
@@ -149,7 +149,7 @@ class RetryTable(Mapping[int, Retry]):
         return index, row * _ROW.size
 
     def _insert_in_page(self, position: int, attempt: int, due_ms: int, failures: int) -> bool:
-        """Insert a new position in place. Return False if the page would have to be rebuilt."""
+        """Try to insert one new retry into an existing page; return False if that fails."""
         if not self.has_below(position):
             return False
         index, at = self._locate(position)
@@ -172,7 +172,7 @@ class RetryTable(Mapping[int, Retry]):
             self._replace_pages(first, last + 1, packed)
 
     def _replace_pages(self, start: int, stop: int, packed: bytes) -> None:
-        """Replace pages by packed rows: split evenly if many, joined with the next page if few."""
+        """Replace a range of pages with encoded retries, splitting or merging to balance sizes."""
         if 0 < len(packed) < _PAGE_ROWS // 4 * _ROW.size and stop < len(self._pages):
             packed += self._pages[stop]
             stop += 1

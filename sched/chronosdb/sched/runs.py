@@ -23,7 +23,7 @@ Run: TypeAlias = tuple[int, int]
 
 
 def count(runs: Iterable[Run]) -> int:
-    """Count the integers in `runs`."""
+    """Count the integers covered by the given half-open ranges."""
     total = 0
     for start, stop in runs:
         total += stop - start
@@ -31,7 +31,7 @@ def count(runs: Iterable[Run]) -> int:
 
 
 class _Runs:
-    """The sorted runs underlying `RunSet` and `RunMap`."""
+    """The sorted, disjoint integer ranges underlying `RunSet` and `RunMap`."""
 
     __slots__ = ("_starts", "_stops")
 
@@ -41,25 +41,25 @@ class _Runs:
         self._stops = array("q")
 
     def _index(self, item: int) -> int | None:
-        """Return the index of the run that holds `item`, if any."""
+        """Return the index of the stored range that contains the integer `item`, if any."""
         i = bisect_right(self._starts, item) - 1
         return i if i >= 0 and item < self._stops[i] else None
 
     def _overlapping(self, start: int, stop: int) -> tuple[int, int]:
-        """Return the half-open index range of the runs that overlap `[start, stop)`."""
+        """Return the start and end indices of the stored ranges that overlap `[start, stop)`."""
         first = bisect_right(self._stops, start)
         last = bisect_left(self._starts, stop, first) if start < stop else first
         return first, last
 
     def _clipped(self, first: int, last: int, start: int, stop: int) -> list[Run]:
-        """Return runs `first` … `last` - 1, clipped to `[start, stop)`."""
+        """Return the stored ranges at indices `first` … `last` - 1, clipped to `[start, stop)`."""
         if last - first == 1:  # Fast path for single acks: no array copies.
             return [(max(start, self._starts[first]), min(stop, self._stops[first]))]
         runs = zip(self._starts[first:last], self._stops[first:last], strict=True)
         return [(max(left, start), min(right, stop)) for left, right in runs]
 
     def _excise(self, first: int, last: int, start: int, stop: int) -> tuple[bool, bool]:
-        """Remove `[start, stop)` from the overlapping runs `first` … `last` - 1.
+        """Remove `[start, stop)` from the stored ranges at indices `first` … `last` - 1.
 
         Return whether a remainder is left before `start`, and whether one is left after `stop`.
         """
@@ -77,7 +77,7 @@ class _Runs:
 
 
 class RunSet(_Runs):
-    """A set of integers; iterating yields its runs, which never touch each other."""
+    """A set of integers, stored and iterated as half-open ranges. Adjacent ranges are merged."""
 
     __slots__ = ("_len",)
 
@@ -89,7 +89,7 @@ class RunSet(_Runs):
             self.add(start, stop)
 
     def __len__(self) -> int:
-        """Count the integers in the set, not its runs."""
+        """Count the integers in the set, not the ranges that store them."""
         return self._len
 
     def __iter__(self) -> Iterator[Run]:
@@ -108,7 +108,7 @@ class RunSet(_Runs):
         return other
 
     def edges(self) -> NDArray[np.int64]:
-        """Return the start and the stop of every run, in one ascending column."""
+        """Return the start and the stop of every stored range, in one ascending array."""
         return np.column_stack((self._starts, self._stops)).ravel()
 
     def holds(self, items: NDArray[np.int64]) -> NDArray[np.bool_]:
@@ -116,7 +116,7 @@ class RunSet(_Runs):
         return (self.edges().searchsorted(items, "right") & 1).astype(np.bool_)
 
     def add_many(self, items: NDArray[np.int64]) -> None:
-        """Include distinct integers, none of which is in the set."""
+        """Add integers to the set. They must be distinct and not in the set yet."""
         if not len(items):
             return
         starts = np.sort(np.concatenate((self._starts, items)), kind="stable")
@@ -127,15 +127,15 @@ class RunSet(_Runs):
         self._len += len(items)
 
     def first(self) -> Run | None:
-        """Return the lowest run, if any."""
+        """Return the lowest range of consecutive integers in the set, if any."""
         return (self._starts[0], self._stops[0]) if self._starts else None
 
     def last(self) -> Run | None:
-        """Return the highest run, if any."""
+        """Return the highest range of consecutive integers in the set, if any."""
         return (self._starts[-1], self._stops[-1]) if self._starts else None
 
     def add(self, start: int, stop: int) -> list[Run]:
-        """Add `[start, stop)`, and return the runs that are new."""
+        """Add the integers in `[start, stop)`; return the subranges that were not in the set."""
         assert start < stop
         # The runs that overlap or touch it are first..last - 1.
         first = bisect_left(self._stops, start)
@@ -153,7 +153,7 @@ class RunSet(_Runs):
         return added
 
     def remove(self, start: int, stop: int) -> list[Run]:
-        """Remove `[start, stop)`, and return the runs that were present."""
+        """Remove the integers in `[start, stop)`; return the subranges that were in the set."""
         first, last = self._overlapping(start, stop)
         removed = self._clipped(first, last, start, stop)
         if removed:
@@ -162,15 +162,15 @@ class RunSet(_Runs):
         return removed
 
     def overlaps(self, start: int, stop: int) -> list[Run]:
-        """Return the runs of the set within `[start, stop)`."""
+        """Return the subranges of `[start, stop)` that are in the set."""
         return self._clipped(*self._overlapping(start, stop), start, stop)
 
     def gaps(self, start: int, stop: int) -> list[Run]:
-        """Return the runs of `[start, stop)` that are not in the set."""
+        """Return the subranges of `[start, stop)` that are not in the set."""
         return self._gaps(*self._overlapping(start, stop), start, stop)
 
     def next_gap(self, start: int, stop: int) -> Run | None:
-        """Return the first run of `[start, stop)` that is not in the set, if any."""
+        """Return the first subrange of `[start, stop)` that is not in the set, if any."""
         i = bisect_right(self._starts, start)
         if i and self._stops[i - 1] > start:
             start = self._stops[i - 1]
@@ -190,7 +190,7 @@ class RunSet(_Runs):
 
 
 class RunMap(_Runs, Generic[V]):
-    """Disjoint runs, each with a value; iterating yields `(start, stop, value)`."""
+    """A map from disjoint integer ranges to values; iterating yields `(start, stop, value)`."""
 
     __slots__ = ("_values",)
 
@@ -200,19 +200,19 @@ class RunMap(_Runs, Generic[V]):
         self._values: list[V] = []
 
     def __len__(self) -> int:
-        """Count the runs."""
+        """Count the ranges in the map, not the integers that they cover."""
         return len(self._starts)
 
     def __iter__(self) -> Iterator[tuple[int, int, V]]:
         return zip(self._starts, self._stops, self._values, strict=True)
 
     def get(self, item: int) -> V | None:
-        """Return the value of the run that holds `item`, if any."""
+        """Return the value of the range that contains the integer `item`, if any."""
         i = self._index(item)
         return None if i is None else self._values[i]
 
     def put(self, start: int, stop: int, value: V) -> None:
-        """Map `[start, stop)` to `value`. The range must not overlap an existing run."""
+        """Map `[start, stop)` to `value`. The range must not overlap one already in the map."""
         assert start < stop
         i = bisect_left(self._starts, start)
         assert i == 0 or self._stops[i - 1] <= start, "overlaps the run before"
@@ -222,12 +222,12 @@ class RunMap(_Runs, Generic[V]):
         self._values.insert(i, value)
 
     def overlaps(self, start: int, stop: int) -> list[tuple[int, int, V]]:
-        """Return the runs and values within `[start, stop)`."""
+        """Return the stored ranges, clipped to `[start, stop)`, with their values."""
         first, last = self._overlapping(start, stop)
         return self._valued(first, last, start, stop)
 
     def cut(self, start: int, stop: int) -> list[tuple[int, int, V]]:
-        """Remove and return the runs within `[start, stop)`, splitting those at its edges."""
+        """Remove and return the parts of stored ranges in `[start, stop)`, with their values."""
         first, last = self._overlapping(start, stop)
         removed = self._valued(first, last, start, stop)
         if removed:

@@ -41,8 +41,10 @@ def decode(data: bytes) -> Iterator[int]:
                 raise CorruptStateError("a number in the stored state does not fit 63 bits")
             continue
         if shift and not byte:
-            raise CorruptStateError("a number in the stored state has a needless zero byte")
+            raise CorruptStateError(
+                "the stored state is corrupt: a varint has a needless zero byte"
+            )
         yield value
         value = shift = 0
     if shift:
-        raise CorruptStateError("the stored state ends inside a number")
+        raise CorruptStateError("the stored state is truncated: it ends inside a number")

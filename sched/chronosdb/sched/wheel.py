@@ -61,7 +61,7 @@ class Wheel:
     __slots__ = ("_held", "_levels", "_ready", "_time_ms")
 
     def __init__(self, now_ms: int, *, tail_max: int = TAIL_MAX) -> None:
-        """Start at `now_ms`; `tail_max` timers of one slot may have to be moved at once."""
+        """Create an empty wheel at `now_ms`. `tail_max` limits the timers moved in one step."""
         assert 0 <= now_ms <= TIME_MAX_MS
         # Invariant: never decreases. Timers at the levels are due after it, ready ones are not.
         self._time_ms = now_ms
@@ -75,7 +75,7 @@ class Wheel:
 
     @property
     def time_ms(self) -> int:
-        """The time that the wheel has advanced to. `cut` never removes timers due by then."""
+        """The time that the wheel has advanced to. Timers due by then cannot be evicted."""
         return self._time_ms
 
     @property
@@ -108,8 +108,8 @@ class Wheel:
     def next_wakeup_ms(self) -> int | None:
         """Return when to call `expire` next, or None if the wheel is empty.
 
-        The result is never after the next due time. It is earlier when a slot must be opened, at
-        most seven times between two due times.
+        The result is never after the next due time. It is earlier when timers must first cascade to
+        a finer level, which happens at most seven times between two due times.
         """
         slot = self._first_slot()
         ready_ms = self._ready.next_due_ms()
@@ -136,7 +136,7 @@ class Wheel:
         return edge_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
-        """Count the timers between each pair of consecutive edges, excluding those already due."""
+        """Count timers due between consecutive times in `edges_ms`, except those already due."""
         assert list(edges_ms) == sorted(edges_ms)
         counts = [0] * (len(edges_ms) + 1)
         for level in self._levels:
@@ -144,10 +144,9 @@ class Wheel:
         return counts[1:-1]
 
     def peek(self, start_ms: int, stop_ms: int, limit: int) -> Timers:
-        """Return timers due in `[start_ms, stop_ms)` and after the wheel's time, in no order.
+        """Return the future timers due in `[start_ms, stop_ms)`, unsorted, without removing them.
 
-        If there are more than `limit`, the `limit` earliest are among those returned. None is
-        removed.
+        If there are more than `limit`, the result includes at least the `limit` earliest.
         """
         found: list[bytes] = []
         span_ms = range(start_ms, stop_ms)
@@ -177,7 +176,7 @@ class Wheel:
             self._place(due_ms, keys)
 
     def _place(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
-        """Put timers of the future into their levels."""
+        """Put each timer that is not due yet into the wheel level that covers its due time."""
         self._held += len(due_ms)
         number = np.searchsorted(_LEVEL_FLOORS, due_ms ^ self._time_ms, side="right")
         for level, count in zip(self._levels, np.bincount(number).tolist(), strict=False):
@@ -228,7 +227,7 @@ class Wheel:
             self._insert_many(*unpacked(timers))
 
     def _due_at(self, rank: int) -> int | None:
-        """Return the approximate due time at index `rank`, or None if there are too few timers."""
+        """Estimate the due time of the `rank`-th earliest timer; None if there are too few."""
         for level in self._levels:
             if rank < len(level):
                 return level.due_at(rank, self._ring_start_ms(level))

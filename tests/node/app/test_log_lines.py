@@ -51,7 +51,7 @@ async def test_rebuilding_views_is_logged(
         node.views.discard()
         caplog.clear()
         await node.start()
-        assert any("rebuilt the views from all" in line for line in logged(caplog))
+        assert any("rebuilt its state from all" in line for line in logged(caplog))
 
 
 async def test_a_full_disk_and_its_recovery_are_logged_once(
@@ -69,10 +69,10 @@ async def test_a_full_disk_and_its_recovery_are_logged_once(
         assert refused > 10
         node.disk.capacity += 10_000_000
         await client.publish(event("room again", payload=b"x" * 20_000))
-        about_space = [line for line in logged(caplog) if "disk" in line and line.startswith("t/0")]
+        about_space = [line for line in logged(caplog) if "disk" in line and "t/0:" in line]
         assert about_space == [
-            "t/0: the disk is full; publishes are refused, other writes use the reserve",
-            "t/0: there is disk space again",
+            "partition t/0: the disk is full; refusing publishes, but not consumer acks",
+            "partition t/0: there is disk space again",
         ]
 
 
@@ -87,7 +87,7 @@ async def test_failed_checkpoints_are_logged_once_each_time_the_disk_fills(
             node.disk.capacity = node.disk.used_bytes
             await node.wait(600_000)
             assert logged(caplog) == [
-                "t/0: no disk space to save its views; the next startup will be slower"
+                "partition t/0: no disk space for a checkpoint; the next startup will be slower"
             ]
             node.disk.capacity += 10_000_000
             await node.wait(60_000)

@@ -65,7 +65,7 @@ def test_a_slow_disk_is_reported_once_a_minute(caplog):
     assert counters.sync_s.counts == [1, 4]
     assert [len(messages) for messages in logged] == [0, 1, 0, 0, 1]
     assert logged[1] == [
-        "orders/3: an fsync took 2.0 s; acks wait for it. Is the disk failing, or shared?"
+        "partition orders/3: an fsync took 2.0 s, delaying acks. Is the disk failing or shared?"
     ]
 
 
@@ -78,6 +78,6 @@ def test_a_full_disk_is_reported_when_it_begins_and_when_it_ends(caplog):
         monitor.stored()
         monitor.stored()
     assert caplog.messages == [
-        "orders/3: the disk is full; publishes are refused, other writes use the reserve",
-        "orders/3: there is disk space again",
+        "partition orders/3: the disk is full; refusing publishes, but not consumer acks",
+        "partition orders/3: there is disk space again",
     ]

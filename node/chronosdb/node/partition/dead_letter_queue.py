@@ -53,7 +53,7 @@ class DeadLetterQueue:
         return taken
 
     def put_back(self, letters: Sequence[DeadLetter]) -> None:
-        """Return taken letters to the front."""
+        """Put dead letters that could not be published back at the front of the queue."""
         self._head[:0] = letters
         self.nbytes += _size(letters)
 

@@ -185,7 +185,7 @@ class Dispatcher:
             group.queue.policy = policy
 
     def set_policy(self, policy: RetryPolicy) -> None:
-        """Apply `policy` to all groups. Existing leases and retries keep their times."""
+        """Set every group's retry policy. Existing leases and retries keep their deadlines."""
         for group in self._groups.values():
             group.queue.policy = policy
 
@@ -200,7 +200,8 @@ class Dispatcher:
     def close_group(self, name: str) -> int | None:
         """Stop serving a deleted group.
 
-        If it still has members, keep it and return its cursor position.
+        If a member joined meanwhile, keep serving the group and return its cursor position instead,
+        so that the caller can recreate it there.
         """
         group = self._groups.get(name)
         if group is not None and group.joined:
@@ -237,8 +238,8 @@ class Dispatcher:
     def set_members(self, name: str, members: Sequence[Member], *, joined: bool) -> None:
         """Set the members that receive a group's deliveries.
 
-        Former members keep their leases. While `joined` is true, the group stays open even if the
-        log records its deletion.
+        Former members keep their leases. `joined` says that the group has a member anywhere on this
+        node; it is then served even if the log records its deletion.
         """
         group = self._open(name)
         group.members, group.joined = list(members), joined
@@ -256,10 +257,11 @@ class Dispatcher:
             self.wake()
 
     def ack(self, name: str, runs: Iterable[Run], outcome: Outcome, since_ms: int = 0) -> None:
-        """Settle delivered positions, and call `outcome` once that is durable. Idempotent.
+        """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
 
-        `since_ms` identifies the group incarnation that received the deliveries; 0 means unknown.
-        Acks from before a reset are ignored. Acks of an earlier leader's deliveries are accepted.
+        `since_ms` is the group's creation or reset time as sent with the deliveries (0: unknown),
+        so that acks from before a reset can be ignored. Acks of an earlier leader's deliveries
+        count.
 
         Raises:
             Overloaded: the group is not served here yet.
@@ -272,7 +274,7 @@ class Dispatcher:
         self._settle(name, self._acked(group, runs, end), SettleReason.ACKED, outcome)
 
     def purge(self, name: str, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
-        """Settle positions whether or not they were delivered. Raises the same errors as `ack`."""
+        """Mark events as done for a group, even if undelivered. Raises the same errors as `ack`."""
         end = self._committer.end_position
         self._settle(name, self._acked(self._open(name), runs, end), reason, outcome)
 
@@ -286,7 +288,7 @@ class Dispatcher:
         )
 
     def charge_letters(self, name: str, since_ms: int, nbytes: int) -> None:
-        """Account for memory that a group's dead letters have taken, or freed if negative."""
+        """Add `nbytes` (negative: subtract) to the memory counted for a group's dead letters."""
         group = self._groups.get(name)
         if group is not None and group.saved.since_ms == since_ms:
             group.letter_bytes += nbytes
@@ -337,7 +339,7 @@ class Dispatcher:
     def extend(
         self, name: str, member: Member, runs: Sequence[Run], attempt: int, extend_ms: int
     ) -> None:
-        """Extend the leases that a member still holds within `runs`.
+        """Extend the leases that a member still holds in the given ranges of delivery positions.
 
         Raises:
             LeaseLost: the member holds none of them, or the partition was reassigned. The new owner
@@ -382,7 +384,7 @@ class Dispatcher:
         self._nursery.start_soon(read_and_wake)
 
     def _has_caught_up_group(self) -> bool:
-        """Tell whether a group has members and no backlog."""
+        """Tell whether at least one consumer group has members and no backlog."""
         end = self._committer.end_position
         groups = () if self._stopping else self._groups.values()
         return any(group.members and group.reader.keeps_up(end) for group in groups)
@@ -410,7 +412,9 @@ class Dispatcher:
     def _open(self, name: str) -> _Group:
         group = self._groups.get(name)
         if group is None:  # A new leader opens a group only when a member joins.
-            raise Overloaded(f"group {name!r} is not served here yet; try again")
+            raise Overloaded(
+                f"group {name!r} is not loaded on this partition leader yet; try again"
+            )
         return group
 
     def _next_event_ms(self) -> int | None:
@@ -418,7 +422,7 @@ class Dispatcher:
         return min((t for t in times if t is not None), default=None)
 
     def _deliver(self, group: _Group, now_ms: int) -> bool:
-        """Deliver as much as the members can accept. Return True if the turn ran out first."""
+        """Send a group's members all they can accept; return True if its work quota ran out."""
         end = self._committer.end_position if group.letter_bytes < _LETTER_BYTES_MAX else 0
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
@@ -465,12 +469,12 @@ class Dispatcher:
         return False
 
     def _expired(self, group: _Group, positions: Iterable[int]) -> None:
-        """Settle leased positions whose events have expired. They consume no credit."""
+        """Mark expired events as done for a group, without sending them or using up its credit."""
         runs = self._acked(group, RunSet((p, p + 1) for p in positions), 0)
         self._settle(group.name, runs, SettleReason.EXPIRED, _ignore)
 
     def _acked(self, group: _Group, runs: Iterable[Run], end: int) -> list[Run]:
-        """Mark `runs` as acked in the queue, and return the newly acked runs."""
+        """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
         fired = self._committer.end_position
         known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
         if group.queue.is_full:
@@ -498,7 +502,7 @@ class Dispatcher:
     def _failed(
         self, name: str, failures: Sequence[Failure], reason: str, outcome: Outcome
     ) -> None:
-        """Log retries for failed deliveries, and dead-letter those with no attempts left."""
+        """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
         saved = self._groups[name].saved
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)

@@ -29,7 +29,7 @@ class History:
 
     @property
     def end_position(self) -> int:
-        """The position after the last committed firing."""
+        """The delivery position after the last event whose firing is committed."""
         return self.committer.end_position
 
     @property

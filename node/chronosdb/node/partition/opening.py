@@ -58,7 +58,7 @@ class OpenPartition:
     timer_memory: TimerMemory | None = None
 
     def open(self) -> Partition:
-        """Open the partition on a standalone node. Blocks; see `Partition.open` for errors."""
+        """Open the partition on a standalone node. Does blocking I/O; see `Partition.open`."""
         return Partition.open(
             self.env,
             self.identity,
@@ -74,7 +74,7 @@ class OpenPartition:
         )
 
     def open_replica(self, committed_lsn: int = 0) -> OpenReplica:
-        """Open the log, recover its state up to `committed_lsn` and read its epochs. Blocks.
+        """Open the log, apply it up to `committed_lsn` and read its epochs. Does blocking I/O.
 
         Raises:
             LogCorrupt: durable bytes are corrupt; nothing was changed.

@@ -1,4 +1,4 @@
-"""One partition: its log, its state, and the two tasks that serve it."""
+"""One partition: its log, its state, and the tasks that write and deliver its events."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ class Partition:
         retention: RetentionLimits = KEEP_FOREVER,
         timer_memory: TimerMemory | None = None,
     ) -> Partition:
-        """Open or create the log and apply it to the views. Blocks: call it in a thread.
+        """Open or create the log and recover the partition's state from it. Does blocking I/O.
 
         Raises:
             LogCorrupt: durable bytes are corrupt; nothing was changed.
@@ -156,7 +156,7 @@ class Partition:
         replayed = state.recover()
         if replayed and state.is_rebuilt:
             logger.info(
-                "%s/%d: rebuilt the views from all %d records of the log",
+                "partition %s/%d: rebuilt its state from all %d records of the log",
                 identity.topic,
                 identity.partition,
                 replayed,
@@ -175,7 +175,7 @@ class Partition:
         )
 
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until `stop` or `depose`. The EPOCH record must already be committed.
+        """Serve as leader until stopped or deposed. The epoch's first record must be committed.
 
         Raises:
             LogFailed: the disk failed; the partition is unusable until a restart.
@@ -204,12 +204,14 @@ class Partition:
             nursery.start_soon(self.dispatcher.run, nursery)
             nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
             await began.wait()
-            logger.debug("%s/%d: epoch %d begins", self.id.topic, self.id.partition, epoch)
+            logger.debug(
+                "partition %s/%d: leader epoch %d begins", self.id.topic, self.id.partition, epoch
+            )
             task_status.started()
 
     @property
     def log_bytes(self) -> int:
-        """The size of the partition's log."""
+        """The size of the partition's log, in bytes."""
         return self._log.end_lsn - self._log.start_lsn
 
     @property
@@ -225,7 +227,7 @@ class Partition:
         self.trimmer.reconfigure(retention, options.dedup_window_ms)
 
     def stop(self) -> None:
-        """Begin a clean shutdown: finish queued writes, save the views and close the log."""
+        """Begin a clean shutdown: finish queued writes, write a checkpoint and close the log."""
         self._stopping = True
         self.trimmer.stop()
         self.dispatcher.stop()
@@ -340,7 +342,7 @@ class Partition:
     def cancel_many(
         self, offsets: Sequence[int], due_ms: range, outcome: Callable[[int | ChronosError], None]
     ) -> None:
-        """Cancel the given events that are still pending and due within `due_ms`.
+        """Cancel those of the given events that are still pending and due in the range `due_ms`.
 
         `outcome` receives the number cancelled.
 
@@ -373,7 +375,7 @@ def open_log(
     options: CommitOptions,
     timer_memory: TimerMemory | None = None,
 ) -> tuple[Log, PartitionState]:
-    """Open or create the log, and return it with a state that still needs `recover`. Blocks.
+    """Open or create the log; return it with a state that is not recovered yet. Does blocking I/O.
 
     Raises:
         LogCorrupt: durable bytes are corrupt; nothing was changed.
@@ -382,13 +384,18 @@ def open_log(
     trusted = durable_lsn(store, identity.log_id) if options.fsync != "periodic" else 0
     log = Log.open(env.disk, directory, log_options, log_id=identity.log_id, durable_lsn=trusted)
     if log.recovery.torn_bytes:
-        logger.warning("%s/%d: %s", identity.topic, identity.partition, log.recovery)
+        logger.warning(
+            "partition %s/%d: found a torn write while opening the log: %s",
+            identity.topic,
+            identity.partition,
+            log.recovery,
+        )
     now_ms = env.clock.now_ms()
     return log, PartitionState(log, identity.log_id, store, now_ms, timer_memory)
 
 
 def max_batch_bytes(log_options: LogOptions, topic: str) -> int:
-    """Return the largest batch size that fits a segment with its write group and FIRE record."""
+    """Return the byte limit of a batch, leaving room in a segment for records written with it."""
     limit = min(log_options.max_record_bytes, log_options.segment_bytes // 3)
     # A dead letter adds headers to an event that may already have the maximum size.
     return limit + limit // 4 if topic.endswith(SUFFIX) else limit

@@ -1,8 +1,8 @@
 """Listing and counting a partition's pending events.
 
-Each page reflects the state when it is read, and continues after the previous page's last row. No
-row appears twice, and an event that stays pending throughout appears once. Work is done in steps,
-so that a range of millions does not block the event loop.
+Each page reflects the state when it is read, and continues after the previous page's last event. An
+event that stays pending and unchanged throughout appears exactly once. Work is done in steps, so
+that a range of millions does not block the event loop.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Range:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Some rows in (schedule_ts, offset) order, and where the next page begins (None: no more)."""
+    """Pending events in (schedule_ts, offset) order, and the next page's cursor (None: no more)."""
 
     rows: Due
     next: tuple[int, int] | None

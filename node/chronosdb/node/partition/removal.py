@@ -1,8 +1,8 @@
-"""Removing the files and views of partitions that were deleted or reassigned.
+"""Removing the files and derived state of partitions that were deleted or reassigned.
 
 A topic is deleted from the metadata first. Its directories are removed next, or at startup after a
-crash: an unused topic id below the metadata's next id was deleted. Directories with higher ids are
-kept, so that outdated metadata cannot cause data loss.
+crash. Topic ids ascend, so an unknown id below the metadata's next id belongs to a deleted topic.
+Directories with higher ids are kept, so that outdated metadata cannot cause data loss.
 
 A reassigned partition may return to this node. A marker file beside its directory keeps a partly
 removed directory from being opened as a log.
@@ -25,10 +25,10 @@ _MARKER: Final = ".removed"
 
 
 def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: PartitionId) -> None:
-    """Delete a closed partition's files and views. Blocks: call it in a thread.
+    """Delete a closed partition's files and derived state. Does blocking I/O.
 
-    The marker is deleted last, so that startup can finish an interrupted removal. The log is
-    deleted first, because deleting rows from the views needs free disk space.
+    A marker file exists throughout, so that startup can finish an interrupted removal. The log goes
+    first, because deleting from the key-value store needs free disk space.
     """
     marker = join(data_dir.partitions, identity.directory + _MARKER)
     disk.open(marker, create=True).close()
@@ -57,7 +57,7 @@ def remove_orphans(
     cluster: ClusterView,
     node_id: str | None = None,
 ) -> None:
-    """Finish removals that a crash interrupted. Blocks: call it in a thread.
+    """Finish partition removals that a crash interrupted. Does blocking I/O.
 
     With `node_id`, also remove the partitions that were reassigned away from that node.
     """
@@ -84,7 +84,7 @@ def remove_orphans(
 
 
 def has_replica(topic: TopicInfo, partition: int, node_id: str) -> bool:
-    """Tell whether a node has a replica. An unassigned partition counts for every node."""
+    """Tell whether a node is assigned a replica of a partition; True if no node is assigned yet."""
     if partition >= topic.partitions:
         return False
     replicas = topic.replicas[partition]

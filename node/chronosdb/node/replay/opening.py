@@ -1,4 +1,4 @@
-"""Resolves a replay request into a starting place, an end point (the cut) and a scan."""
+"""Works out where a requested replay starts and ends, and which scan produces its order."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ _NO_OFFSET: Final = -1
 
 
 def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayPlace:
-    """Return the starting place and end point of a replay.
+    """Return the points in the partition at which a new or resumed replay starts and ends.
 
     Raises:
-        NotFound: events after the resume place were deleted, or it belongs to another topic.
+        NotFound: events after the resume point were deleted, or it belongs to another topic.
         InvalidArgument: `follow` was combined with due-time order.
     """
     if request.follow and request.by == "scheduled":
         raise InvalidArgument(
-            "a replay by 'scheduled' cannot follow, because a new event may be due before the"
+            "a replay by 'scheduled' cannot follow new events, as one may be due before the"
             " last one sent; follow by 'published' or 'fired'"
         )
     until, place = _cut(history, request), request.place
@@ -49,7 +49,7 @@ def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayP
 
 
 def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan:
-    """Create the scan for the requested order, starting at `place`."""
+    """Create the scan that lists events in the requested order, from the given starting point."""
     span = Span(
         MIN_TIME_MS if request.start is None else request.start,
         UNBOUNDED if request.end is None else request.end,
@@ -64,7 +64,7 @@ def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan
 
 
 def deleted_error(history: History, name: str) -> NotFound:
-    """Return the error for a replay place that is no longer stored."""
+    """Build the NotFound error for a replay whose next events are no longer stored."""
     oldest = history.oldest()
     return NotFound(
         f"{name} is stored from offset {oldest.offset} and position {oldest.position} on; older data"
@@ -98,7 +98,7 @@ def _oldest(history: History, request: m.Replay) -> int:
 
 
 def _first(history: History, request: m.Replay) -> int:
-    """Return the first requested offset or position, or the committed end if none matches."""
+    """Return the offset or delivery position where a replay starts; the end if nothing matches."""
     if request.start is not None and request.by == "offset":
         return max(0, request.start)
     oldest, committed = _oldest(history, request), _committed(history, request)

@@ -36,7 +36,7 @@ class ReplayReader:
         self._taken = 0
 
     def want(self, offsets: Int64s) -> None:
-        """Set the next offsets, after all earlier ones have been returned."""
+        """Set the offsets to read next. All events requested earlier must have been returned."""
         assert not self._ready
         self._offsets, self._next = offsets, 0
 

@@ -34,7 +34,7 @@ class Span(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """A run of events in replay order."""
+    """The offsets of a replay's next events, with due and fire times if the scan knows them."""
 
     offsets: Int64s
     #: Each event's latest due time; None to use the published due times.
@@ -52,7 +52,7 @@ class Scan(Protocol):
     """A source of event offsets in replay order."""
 
     async def next(self) -> Rows | None:
-        """Return the next rows, empty rows if none are available yet, or None at the end.
+        """Return the next batch of offsets: empty if none is available yet, None at the end.
 
         Raises:
             OutOfRange: retention has deleted the next records.
@@ -73,7 +73,7 @@ class _RangeScan(Scan):
 
 
 class PublishScan(_RangeScan):
-    """A scan of the offsets in [at, stop) that were published within `span`."""
+    """Lists, in offset order, the events that were published within a time range."""
 
     @override
     async def next(self) -> Rows | None:
@@ -86,7 +86,7 @@ class PublishScan(_RangeScan):
         return await self._history.events.in_thread(partial(self._next, committed))
 
     def _next(self, committed: int) -> Rows | None:
-        """Find the next rows below `committed`. Blocks, if there are any."""
+        """Find the next batch of committed offsets in the time range. May do blocking I/O."""
         reader = self._history.events.reader()
         while self._at < committed:
             first = reader.stored(self._at)
@@ -102,7 +102,7 @@ class PublishScan(_RangeScan):
         return NO_ROWS if self._follows and self._at < self._stop else None
 
     def _are_all_wanted(self, reader: EventReader, first: Stored, stop: int) -> bool:
-        """Return whether all events from `first` up to `stop` were published within the span."""
+        """Tell whether all events from record `first` to offset `stop` are in the time range."""
         if stop <= first.stop:
             return True
         last = reader.stored(stop - 1)
@@ -110,7 +110,7 @@ class PublishScan(_RangeScan):
 
 
 class FireScan(_RangeScan):
-    """A scan of the positions in [at, stop) that fired within `span`."""
+    """Lists, in delivery order, the events that fired within a time range."""
 
     @override
     async def next(self) -> Rows | None:
@@ -120,7 +120,7 @@ class FireScan(_RangeScan):
         return await self._history.events.in_thread(partial(self._next, committed))
 
     def _next(self, committed: int) -> Rows | None:
-        """Find the next rows below `committed`. Blocks, if there are any."""
+        """Find the next batch of events that fired in the time range. May do blocking I/O."""
         while self._at < committed:
             record = self._history.log.at_position(self._at)
             if record.ts_ms >= self._span.end_ms:
@@ -131,7 +131,7 @@ class FireScan(_RangeScan):
         return NO_ROWS if self._follows and self._at < self._stop else None
 
     def _rows(self, first: Record, committed: int) -> Rows:
-        """Collect the events fired by `first` and by later records, up to the step limits."""
+        """Collect one bounded batch of fired events, reading the log from record `first` on."""
         start, dues, times = self._at, [], []
         try:
             for record in self._history.log.scan(first.lsn, self._history.end_lsn):

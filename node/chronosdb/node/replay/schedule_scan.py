@@ -1,11 +1,11 @@
 """The replay scan in (schedule_ts, offset) order, over both pending and fired events.
 
-The log is divided into regions. Each pass over them selects a window of the smallest rows after the
-last row sent. An indexed region is already sorted, so only the relevant rows are read. Other
-regions are scanned, guided by an initial survey of their due times.
+The log is divided into regions. Each pass over them selects a window: the next batch of (due time,
+offset) pairs after the last one sent. A region with an index file is already sorted, so only the
+relevant pairs are read. Other regions are scanned, unless their range of due times rules them out.
 
 PUBLISH, MOVE and CARRY records each assign a due time to an offset, and the last assignment below
-the cut wins. Superseded rows and cancelled events are removed from a window after selection.
+the replay's end wins. Outdated pairs and cancelled events are removed from each selected window.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class _Region:
 
 
 class ScheduleScan(Scan):
-    """A scan of the events below `cut_lsn` that are due within `span` and sort after `after`."""
+    """Lists the events due within a time range, in due-time order, as of a fixed log position."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class ScheduleScan(Scan):
 
     @override
     async def next(self) -> Rows | None:
-        """Return the next rows, never empty, or None at the end."""
+        """Return the next non-empty batch of offsets and due times, or None at the end."""
         if self._regions is None:
             self._regions = await self._survey()
         while not self._exhausted:
@@ -106,7 +106,7 @@ class ScheduleScan(Scan):
         return None
 
     async def _survey(self) -> list[_Region]:
-        """Divide the log into regions and summarize each one."""
+        """Divide the log into regions, and find the range of due times in each."""
         lsn = self._history.log.start_lsn
         nbytes = max(_REGION_BYTES, (self._cut_lsn - lsn) // _REGIONS)
         usable = self._history.state.index.usable()
@@ -123,7 +123,7 @@ class ScheduleScan(Scan):
         return sorted(kept, key=lambda region: region.due.low)
 
     def _scanned(self, start_lsn: int, stop_lsn: int, nbytes: int) -> _Region:
-        """Survey about `nbytes` of the log. Blocks."""
+        """Scan about `nbytes` of the log to find its range of due times. Does blocking I/O."""
         region = _Region(start_lsn)
         for record, due in self._assignments(start_lsn, stop_lsn):
             region.stop_lsn = record.next_lsn
@@ -135,7 +135,7 @@ class ScheduleScan(Scan):
         return region
 
     def _indexed(self, file: IndexFile) -> _Region:
-        """Survey the region of an index file. Blocks."""
+        """Find a log region's range of due times from its index file. Does blocking I/O."""
         header = file.header
         region = _Region(header.start_lsn, file)
         region.stop_lsn = header.stop_lsn
@@ -147,7 +147,7 @@ class ScheduleScan(Scan):
         return region
 
     def _rows(self, region: _Region, last: Place) -> Due:
-        """Read the rows of a region from after the last one sent up to `last`. Blocks."""
+        """Read a log region's unsent (due time, offset) pairs up to `last`. Does blocking I/O."""
 
         def wanted(due: Due) -> Due:
             return _up_to(_later_than(self._inside(due), self._after), last)
@@ -162,7 +162,7 @@ class ScheduleScan(Scan):
         return joined([due for due in found if due.size])
 
     def _moves(self, region: _Region) -> Due:
-        """Read the contents of a region's MOVE records, in log order. Blocks."""
+        """Read the reschedules (MOVE records) of a log region, in log order. Does blocking I/O."""
         if region.file is not None:
             try:
                 return region.file.moves()
@@ -172,7 +172,7 @@ class ScheduleScan(Scan):
         return joined([records.read_due(record) for record in scan if record.kind == Kind.MOVE])
 
     async def _select(self, regions: list[_Region]) -> Due:
-        """Select the next window of rows in order, including superseded rows."""
+        """Return the next sorted batch of (due time, offset) pairs, even if rescheduled since."""
         found: list[Due] = []
         count = 0
         last: Place = (UNBOUNDED, UNBOUNDED)
@@ -197,7 +197,7 @@ class ScheduleScan(Scan):
         return Due(ordered.due_ms[: self._window], ordered.offsets[: self._window])
 
     async def _current(self, window: Due, regions: list[_Region]) -> Due:
-        """Remove superseded, duplicate and cancelled rows from a window."""
+        """Drop (due time, offset) pairs that are duplicates, or were rescheduled or cancelled."""
         offsets = np.unique(window.offsets)
         low, high = int(offsets[0]), int(offsets[-1])
         latest = np.full(len(offsets), NOW, np.int64)

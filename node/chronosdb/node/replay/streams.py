@@ -45,7 +45,7 @@ class Replays:
         self._streams: dict[int, _Stream] = {}
 
     def open(self, message: m.Replay) -> m.ReplayPlace:
-        """Start a stream in a background task and return its starting place.
+        """Start a replay stream in a background task; return where in the partition it starts.
 
         Raises:
             Conflict: the stream number is in use.
@@ -83,7 +83,7 @@ class Replays:
             stream.stop()
 
     def wake(self) -> None:
-        """Resume the streams after the sink has regained capacity."""
+        """Resume the replay streams once the client's connection can accept more data."""
         for stream in self._streams.values():
             stream.wake()
 
@@ -172,7 +172,7 @@ class _Stream:
             await self._wait_for_capacity()
 
     async def _wait_for_capacity(self) -> None:
-        """Wait until a frame may be sent. Only this task spends credit."""
+        """Wait until the client has granted credit and its connection can accept another frame."""
         while self.credit <= 0 or not self._has_capacity():
             await self._wake.wait()
 

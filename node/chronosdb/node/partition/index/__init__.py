@@ -1,1 +1,1 @@
-"""The event index: files beside the log from which any event is read at about its own size."""
+"""The event index: files beside the log for reading one event without its whole log record."""

@@ -1,4 +1,4 @@
-"""Building an index file from a stretch of the log, in short steps that a worker thread runs."""
+"""Building an index file from a range of the log, in short steps that a worker thread runs."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _IN_ORDER: Final = 256
 
 
 class Builder:
-    """Builds one file. All methods block."""
+    """Builds one index file. All methods do blocking I/O."""
 
     def __init__(self, log: Log, plan: Plan, *, may_copy: bool) -> None:
         self._log = log
@@ -50,10 +50,10 @@ class Builder:
         self.result: IndexFile | None = None
 
     def steps(self) -> Iterator[None]:
-        """Read the stretch, sort it and write the file.
+        """Read a log range, sort its events and write the index file, yielding between steps.
 
         Raises:
-            WalError: the log cannot be read there.
+            WalError: that range of the log cannot be read.
             OSError, UnusableIndex: the file cannot be written.
         """
         first_offset, last = yield from self._read()
@@ -72,12 +72,12 @@ class Builder:
         self.result = IndexFile(self._log, path)
 
     def abandon(self) -> None:
-        """Delete the unfinished file. One that is left behind goes when the log is next opened."""
+        """Delete the unfinished index file. If that fails, the next startup deletes it."""
         with suppress(OSError):
             self._log.disk.unlink(self._temporary)
 
     def _read(self) -> Generator[None, None, tuple[int, Record]]:
-        """Collect rows until the file is full; return the first offset and the last record."""
+        """Read events until they fill an index file; return the first offset and last record."""
         plan = self._plan
         step: list[Record] = []
         published = 0
@@ -119,7 +119,7 @@ class Builder:
         self._add_rows(page, due, counts, [record.next_lsn for record in published])
 
     def _add_rows(self, page: Page, due: Due, counts: list[int], end_lsns: list[int]) -> None:
-        """Add the events of records that hold `counts` of them and end, with bodies, at `end_lsns`."""
+        """Collect index entries for several records, given each one's event count and end LSN."""
         rows = Rows.of(page)
         named = fields(rows.entries)
         sizes = body_sizes(named)
@@ -175,7 +175,7 @@ class Builder:
         file.fdatasync()
 
     def _to_copy(self, rows: Rows, slots: Int64s) -> NDArray[np.bool_]:
-        """Mark the bodies worth a copy in due order: small ones that will be read out of log order."""
+        """Choose the event bodies to copy into the index: small ones that fire out of log order."""
         named = fields(rows.entries)
         jumps = np.count_nonzero(np.diff(slots) != 1)
         if not self._may_copy or jumps * _IN_ORDER <= len(slots):
@@ -187,7 +187,7 @@ class Builder:
 def _write_rows(
     file: File, header: Header, rows: Rows, copied: NDArray[np.bool_], at: tuple[int, int]
 ) -> int:
-    """Write rows at (rank, position of the next body); return the position after their bodies."""
+    """Write index entries and copied event bodies; return the byte offset after those bodies."""
     rank, position = at
     named = fields(rows.entries)
     sizes = body_sizes(named)[copied]

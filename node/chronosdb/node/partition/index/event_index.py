@@ -1,8 +1,8 @@
 """The index files of one log: which exist, which holds an event, and which to build next.
 
-The index is a view. Any file may be missing or wrong at any time; readers then use the log, and the
-indexer builds the file again. Only the event loop changes the list of files, and it replaces the
-whole tuple, so that threads can read it without a lock.
+The index is derived from the log. If a file is missing or wrong, readers use the log and the
+indexer rebuilds the file. Only the event loop changes the tuple of files, and it replaces the whole
+tuple, so that threads can read it without a lock.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _TAIL_FRACTION: Final = 16
 
 
 class Plan(NamedTuple):
-    """A stretch of one segment to index."""
+    """The LSN range, within one log segment, that a new index file should cover."""
 
     start_lsn: int
     #: The records before this have smaller files already, which the new one replaces.
@@ -41,7 +41,7 @@ class Plan(NamedTuple):
 
 
 class EventIndex:
-    """The index of one replica."""
+    """The set of event index files of one partition replica."""
 
     def __init__(self, log: Log) -> None:
         self.log = log
@@ -58,17 +58,17 @@ class EventIndex:
 
     @property
     def nbytes(self) -> int:
-        """The disk space of all files."""
+        """The total size of this replica's index files, in bytes."""
         return sum(file.nbytes for file in self.files)
 
     @property
     def unindexed_bytes(self) -> int:
-        """The length of the log, up to its last event, that no file covers."""
+        """The number of log bytes, up to the last event, that no index file covers yet."""
         covered = sum(file.header.stop_lsn - file.header.start_lsn for file in self.usable())
         return max(0, self.events_lsn - self.log.start_lsn - covered)
 
     def load(self, committed_lsn: int) -> None:
-        """Open the files that match the log below `committed_lsn`, and delete the others. Blocks."""
+        """Open the index files that match the committed log; delete the rest. Does blocking I/O."""
         log = self.log
         spans = filter(None, map(layout.event_index_span, log.disk.listdir(log.directory)))
         files: list[IndexFile] = []
@@ -87,7 +87,7 @@ class EventIndex:
         self.files, self.events_lsn = tuple(files), committed_lsn
 
     def usable(self) -> list[IndexFile]:
-        """Return the files that readers may use."""
+        """Return index files that are not known to be bad and whose log segment still exists."""
         start_lsn, rejected = self.log.start_lsn, self._rejected
         return [f for f in self.files if f.header.start_lsn >= start_lsn and f not in rejected]
 
@@ -98,7 +98,7 @@ class EventIndex:
         return files[i] if i < len(files) and files[i].header.first_offset <= offset else None
 
     def locate(self, offsets: Int64s) -> Iterator[tuple[IndexFile | None, Int64s]]:
-        """Group the indices of `offsets` by the file that holds the event; None: no file does."""
+        """Yield each index file with the indices of the `offsets` it holds (None: unindexed)."""
         files = self.usable()
         stops = np.array([file.header.stop_offset for file in files], np.int64)
         firsts = np.array([*(file.header.first_offset for file in files), 0])
@@ -142,7 +142,7 @@ class EventIndex:
         return self.remove([file for file in self.files if file not in usable])
 
     def delete(self, paths: Iterable[str]) -> None:
-        """Delete files that are not in use. Blocks. `load` deletes any that are left."""
+        """Delete unused index files. Does blocking I/O. Failures are left for the next startup."""
         for path in paths:
             with suppress(OSError):
                 self.log.disk.unlink(path)
@@ -155,7 +155,10 @@ class EventIndex:
             self.on_change()
 
     def plans(self, *, tail: bool) -> Iterator[Plan]:
-        """Yield a plan for each gap; with `tail`, also for a last gap that does not fill a file."""
+        """Yield a build plan for each range of the log that has no index file.
+
+        The range at the log's end is skipped until it would fill a file, unless `tail` is true.
+        """
         least = self.file_bytes // _TAIL_FRACTION if tail else self.file_bytes
         headers = [file.header for file in self.files]
         i = 0
@@ -172,7 +175,7 @@ class EventIndex:
                 yield self._plan(headers[first:i], at, stop)
 
     def _plan(self, before: list[Header], new_lsn: int, stop_lsn: int) -> Plan:
-        """Plan a file that absorbs its small predecessors, so that file sizes grow geometrically."""
+        """Plan an index file that also replaces the small files before it, to keep files few."""
         start_lsn, events = new_lsn, 0
         for header in reversed(before):
             events += header.events
@@ -185,7 +188,7 @@ class EventIndex:
 
 
 def _held(file: IndexFile, offsets: Int64s, indices: Int64s) -> Int64s:
-    """Return those `indices` into `offsets` whose events were carried into a file's stretch."""
+    """Narrow `indices` to the events that retention rewrote into this index file's log range."""
     wanted = offsets[indices]
     near = indices[(wanted >= (file.carried.min() or 0)) & (wanted <= (file.carried.max() or 0))]
     mask = file.carried.filter(offsets[near])

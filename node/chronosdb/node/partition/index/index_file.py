@@ -1,7 +1,7 @@
-"""An index file: the events of one stretch of the log, sorted by due time (node/FORMAT.md).
+"""An index file: the events of one range of the log, sorted by due time (node/FORMAT.md).
 
-Events that fire together are neighbours in the file, so a thousand of them cost four reads. Any
-other event costs three small ones: its rank, its entry and its body.
+Events that fire together are neighbours in the file, so a thousand of them cost four reads. A lone
+event costs three small reads: its entry number, its index entry and its body.
 
 The file is immutable, and any thread may read it. Every entry and body is verified when it is read.
 """
@@ -57,7 +57,7 @@ class UnusableIndex(Exception):
 
 
 class Header(NamedTuple):
-    """The start of an index file."""
+    """The header of an index file: the log range that it covers and the sizes of its sections."""
 
     start_lsn: int
     stop_lsn: int
@@ -82,22 +82,22 @@ class Header(NamedTuple):
 
     @property
     def moves_at(self) -> int:
-        """The position of the section of rescheduled events."""
+        """The byte offset in the file of the section that lists rescheduled events."""
         return HEADER_BYTES + self.carried_bytes
 
     @property
     def ranks_at(self) -> int:
-        """The position of the table that maps events, in offset order, to their entries."""
+        """The byte offset in the file of the table that maps event offsets to entry numbers."""
         return self.moves_at + MOVE_BYTES * self.moves
 
     @property
     def entries_at(self) -> int:
-        """The position of the entries."""
+        """The byte offset in the file of the fixed-width index entries, one per event."""
         return self.ranks_at + RANK_BYTES * self.events
 
     @property
     def bodies_at(self) -> int:
-        """The position of the copied bodies."""
+        """The byte offset in the file of the event bodies that were copied from the log."""
         return self.entries_at + WORD_BYTES * self.words * self.events
 
     def encode(self) -> bytes:
@@ -106,7 +106,7 @@ class Header(NamedTuple):
         return packed + crc32c(packed).to_bytes(WORD_BYTES, "little")
 
     def checksums(self, entries: Entries) -> NDArray[np.uint64]:
-        """Compute each entry's checksum: a multilinear hash, salted so that zeros fail it."""
+        """Compute each index entry's checksum, salted so that an all-zero entry is invalid."""
         salt = np.uint64(2 * self.last_crc + 1)
         return entries[:, 1:] @ _MULTIPLIERS[1 : self.words] + salt
 
@@ -117,9 +117,9 @@ def record_crc(log: Log, lsn: int) -> int:
 
 
 class IndexFile:
-    """A reader of one file. It holds no descriptor between calls.
+    """A reader of one index file. It keeps no file descriptor open between calls.
 
-    Methods that read raise UnusableIndex, and OutOfRange if retention has deleted the stretch.
+    Reads raise UnusableIndex for a bad file, and OutOfRange if retention has deleted its log range.
     """
 
     def __init__(self, log: Log, path: str) -> None:
@@ -131,9 +131,13 @@ class IndexFile:
             self.header = header = Header(*_HEADER.unpack_from(raw)[1:])
             self.nbytes = header.bodies_at + header.copied_bytes
             if header.encode() != raw or file.size() != self.nbytes:
-                raise UnusableIndex("its header or its size is wrong")
+                raise UnusableIndex(
+                    "the index file's header is corrupt or does not match the file's size"
+                )
             if record_crc(log, header.last_lsn) != header.last_crc:
-                raise UnusableIndex("it was built from other records")
+                raise UnusableIndex(
+                    "the index file was built from other records than the log now holds"
+                )
             #: The offsets of the events that came from CARRY records.
             self.carried = PendingSet.from_bytes(_exactly(file, header.carried_bytes, HEADER_BYTES))
         self._ranks_at, self._entries_at = header.ranks_at, header.entries_at
@@ -141,7 +145,8 @@ class IndexFile:
     def read(self, offsets: Int64s, charge: Callable[[int, int], None]) -> Rows:
         """Read events that this file holds, in the order of `offsets`.
 
-        `charge` gets their number and their size before the bodies are read, and may raise.
+        Before the bodies are read, the `charge` callback gets the event count and their size in
+        bytes. It may raise to abort the read.
         """
         with self._opened() as file:
             entries = self._entries_of(file, offsets)
@@ -154,7 +159,7 @@ class IndexFile:
         return Rows(entries, bodies)
 
     def timetable(self, after: tuple[int, int], last: tuple[int, int]) -> Due:
-        """Return the events with `after` < (due time, offset) <= `last`, in that order."""
+        """Return this file's sorted (due time, offset) pairs in the range (`after`, `last`]."""
         with self._opened() as file:
 
             def key(rank: int) -> tuple[int, int]:
@@ -168,13 +173,13 @@ class IndexFile:
         return Due(named["sort_ms"].copy(), named["offset"].copy())
 
     def moves(self) -> Due:
-        """Return the contents of the stretch's MOVE records, in log order."""
+        """Return the offsets and new due times of the reschedules in this file, in log order."""
         if not self.header.moves:
             return NOTHING
         with self._opened() as file:
             raw = _exactly(file, MOVE_BYTES * self.header.moves, self.header.moves_at)
         if crc32c(raw) != self.header.moves_crc:
-            raise UnusableIndex("the checksum of its rescheduled events does not match")
+            raise UnusableIndex("the index file's list of rescheduled events fails its checksum")
         return Due(*np.frombuffer(raw, np.int64).reshape(2, -1))
 
     @contextmanager
@@ -189,7 +194,7 @@ class IndexFile:
             raise UnusableIndex(str(error)) from error
 
     def _entries_of(self, file: File, offsets: Int64s) -> Entries:
-        """Find entries, on the guess that they lie between those of the first and last offset."""
+        """Read the index entries of the events at `offsets`, in one read if they lie close."""
         if len(offsets) <= 2:
             return self._single_entries(file, offsets)
         start, stop = self._rank(file, int(offsets[0])), self._rank(file, int(offsets[-1])) + 1
@@ -213,11 +218,11 @@ class IndexFile:
         entries = self._verified(_cells(file, self._entries_at, width, ranks.astype(np.int64)))
         # This is the only check that ranks need.
         if fields(entries)["offset"].tobytes() != offsets.tobytes():
-            raise UnusableIndex("a rank leads to another event")
+            raise UnusableIndex("the index file's offset table points to the wrong event")
         return entries
 
     def _slot(self, offset: int) -> int:
-        """Return how many events of this file have a lower offset."""
+        """Count the events in this index file whose offset is lower than `offset`."""
         if offset < self.header.first_offset:
             return self.carried.count_below(offset)
         return self.header.events - (self.header.stop_offset - offset)
@@ -234,7 +239,7 @@ class IndexFile:
     def _verified(self, raw: bytes) -> Entries:
         entries = np.frombuffer(raw, np.uint64).reshape(-1, self.header.words)
         if self.header.checksums(entries).tobytes() != entries[:, 0].tobytes():
-            raise UnusableIndex("the checksum of an entry does not match")
+            raise UnusableIndex("an event's entry in the index file fails its checksum")
         return entries
 
     def _bodies(self, file: File, body_at: Int64s, sizes: Int64s) -> Bodies:
@@ -252,7 +257,7 @@ class IndexFile:
 def _exactly(file: File, size: int, position: int) -> bytes:
     data = file.pread(size, position)
     if len(data) != size:
-        raise UnusableIndex("it is too short")
+        raise UnusableIndex("the index file is truncated: a read went past its end")
     return data
 
 
@@ -263,7 +268,7 @@ def _cells(file: File, table_at: int, width: int, indices: Int64s) -> bytes:
 
 
 def _pieces(read: _Read, starts: Int64s, sizes: Int64s) -> Bodies:
-    """Read byte ranges that are disjoint or equal, with one call for ranges that lie close."""
+    """Read several byte ranges, merging nearby ones into one read. None may partly overlap."""
     stops = starts + sizes
     if starts[1:].tobytes() == stops[:-1].tobytes():
         return as_bodies(split(read(int(stops[-1] - starts[0]), int(starts[0])), sizes.tolist()))

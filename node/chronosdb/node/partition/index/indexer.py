@@ -47,7 +47,7 @@ class Indexers:
 
     @property
     def nbytes(self) -> int:
-        """The disk space of all indexes."""
+        """The total size of all index files on this node, in bytes."""
         return sum(index.nbytes for index in self.indexes)
 
 
@@ -80,7 +80,10 @@ class Indexer:
             self._shared.indexes.remove(index)
 
     async def _wait_for_quiet(self) -> bool:
-        """Wait for a pause in writing or for a reader's need; tell whether to index the tail too."""
+        """Wait, for a limited time, until writes pause or a reader needs a missing index file.
+
+        Return True if the newest records should be indexed even if they do not fill a file.
+        """
         index = self._index
         events_lsn = index.events_lsn
         for _ in range(_WAITS_MAX):
@@ -123,7 +126,9 @@ class Indexer:
                     await trio.sleep(_PAUSE_S)
         except (OSError, WalError, UnusableIndex) as error:
             if not isinstance(error, OutOfRange | LogClosed):
-                logger.warning("%s: cannot build an index file, will retry: %s", self._name, error)
+                logger.warning(
+                    "partition %s: cannot build an index file, will retry: %s", self._name, error
+                )
             await self._threads.run(builder.abandon)
             return False
         assert builder.result is not None
@@ -150,5 +155,5 @@ class Indexer:
 
 
 def _advance(steps: Iterator[None], count: int) -> bool:
-    """Run `count` steps; return False after the last one."""
+    """Run up to `count` steps of an index build; return False once the build has finished."""
     return len(list(islice(steps, count))) == count

@@ -1,7 +1,7 @@
-"""Reading events by offset in any order, with bounded memory. Blocks: for worker threads.
+"""Reading events by offset in any order, with bounded memory. Does blocking I/O.
 
-Events that are wanted in log order come from their records. All others come from the index, and from
-their records only where the index has no usable file.
+Long ranges of consecutive offsets are read straight from the log. Scattered offsets are read
+through the index files, falling back to the log where a file is missing or corrupt.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ _RECORD_EVENTS: Final = 16
 
 
 class _OverBudget(Exception):
-    """The events are much larger than estimated."""
+    """A read exceeded its memory limit because its events are much larger than estimated."""
 
 
 class _Budget:
-    """Counts the events of one read."""
+    """Counts the events and bytes of one read, and aborts the read above a byte limit."""
 
     def __init__(self, limit: float) -> None:
         self._limit = limit
@@ -58,7 +58,9 @@ class Lookup:
         self.event_bytes = 256
 
     def read(self, reader: EventReader, offsets: Int64s, nbytes: int) -> list[Page]:
-        """Read the first of `offsets`: about `nbytes`, at most twice that, but at least one event.
+        """Read events from the start of `offsets` until about `nbytes` bytes have been read.
+
+        At least one event is read. Several events never exceed twice `nbytes`.
 
         Raises:
             OutOfRange: the first event is not stored.
@@ -82,7 +84,7 @@ class Lookup:
                     self.event_bytes = budget.nbytes // budget.events
 
     def _is_in_log_order(self, offsets: Int64s) -> bool:
-        """Tell whether most of each record that holds one of these events is wanted."""
+        """Tell whether `offsets` are sequential enough to read from the log without the index."""
         streak = len(offsets) / (1 + np.count_nonzero(np.diff(offsets) != 1))
         first = int(offsets[0])
         if streak < _RECORD_EVENTS or first < self._index.log.start_offset:
@@ -124,7 +126,7 @@ class Lookup:
 
 
 def _log_pages(reader: EventReader, offsets: Int64s, budget: _Budget) -> Iterator[Page]:
-    """Copy events out of their records."""
+    """Read the events at `offsets` straight from the log, and yield them in batches."""
     for slices in _page_slices(reader.slices(offsets.tolist())):
         page = page_of(slices)
         budget.charge(page.batch.count, len(page.batch.blob))
@@ -132,7 +134,7 @@ def _log_pages(reader: EventReader, offsets: Int64s, budget: _Budget) -> Iterato
 
 
 def _page_slices(slices: Iterator[Slice]) -> Iterator[list[Slice]]:
-    """Group slices into pages. A long slice gets its own, so that a whole record is not copied."""
+    """Group ranges of events into batches of bounded size. A long range stays alone, uncopied."""
     group: list[Slice] = []
     events = pinned = 0
     for piece in slices:

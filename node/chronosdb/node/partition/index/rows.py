@@ -50,14 +50,14 @@ _EXPIRY_BYTES: Final = 8
 
 
 class Rows(NamedTuple):
-    """Entries and their bodies."""
+    """Events as two parallel arrays: fixed-width index entries and variable-length bodies."""
 
     entries: Entries
     bodies: Bodies
 
     @classmethod
     def of(cls, page: Page) -> Rows:
-        """Split a page into rows. The fields that only an index file needs are left zero."""
+        """Split a batch into one index entry and body per event. Index-only fields are zero."""
         batch = page.batch
         id_len = np.frombuffer(batch.id_len, np.uint8)
         longest = int(id_len.max())
@@ -77,7 +77,7 @@ class Rows(NamedTuple):
 
     @classmethod
     def joined(cls, parts: Sequence[Rows]) -> Rows:
-        """Concatenate rows, padding ids to the widest."""
+        """Concatenate arrays of events, padding message ids to the length of the longest."""
         if len(parts) == 1:
             return parts[0]
         words = max((part.entries.shape[1] for part in parts), default=FIXED_WORDS + 1)
@@ -92,11 +92,11 @@ class Rows(NamedTuple):
         return cls(entries, bodies)
 
     def take(self, indices: Int64s) -> Rows:
-        """Return the rows at `indices`."""
+        """Return the index entries and bodies of the events at `indices`."""
         return Rows(self.entries.take(indices, axis=0), self.bodies.take(indices))
 
     def page(self) -> Page:
-        """Encode these rows as a batch."""
+        """Encode these events as one `EventBatch`, paired with their publish times."""
         named = fields(self.entries)
         columns = {name: named[name].tobytes() for name, _ in _BATCH_COLUMNS}
         id_len = columns["id_len"]
@@ -108,7 +108,7 @@ class Rows(NamedTuple):
 
 
 def fields(entries: Entries) -> NDArray[Any]:
-    """Return a view of entries with named fields."""
+    """Return raw index entries as a NumPy structured array, without copying them."""
     return entries.view(_entry_type(entries.shape[1]))[:, 0]
 
 
@@ -127,7 +127,7 @@ def split(data: bytes | memoryview, sizes: list[int]) -> list[bytes]:
 
 
 def as_bodies(bodies: list[bytes]) -> Bodies:
-    """Wrap bodies in an array."""
+    """Wrap a list of event bodies in a NumPy object array."""
     return np.fromiter(bodies, np.object_, len(bodies))
 
 

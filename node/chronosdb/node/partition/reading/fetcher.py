@@ -42,16 +42,16 @@ class Fetcher:
 
     @property
     def event_bytes(self) -> int:
-        """An estimate of the size of an event."""
+        """The estimated size of one event in bytes, based on the last read."""
         return self._lookup.event_bytes
 
     @property
     def index_files(self) -> int:
-        """The number of files that a scattered read may have to open."""
+        """The number of index files; a read of scattered offsets may have to open all of them."""
         return len(self._state.index.files)
 
     def close(self) -> None:
-        """Cache nothing more: the next leader's log may differ."""
+        """Stop adding records to the cache, because the next leader's log may differ."""
         self._closed = True
 
     def reader(self, *, skip_lost: bool = False) -> EventReader:
@@ -71,9 +71,9 @@ class Fetcher:
     async def pages(
         self, offsets: Int64s, nbytes: int = READ_BYTES, reader: EventReader | None = None
     ) -> list[Page]:
-        """Read the first of `offsets`: about `nbytes`, and at least one event.
+        """Read about `nbytes` bytes of events from the start of `offsets`; at least one event.
 
-        A caller that brings its own `reader` leaves the cache unchanged.
+        The records read are cached, unless the caller passes its own `reader`.
         """
         used = reader or self.reader()
 
@@ -88,7 +88,7 @@ class Fetcher:
     async def at_positions(
         self, runs: Iterable[Run], nbytes: int, *, skip_lost: bool = False
     ) -> tuple[Due, list[Page]]:
-        """Read the first events at runs of positions, as `pages` does, and their due times."""
+        """Read about `nbytes` bytes of events and due times from ranges of delivery positions."""
         reader = self.reader(skip_lost=skip_lost)
 
         def read() -> tuple[Due, list[Page]]:
@@ -107,7 +107,7 @@ class Fetcher:
         return Slice(page, 0, 1)
 
     async def visit(self, offsets: Int64s, visitor: Callable[[int, Page], None]) -> None:
-        """Read all of `offsets`, and pass each page to `visitor` with the index of its first event."""
+        """Read the events at `offsets`, calling `visitor(start index, batch)` for each batch."""
         at = 0
         while at < len(offsets):
             for page in await self.pages(offsets[at:]):
@@ -116,7 +116,7 @@ class Fetcher:
                 await trio.lowlevel.checkpoint()
 
     def _keep(self, reader: EventReader) -> None:
-        """Cache the records that a read ended with: the next read often needs their other events."""
+        """Cache the last records of a read: the next read often needs their other events."""
         if not self._closed:
             for record, nbytes in reader.recent:
                 self.cached.remember(record, nbytes)

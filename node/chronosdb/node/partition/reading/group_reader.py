@@ -31,7 +31,7 @@ Spawn = Callable[[Callable[[], Awaitable[None]]], None]
 
 
 class GroupReader:
-    """Reads for one group in one partition, one window at a time."""
+    """Reads ahead the events that one consumer group will receive next from one partition."""
 
     def __init__(
         self, fetcher: Fetcher, prefetcher: Prefetcher, spawn: Spawn, position: int
@@ -53,16 +53,18 @@ class GroupReader:
         self.waiting = False
 
     def keeps_up(self, end: int) -> bool:
-        """Tell whether the group has been sent nearly all positions below `end`."""
+        """Tell whether the group has no backlog: delivery has nearly reached position `end`."""
         return end - self._position < _WINDOW_MIN
 
     def release(self) -> None:
-        """Free the pages that were read."""
+        """Free the events that were read ahead for this group."""
         self._backlog.clear()
         self._retries.clear()
 
     def find(self, grants: Sequence[Grant], end: int) -> Loaded | None:
-        """Return the first granted events; None if they are being read. `end` is the next position.
+        """Return the leading leased events that are in memory, or None until a disk read ends.
+
+        `grants` lists the leased delivery positions. Read-ahead stops at position `end`.
 
         Raises:
             WalError: the first event cannot be read.
@@ -93,7 +95,7 @@ class GroupReader:
         return Loaded(due, slices) if slices else None
 
     def _read_ahead(self, end: int) -> None:
-        """Start on the next window when delivery has reached the last one that was read."""
+        """Read the next chunk of the backlog once delivery reaches the last buffered one."""
         pages, fetcher = self._backlog.pages, self._fetcher
         start = int(pages[-1].keys[-1]) + 1 if pages else self._position
         if self._reading or self._failure or end - start < _WINDOW_MIN:
@@ -124,7 +126,7 @@ class GroupReader:
 
 
 def _buffered(buffer: PageBuffer, grants: Sequence[Grant]) -> Loaded | None:
-    """Return the first granted events from a buffer, and free the pages before them."""
+    """Return the leading leased events that a buffer holds, and free the batches before them."""
     while buffer.pages and buffer.pages[0].keys[-1] < grants[0].start:
         buffer.drop_first()
     if not buffer.pages:

@@ -43,7 +43,7 @@ class Prefetcher:
     def __init__(
         self, clock: Clock, timers: Timers, fetcher: Fetcher, is_wanted: Callable[[], bool]
     ) -> None:
-        """`is_wanted` tells whether any group would be sent an event that fired now."""
+        """Create a prefetcher that reads only while `is_wanted()` reports a caught-up consumer."""
         self._clock = clock
         self._timers = timers
         self._fetcher = fetcher
@@ -57,7 +57,7 @@ class Prefetcher:
         self.wake = self._wake.set
 
     def slices(self, due: Due) -> list[Slice]:
-        """Return the first of these events, as far as they are prefetched or cached."""
+        """Return the requested events, stopping at the first that is not prefetched or cached."""
         cached, offsets = self._fetcher.cached, due.offsets.tolist()
         first = (due.due_ms[0], offsets[0])
         later = (p for p in self._buffer.pages if (p.due.due_ms[-1], p.keys[-1]) >= first)

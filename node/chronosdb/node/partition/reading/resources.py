@@ -28,7 +28,7 @@ _EVENT_OVERHEAD: Final = 40
 
 
 class ReadResources:
-    """One per node. Pages that wait for delivery take up to half of `cache_bytes` from the cache."""
+    """A node's record cache and read threads. Read-ahead may borrow half of the cache's memory."""
 
     def __init__(self, cache_bytes: int) -> None:
         self.cache = RecordCache(cache_bytes)
@@ -39,7 +39,7 @@ class ReadResources:
         self._filled_s: dict[PageBuffer, float] = {}
 
     def share(self) -> int:
-        """Return how much the next read may take: half of what is free, leaving some for others."""
+        """Return the byte limit for the next read: half of the free read-ahead memory."""
         stale_s = trio.current_time() - _STALE_S
         while self._filled_s and 2 * self.cache.lent > self._limit:
             buffer, filled_s = next(iter(self._filled_s.items()))
@@ -50,7 +50,7 @@ class ReadResources:
 
     @contextmanager
     def reserve(self, wanted: int) -> Iterator[int]:
-        """Hold memory for a read in progress; yield how much it may read."""
+        """Reserve memory for the duration of a read; yield the number of bytes it may read."""
         granted = max(_READ_BYTES_MIN, min(wanted, self.share()))
         self.cache.lend(granted)
         try:
@@ -59,7 +59,7 @@ class ReadResources:
             self.cache.lend(-granted)
 
     def resized(self, buffer: PageBuffer, nbytes: int) -> None:
-        """Account for pages that were added to a buffer, or removed (`nbytes` < 0)."""
+        """Record that a read-ahead buffer grew by `nbytes` bytes, or shrank if negative."""
         self.cache.lend(nbytes)
         if nbytes > 0 or not buffer.pages:
             self._filled_s.pop(buffer, None)
@@ -69,7 +69,7 @@ class ReadResources:
 
 
 class BufferedPage:
-    """A page that waits for delivery. Its events are found by `keys`: positions or offsets."""
+    """A batch of events read ahead of delivery, searchable by delivery position or by offset."""
 
     __slots__ = ("_order", "due", "keys", "nbytes", "page")
 
@@ -81,7 +81,10 @@ class BufferedPage:
         self._order: Int64s | None = None
 
     def rows(self, keys: Int64s) -> Int64s:
-        """Return the row of each key. Missing keys get negative numbers that count up."""
+        """Return the index in this batch of each given delivery position or offset.
+
+        Missing ones get consecutive negative numbers, so that adjacent misses form one range.
+        """
         if self._order is None:
             self._order = self.keys.argsort(kind="stable")
         rows = self._order.take(self.keys.searchsorted(keys, sorter=self._order), mode="clip")
@@ -92,14 +95,14 @@ class BufferedPage:
 
 
 class PageBuffer:
-    """A queue of pages. It may be emptied whenever another buffer needs the memory."""
+    """A queue of read-ahead event batches. It may be emptied when another buffer needs memory."""
 
     def __init__(self, resources: ReadResources) -> None:
         self._resources = resources
         self.pages: deque[BufferedPage] = deque()
 
     def extend(self, pages: Iterable[Page], due: Due, keys: Int64s) -> int:
-        """Append the pages of the first events of `due`; return how many events they hold."""
+        """Buffer batches of events with their due times; return the number of events added."""
         start = nbytes = 0
         for page in pages:
             span = slice(start, start + page.batch.count)
@@ -111,10 +114,10 @@ class PageBuffer:
         return start
 
     def drop_first(self) -> None:
-        """Free the first page."""
+        """Free the oldest buffered batch of events."""
         self._resources.resized(self, -self.pages.popleft().nbytes)
 
     def clear(self) -> None:
-        """Free all pages."""
+        """Free all buffered batches of events."""
         while self.pages:
             self.drop_first()

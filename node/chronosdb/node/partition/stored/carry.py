@@ -39,7 +39,7 @@ Bools = NDArray[np.bool_]
 
 
 class Run(NamedTuple):
-    """Events `first` … `stop` - 1 of a batch, with consecutive offsets."""
+    """A range of one batch's events that have consecutive offsets and the same publish time."""
 
     #: Offset of event `first`.
     offset: int
@@ -57,13 +57,13 @@ class Run(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The encoded size of the run in a CARRY record."""
+        """The number of bytes that this range of events takes in a CARRY record."""
         ids, bodies = self.batch.id_ends, self.batch.body_ends
         variable = ids[self.stop] - ids[self.first] + bodies[self.stop] - bodies[self.first]
         return _RUN_BYTES + _EVENT_BYTES * self.size + variable
 
     def fitting(self, events: int, nbytes: int) -> int:
-        """Count the leading events that fit within the limits `events` and `nbytes`."""
+        """Count how many leading events fit within both an event count and a byte limit."""
         ids, bodies, first = self.batch.id_ends, self.batch.body_ends, self.first
 
         def size_up_to(i: int) -> int:
@@ -74,7 +74,7 @@ class Run(NamedTuple):
         return max(0, min(fits, events))
 
     def split(self, count: int) -> tuple[Run, Run]:
-        """Split the run after `count` events."""
+        """Split this range of events in two, after the first `count` events."""
         middle = self.first + count
         rest = self._replace(offset=self.offset + count, first=middle)
         return self._replace(stop=middle), rest
@@ -89,10 +89,10 @@ class Run(NamedTuple):
 
 
 class Load:
-    """The events of a future CARRY record. Due times and pending flags are set by `draft`."""
+    """Old events that retention has collected to rewrite at the log's end as one CARRY record."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
-        """Encode `runs`, which must not overlap."""
+        """Encode the given ranges of events, whose offsets must not overlap."""
         ordered = sorted(runs, key=lambda run: run.offset)
         builder = BatchBuilder()
         for run in ordered:
@@ -111,7 +111,7 @@ class Load:
 
     @property
     def nbytes(self) -> int:
-        """The size of the record's body."""
+        """The size of the CARRY record's body, in bytes."""
         return len(self._head) + 9 * len(self.offsets) + len(self._batch)
 
     def draft(self, due_ms: Int64s, pending: Bools, ts_ms: int, epoch: int) -> Draft:
@@ -121,7 +121,7 @@ class Load:
 
 
 class Carry:
-    """A CARRY record, decoded."""
+    """A decoded CARRY record: old events that retention rewrote at the end of the log."""
 
     def __init__(self, record: Record) -> None:
         body = record.body
@@ -143,7 +143,7 @@ class Carry:
 
     @property
     def lasts(self) -> Int64s:
-        """The last offset of each run."""
+        """The last offset of each range of consecutive offsets in this record."""
         return self.starts + self._counts - 1
 
     @property
@@ -162,14 +162,16 @@ class Carry:
         return len(self.due_ms)
 
     def runs(self) -> list[Run]:
-        """Return all runs in offset order."""
+        """Return the record's events as ranges of consecutive offsets, in ascending order."""
         return [self._run(i) for i in range(len(self.starts))]
 
     def run_with(self, offset: int) -> Run:
-        """Return the run that holds `offset`, or raise OutOfRange."""
+        """Return the range of consecutive events that includes `offset`, or raise OutOfRange."""
         i = int(np.searchsorted(self.starts, offset, side="right")) - 1
         if i < 0 or offset >= self.starts[i] + self._counts[i]:
-            raise OutOfRange(f"offset {offset} was not carried in the record at lsn {self.start}")
+            raise OutOfRange(
+                f"offset {offset} is missing from the CARRY record at lsn {self.start}"
+            )
         return self._run(i)
 
     def _run(self, i: int) -> Run:
@@ -180,7 +182,7 @@ class Carry:
 
 
 def _spread(starts: Int64s, counts: NDArray[np.int64]) -> Int64s:
-    """Expand (start, count) runs into an array of all their numbers."""
+    """Expand (start, count) ranges into one array of all the integers that they cover."""
     counts = counts.astype(np.int64)
     shifts = starts - np.concatenate((np.zeros(1, np.int64), np.cumsum(counts)[:-1]))
     return np.repeat(shifts, counts) + np.arange(int(counts.sum()), dtype=np.int64)

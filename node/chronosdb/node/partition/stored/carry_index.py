@@ -1,8 +1,9 @@
-"""The index from an event's offset to the CARRY record that holds it.
+"""Maps the offsets of events that retention rewrote to the CARRY records that now hold them.
 
-Records applied since the last checkpoint are in memory. Older ones are in the store, one row per
-run, keyed by its last offset so that a forward seek finds it. Runs overlap only after an abandoned
-retention pass. Rows of deleted records are ignored. Worker threads also read the index.
+Records applied since the last checkpoint are indexed in memory. Older ones have one row per offset
+range in the key-value store, keyed by the last offset so that a forward seek finds it. Ranges
+overlap only after an abandoned retention pass. Rows of deleted records are ignored. Worker threads
+also read the index.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _VALUE: Final = struct.Struct("<Q")
 
 
 class Spans(NamedTuple):
-    """The runs of one CARRY record."""
+    """The LSN of one CARRY record and the ranges of event offsets that it holds."""
 
     lsn: int
     starts: list[int]
@@ -31,7 +32,7 @@ class Spans(NamedTuple):
     lasts: list[int]
 
     def hold(self, offset: int) -> bool:
-        """Tell whether any run holds `offset`."""
+        """Tell whether this CARRY record holds the event at `offset`."""
         i = bisect_left(self.lasts, offset)
         return i < len(self.lasts) and self.starts[i] <= offset
 
@@ -41,7 +42,7 @@ class Spans(NamedTuple):
 
 
 class DeletedCarry(NamedTuple):
-    """The keys needed to remove a CARRY record from the index: eight bytes per run."""
+    """The index keys of a deleted CARRY record: its LSN and the last offset of each event range."""
 
     lsn: int
     lasts: Int64s
@@ -52,7 +53,7 @@ class DeletedCarry(NamedTuple):
 
 
 class CarryIndex:
-    """Locates the carried events of one partition."""
+    """Locates the events that retention rewrote at the end of one partition's log."""
 
     def __init__(self, store: KeyValue, log: Log) -> None:
         self._store = store
@@ -60,7 +61,7 @@ class CarryIndex:
         self.clear()
 
     def clear(self) -> None:
-        """Drop the in-memory entries."""
+        """Drop the index entries that are held in memory; saved ones are unaffected."""
         # Replaced, never changed: another thread may be reading them.
         #: Applied since the last checkpoint began.
         self._fresh: tuple[Spans, ...] = ()
@@ -87,7 +88,7 @@ class CarryIndex:
         return None
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to save. They stay readable in memory until `end_checkpoint`."""
+        """Return the key-value pairs to checkpoint. They stay in memory until `end_checkpoint`."""
         assert not self._writing
         self._writing, self._fresh = self._fresh, ()
         return (
@@ -97,10 +98,10 @@ class CarryIndex:
         )
 
     def end_checkpoint(self) -> None:
-        """Free the entries that the checkpoint has saved."""
+        """Free the in-memory index entries that the checkpoint has saved."""
         self._writing = ()
 
     def forget(self, gone: Iterable[DeletedCarry]) -> None:
-        """Remove the rows of records that have been deleted. Blocks: call it in a thread."""
+        """Remove the saved index entries of deleted CARRY records. Does blocking I/O."""
         for lsn, lasts in gone:
             self._store.write((), [_KEY.pack(last, lsn) for last in lasts.tolist()])

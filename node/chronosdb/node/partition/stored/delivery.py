@@ -1,4 +1,4 @@
-"""Building delivery frames: slices of records or pages → columns."""
+"""Building the columnar `Deliver` frames that send stored events to consumers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _Piece = tuple[int, Slice]
 
 
 class Loaded(NamedTuple):
-    """The leading granted events that are available in memory."""
+    """The first events of a leased batch: those already in memory, which can be sent now."""
 
     #: The offsets and due times of at least these events.
     due: Due
@@ -30,7 +30,7 @@ class Loaded(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """A delivery frame with its accounting data."""
+    """A delivery frame, its events' due times, and the count of leased events handled so far."""
 
     frame: Deliver
     #: When its events were due.
@@ -40,7 +40,7 @@ class Delivery(NamedTuple):
 
 
 def positions_of(grants: Sequence[Grant]) -> Int64s:
-    """Return every granted position, in order."""
+    """Expand leased ranges into one array of all their delivery positions, in order."""
     return np.concatenate([np.arange(g.start, g.stop, dtype=np.int64) for g in grants])
 
 
@@ -88,7 +88,7 @@ def deliveries(
 
 
 def _rows(pieces: Sequence[_Piece], count: int) -> slice | Int64s:
-    """Return the row indices of `pieces`, as a slice if they are contiguous."""
+    """Return the indices of a frame's events among all leased ones; a `slice` if contiguous."""
     first, (last, piece) = pieces[0][0], pieces[-1]
     stop = last + piece.stop - piece.start
     if stop - first == count:
@@ -97,7 +97,7 @@ def _rows(pieces: Sequence[_Piece], count: int) -> slice | Int64s:
 
 
 def _frames(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:
-    """Group pieces into frames of about FRAME_BYTES."""
+    """Group ranges of events into delivery frames of about FRAME_BYTES each."""
     frame: list[_Piece] = []
     nbytes = 0
     for at, whole in pieces:
@@ -112,7 +112,7 @@ def _frames(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:
 
 
 def _bounded(piece: Slice) -> Iterable[tuple[Slice, int]]:
-    """Split a slice into parts of about FRAME_BYTES at most, each paired with its size."""
+    """Split a range of events into parts that fit a frame, each paired with its size in bytes."""
     stored, first, last = piece
     ends = stored.batch.body_ends
     size = ends[last] - ends[first]

@@ -12,7 +12,7 @@ Int64s = NDArray[np.int64]
 
 
 class Due(NamedTuple):
-    """Timers: two columns of equal length."""
+    """A batch of timers, as two parallel arrays: due times and event offsets."""
 
     #: Epoch milliseconds.
     due_ms: Int64s

@@ -14,9 +14,9 @@ class ExpiryFilter:
     """
 
     def __init__(self, now_ms: int | None, clock_ms: int = 0) -> None:
-        """Filter at log time `now_ms`; None disables filtering.
+        """Treat events as expired as of `now_ms`, which never goes back; None disables filtering.
 
-        `clock_ms` is the wall clock, which is behind log time after a backward step.
+        `clock_ms` is the wall clock, used instead for events published after it stepped back.
         """
         self._now_ms = now_ms
         self._clock_ms = clock_ms
@@ -26,7 +26,7 @@ class ExpiryFilter:
         self.done = 0
 
     def pieces(self, slices: Iterable[Slice]) -> Iterator[tuple[int, Slice]]:
-        """Yield the unexpired parts of `slices`, each with the input index of its first event."""
+        """Yield each range of unexpired events, with the index of its first event in the input."""
         at = 0
         for whole in slices:
             if whole.stored.batch.expiry_len and self._now_ms is not None:

@@ -18,7 +18,7 @@ ROW_BYTES: Final = 20
 
 
 class Page(NamedTuple):
-    """One or more events. The due times in `batch` are those they were published with."""
+    """A batch of events read from the log. Its due times do not reflect later rescheduling."""
 
     batch: EventBatch
     published_ms: Int64s
@@ -46,13 +46,13 @@ class Page(NamedTuple):
 
 
 def size_of(batch: EventBatch, start: int, stop: int) -> int:
-    """Return the encoded size of events `start` … `stop` - 1."""
+    """Return the encoded size in bytes of a batch's events `start` … `stop` - 1."""
     ids, bodies = batch.id_ends, batch.body_ends
     return ROW_BYTES * (stop - start) + ids[stop] - ids[start] + bodies[stop] - bodies[start]
 
 
 def fitting(batch: EventBatch, start: int, stop: int, nbytes: int) -> int:
-    """Return where the events from `start` end that fit into `nbytes`; the first always fits."""
+    """Return the end index of the events from `start` that fit in `nbytes`; at least one event."""
     if len(batch.blob) <= nbytes:
         return stop
     fits = bisect_right(range(start + 1, stop + 1), nbytes, key=partial(size_of, batch, start))

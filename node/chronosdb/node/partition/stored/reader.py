@@ -1,4 +1,4 @@
-"""Reading whole records: events by offset, and the delivery order by position.
+"""Reading log records: PUBLISH records by event offset, FIRE records by delivery position.
 
 One cache per node keeps the records that were written or read last. The event loop looks only there
 (`CachedRecords`); worker threads also read the log (`EventReader`).
@@ -35,7 +35,7 @@ class Stored(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The offset after its last event."""
+        """The offset after the record's last event."""
         return self.start + self.batch.count
 
     def published_column(self, start: int, stop: int) -> bytes:
@@ -52,19 +52,19 @@ class Stored(NamedTuple):
 
 
 class Fired(NamedTuple):
-    """A FIRE record, decoded: `due.offsets[i]` has position `start` + i."""
+    """A decoded FIRE record: fired events, at consecutive delivery positions from `start`."""
 
     due: Due
     start: int
 
     @property
     def stop(self) -> int:
-        """The position after the record's last event."""
+        """The delivery position after the record's last event."""
         return self.start + self.due.size
 
 
 class Slice(NamedTuple):
-    """Neighbouring events of a record or page: `start` … `stop` - 1 of `stored.batch`."""
+    """A range of adjacent events in one batch, from index `start` up to but excluding `stop`."""
 
     stored: Stored | Page
     start: int
@@ -72,12 +72,12 @@ class Slice(NamedTuple):
 
 
 def count_of(slices: Iterable[Slice]) -> int:
-    """Count the events of slices."""
+    """Return the total number of events in the given event ranges."""
     return sum(piece.stop - piece.start for piece in slices)
 
 
 def page_of(slices: Sequence[Slice]) -> Page:
-    """Join slices. A single slice of a whole batch is not copied."""
+    """Join ranges of events into one batch. A single range that is a whole batch is not copied."""
     published = b"".join([stored.published_column(start, stop) for stored, start, stop in slices])
     batch = slices[0].stored.batch
     if len(slices) > 1 or count_of(slices) < batch.count:
@@ -120,7 +120,7 @@ class RecordCache:
         self._starts: dict[CacheKey, list[int]] = {}
 
     def find(self, cache_key: CacheKey, at: int) -> Stored | Fired | None:
-        """Return the record that holds offset (or position) `at`, if it is here."""
+        """Return the cached record that holds event offset or delivery position `at`, if any."""
         starts = self._starts.get(cache_key, ())
         try:
             value, _ = self._entries[cache_key, starts[bisect_right(starts, at) - 1]]
@@ -129,7 +129,7 @@ class RecordCache:
         return value if value.start <= at < value.stop else None
 
     def put(self, cache_key: CacheKey, value: Stored | Fired, nbytes: int) -> None:
-        """Keep a record, evicting older ones."""
+        """Add a record to the cache, evicting the oldest ones if the cache is full."""
         if (cache_key, value.start) in self._entries:
             return
         self._entries[cache_key, value.start] = (value, nbytes)
@@ -138,12 +138,12 @@ class RecordCache:
         self._evict()
 
     def lend(self, nbytes: int) -> None:
-        """Give up part of the limit, or take it back (`nbytes` < 0)."""
+        """Lend `nbytes` of cache memory to read-ahead buffers, or take it back if negative."""
         self.lent += nbytes
         self._evict()
 
     def forget(self, log_id: bytes) -> None:
-        """Drop all records of a log, which may have been replaced."""
+        """Drop all cached records of one log, because that log may have been replaced."""
         for kind in Kind:
             cache_key = (log_id, kind)
             for start in self._starts.pop(cache_key, ()):
@@ -167,7 +167,7 @@ class CachedRecords:
         self._fires: CacheKey = (log_id, Kind.FIRE)
 
     def remember(self, value: Stored | Fired, nbytes: int) -> None:
-        """Cache a record whose body has `nbytes`."""
+        """Cache a decoded record whose body is `nbytes` bytes long."""
         if isinstance(value, Stored):
             self._cache.put(self._events, value, nbytes + _STORED_BYTES)
         else:
@@ -186,7 +186,7 @@ class CachedRecords:
         return found
 
     def event(self, offset: int) -> Slice | None:
-        """Return one event."""
+        """Return the event at `offset`, or None if its record is not cached."""
         stored = self.stored(offset)
         return stored and Slice(stored, offset - stored.start, offset - stored.start + 1)
 
@@ -195,12 +195,12 @@ class CachedRecords:
         return list(_slices(self.stored, offsets))
 
     def fired(self, runs: Iterable[Run]) -> Due:
-        """Return the offsets and due times at runs of positions, up to the first cache miss."""
+        """Map ranges of delivery positions to offsets and due times, up to the first cache miss."""
         return joined(list(_dues(self.fire, runs)))
 
 
 class EventReader:
-    """Reads records from the cache or the log. It blocks, and serves one thread at a time.
+    """Reads records from the cache or the log. Does blocking I/O, and is not thread-safe.
 
     Its methods raise OutOfRange for missing data, and CorruptRecord for corrupt data.
     """
@@ -213,7 +213,7 @@ class EventReader:
         *,
         skip_lost: bool = False,
     ) -> None:
-        """With `skip_lost`, an event that is not stored reads as an expired one."""
+        """Create a reader. With `skip_lost`, a missing event reads as expired, not as an error."""
         self._log = log
         self._carried = carried
         self._cached = cached or CachedRecords(RecordCache(0), b"")
@@ -232,21 +232,21 @@ class EventReader:
         self.misses = 0
 
     def stored(self, offset: int) -> Stored:
-        """Return the record that holds the event at `offset`; for a carried event, its run."""
+        """Return the batch that holds the event at `offset`, even if retention has rewritten it."""
         last = self._stored
         if last is None or not last.start <= offset < last.stop:
             self._stored = last = self._cached.stored(offset) or self._read_stored(offset)
         return last
 
     def slices(self, offsets: list[int]) -> Iterator[Slice]:
-        """Yield the events at `offsets` in that order, neighbours in a record together."""
+        """Yield the events at `offsets` in that order, grouping those adjacent in one record."""
         return _slices(self.stored, offsets)
 
     def fired(self, runs: Iterable[Run], enough: float = inf) -> Due:
-        """Return the offsets and due times at runs of positions.
+        """Map ranges of delivery positions to event offsets and due times.
 
-        The result ends early after `enough` of them, or before an unreadable record that is not the
-        first.
+        Stops once it has `enough` events. An unreadable record raises only if it is the first;
+        otherwise the result ends before it.
         """
         parts: list[Due] = []
         try:
@@ -309,7 +309,7 @@ class EventReader:
         return value
 
     def _scan_for(self, kind: Kind, at: int) -> Record | None:
-        """Find the record that continues a small one, if it follows closely."""
+        """Try a short forward scan from the last record read, which is cheaper than a lookup."""
         last = self._small
         if last is None or last.kind != kind or not self._may_scan:
             return None

@@ -1,6 +1,6 @@
 """The record kinds of a partition's log and their encodings.
 
-This is the only format that has to survive a crash; every view is computed from it.
+This is the only format that has to survive a crash; all other state is computed from it.
 
 ======== ==== ============================================================ =====================
 kind     code body                                                         header adds
@@ -61,7 +61,7 @@ class Kind(IntEnum):
 
 
 class SettleReason(IntEnum):
-    """Why positions are settled for a group."""
+    """The reason why a consumer group is done with an event."""
 
     ACKED = 0
     DEAD_LETTERED = 1
@@ -79,7 +79,7 @@ class RetryRow(NamedTuple):
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True):
-    """Body of SETTLE."""
+    """The body of a SETTLE record: delivery positions that a consumer group is done with."""
 
     group: str
     reason: int
@@ -87,13 +87,13 @@ class Settle(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def pairs(self) -> list[Run]:
-        """The settled runs."""
+        """The settled delivery positions, as half-open (start, stop) ranges."""
         flat = memoryview(self.runs).cast("q").tolist()
         return list(zip(flat[0::2], flat[1::2], strict=True))
 
 
 class Retries(msgspec.Struct, frozen=True, array_like=True):
-    """Body of RETRY: four columns."""
+    """The body of a RETRY record: a group's failed deliveries and next attempts, by column."""
 
     group: str
     positions: bytes
@@ -117,7 +117,7 @@ class Retries(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True):
-    """Body of GROUP. Positions below `start` count as settled; ENDED deletes the group."""
+    """The body of a GROUP record: a consumer group starts at `start`, or is deleted (ENDED)."""
 
     group: str
     start: int
@@ -135,7 +135,7 @@ class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
-    """Body of EPOCH."""
+    """The body of an EPOCH record: the id of the node that became leader."""
 
     node_id: str
 
@@ -170,7 +170,7 @@ def move(due: Due, ts_ms: int, epoch: int) -> Draft:
 
 
 def settle(group: str, reason: SettleReason, runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
-    """Build a SETTLE record."""
+    """Build a SETTLE record, which marks delivery positions as done for a consumer group."""
     packed = array("q", chain.from_iterable(runs)).tobytes()
     return _draft(Kind.SETTLE, Settle(group, reason, packed), ts_ms, epoch)
 
@@ -207,7 +207,7 @@ def read_batch(record: Record) -> EventBatch:
 
 
 def read_due(record: Record) -> Due:
-    """Decode a FIRE record, in position order, or a MOVE record."""
+    """Decode the event offsets and due times of a FIRE or MOVE (reschedule) record."""
     columns = np.frombuffer(record.body, dtype="<i8")
     count = len(columns) // 2
     return Due(due_ms=columns[count:], offsets=columns[:count])

@@ -1,8 +1,8 @@
-"""Finding the events to carry forward before a log's oldest segments (the prefix) are deleted.
+"""Finding the events to rewrite at a log's end before its oldest segments are deleted.
 
-Pending events are carried, and so are events that fired after the prefix, which groups and replays
-can still read. If they might exceed the budget they are measured first, because an abandoned pass
-only makes the log longer.
+Pending events are rewritten. So are events whose FIRE record is in a surviving segment, because
+groups and replays can still read them. If they might not fit on disk they are measured first,
+because giving up halfway only makes the log longer.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _MOVES: Final = 1024
 
 
 class CarryBudget(NamedTuple):
-    """Limits, in bytes, on the events carried forward in one retention pass."""
+    """Byte limits on the live events that one retention pass rewrites at the end of the log."""
 
     #: Target size of a CARRY record.
     load: int = BYTES_MAX
@@ -48,7 +48,7 @@ class Prefix:
     def __init__(
         self, log: Log, stop_lsn: int, cancelled: PendingSet, budget: CarryBudget = _UNLIMITED
     ) -> None:
-        """`cancelled` must hold the offsets of all currently cancelled events."""
+        """Prepare to scan the log below `stop_lsn`, given the offsets of all cancelled events."""
         self._log = log
         self._budget = budget
         self._stop_lsn = stop_lsn
@@ -69,11 +69,11 @@ class Prefix:
         self.cancels = PendingSet()
 
     def loads(self) -> Iterator[Load | None]:
-        """Yield the contents of each CARRY record, and None after each read step. Call only once.
+        """Yield batches of live events to rewrite, and None where the caller may pause. Call once.
 
         Raises:
-            Conflict: one event exceeds the budget. Raised before the first load.
-            Overloaded: the total exceeds the budget. Raised before the first load.
+            Conflict: one event exceeds its byte limit. Raised before the first batch.
+            Overloaded: the total exceeds its byte limit. Raised before the first batch.
         """
         yield from self._scan_changes()
         may_exceed = self._stop_lsn - self._log.start_lsn > self._budget.total
@@ -82,7 +82,7 @@ class Prefix:
         yield from self._gather(self._done)
 
     def _scan_changes(self) -> Iterator[None]:
-        """Scan the prefix for fired, cancelled and rescheduled events."""
+        """Scan the segments to be deleted for fired, cancelled and rescheduled events."""
         for record in self._steps():
             if record is None:
                 yield None
@@ -91,7 +91,7 @@ class Prefix:
         self._follow_moves()
 
     def _measure(self) -> Iterator[None]:
-        """Check the size of all loads against the budget, without writing them."""
+        """Check that the events to rewrite fit the byte limits, without writing them."""
         total = 0
         for load in self._gather(self._done.between(0, self._log.next_offset)):
             if load is not None:
@@ -99,14 +99,16 @@ class Prefix:
                 if load.nbytes > self._budget.event:
                     raise Conflict(
                         f"an event of {load.nbytes} bytes is too large for segments of this size:"
-                        " raise segment_bytes to its value when the event was published"
+                        " restore the larger segment_bytes under which the event was published"
                     )
                 if total > self._budget.total:
-                    raise Overloaded("there is no disk space for carrying live events forward")
+                    raise Overloaded(
+                        "there is no disk space to rewrite the live events of old segments"
+                    )
             yield None
 
     def _gather(self, done: PendingSet) -> Iterator[Load | None]:
-        """Yield batches of events to carry forward, adding their offsets to `done`."""
+        """Yield batches of live events to rewrite, adding their offsets to the set `done`."""
         builder = _LoadBuilder(self._budget.load)
         for record in self._steps():
             if record is None:
@@ -147,7 +149,7 @@ class Prefix:
             self._prune_at = max(_MOVES, 2 * len(self._moved))
 
     def _steps(self) -> Iterator[Record | None]:
-        """Yield the prefix's records, and None after every STEP_BYTES."""
+        """Yield the records to be deleted, and None as a pause point after every STEP_BYTES."""
         nbytes = 0
         for record in self._log.scan(self._log.start_lsn, self._stop_lsn):
             yield record
@@ -157,7 +159,7 @@ class Prefix:
                 yield None
 
     def _kept(self, record: Record, done: PendingSet) -> Iterator[Run]:
-        """Yield the runs of a record's events that still have to be carried forward."""
+        """Yield the ranges of a record's events that must be rewritten before it is deleted."""
         if record.kind == Kind.PUBLISH:
             batch = records.read_batch(record)
             due_ms = np.frombuffer(batch.due, np.int64)
@@ -186,7 +188,7 @@ class Prefix:
 
 
 class _LoadBuilder:
-    """Collects runs of events until they fill a CARRY record."""
+    """Collects the live events of old segments until they fill one CARRY record."""
 
     def __init__(self, nbytes: int) -> None:
         self._limit = nbytes
@@ -195,7 +197,7 @@ class _LoadBuilder:
         self._nbytes = nbytes
 
     def add(self, run: Run) -> Iterator[Load]:
-        """Add a run, and yield each load that becomes full."""
+        """Add a range of events, and yield a batch whenever there are enough for a CARRY record."""
         while run.size:
             fits = run.fitting(self._events, self._nbytes)
             if not fits and self._runs:
@@ -208,7 +210,7 @@ class _LoadBuilder:
             self._nbytes -= taken.nbytes
 
     def empty(self) -> Load:
-        """Return the collected runs as a load, and start a new one."""
+        """Return the collected events as the batch for one CARRY record, and start a new batch."""
         load = Load(self._runs)
         self._runs, self._events, self._nbytes = [], EVENTS_MAX, self._limit
         return load
@@ -224,14 +226,14 @@ def _outside(members: PendingSet, offsets: Int64s) -> Bools:
 
 
 class ObsoleteEntries(NamedTuple):
-    """View entries that become obsolete when a log's oldest segments are deleted."""
+    """The cancelled offsets and CARRY index keys to forget when old segments are deleted."""
 
     cancels: PendingSet
     carries: Sequence[DeletedCarry]
 
 
 def find_obsolete_entries(log: Log, stop_lsn: int) -> ObsoleteEntries:
-    """Scan a follower's log below `stop_lsn` for view entries to drop with it. Blocks."""
+    """Find the derived state that only the log below `stop_lsn` needs. Does blocking I/O."""
     cancels, carries = PendingSet(), []
     # Corruption in segments that are about to be deleted only leaves harmless stale rows.
     with suppress(CorruptRecord):

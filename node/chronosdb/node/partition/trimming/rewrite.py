@@ -1,6 +1,6 @@
 """Proposals that rewrite the live state of old segments before those are deleted.
 
-They are exclusive, so each records exactly the state after the preceding record.
+Each is committed alone, so that it captures exactly the state after the preceding record.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class CarryProposal:
 
 
 class GroupsProposal:
-    """Writes a snapshot of all groups, and prevents groups from starting before `cut`."""
+    """Writes a snapshot of all groups, and bars groups from starting in segments to be deleted."""
 
     sheddable = True
     exclusive = True
@@ -65,10 +65,10 @@ class GroupsProposal:
         self._outcome = outcome
 
     def decide(self, staging: Staging) -> Draft | None:
-        """Build the GROUPS record.
+        """Build the GROUPS record, a snapshot of all consumer groups.
 
         Raises:
-            Conflict: records before `cut` are still needed, or the snapshot is too large.
+            Conflict: the segments to delete are still needed, or the snapshot is too large.
         """
         state = staging.state
         # Use the new record's timestamp: no later record can be older.
@@ -93,5 +93,5 @@ class GroupsProposal:
 
 
 def settled(state: PartitionState) -> int:
-    """Return the position below which every group has settled everything."""
+    """Return the lowest delivery position that any consumer group still needs."""
     return min((group.cursor.low for group in state.groups.values()), default=2**63 - 1)

@@ -77,9 +77,9 @@ def may_delete(
 ) -> Sequence[SegmentInfo]:
     """Return the oldest segments that exceed the retention limits and are no longer needed.
 
-    A segment is needed if it ends after `window_lsn` or `position`. `carried_bytes` do not count
-    towards the size limit, because carrying them again would free nothing. Records below `old_lsn`
-    exceed the age limit regardless of their timestamps.
+    A segment is needed if it reaches into the dedup window (from `window_lsn`) or a group's backlog
+    (from `position`). Live events that retention rewrote earlier (`carried_bytes`) do not count
+    towards the size limit. Records below `old_lsn` count as too old whatever their timestamps.
     """
     total = segments[-1].end.lsn - segments[0].start.lsn - carried_bytes
     for count, segment in enumerate(segments[:-1]):
@@ -154,7 +154,11 @@ class LogTrimmer:
                     deletable = deletable[len(batch) :]
             except (ChronosError, CorruptRecord, OutOfFiles) as error:
                 if not self._stopping:
-                    logger.info("%s: cannot delete old segments, will retry: %s", self._name, error)
+                    logger.info(
+                        "partition %s: cannot delete old segments, will retry: %s",
+                        self._name,
+                        error,
+                    )
 
     def pinned_bytes(self, now_ms: int) -> dict[str, int]:
         """Return, by group, the size of the segments past retention that the group still needs."""
@@ -184,7 +188,7 @@ class LogTrimmer:
         return self._expired(now_ms, settled(self._state))
 
     def _expired(self, now_ms: int, position: int) -> Sequence[SegmentInfo]:
-        """Return the oldest segments that are past retention and end at or below `position`."""
+        """Return the oldest segments past retention that a group at `position` no longer needs."""
         segments = self._log.segments()
         if len(segments) == 1:
             return ()
@@ -201,7 +205,7 @@ class LogTrimmer:
         )
 
     def _carried_bytes(self, start_lsn: int) -> int:
-        """Estimate the bytes of log taken by carried events that are still pending."""
+        """Estimate the log bytes taken by still-pending events that retention has rewritten."""
         while self._carried and self._carried[0][0] <= start_lsn:
             self._carried.popleft()
         for _, _, offsets in self._carried:
@@ -232,8 +236,8 @@ class LogTrimmer:
         nbytes = cut.lsn - deletable[0].start.lsn
         self._counters.dropped_bytes += nbytes
         logger.info(
-            "%s: %d segments with %d bytes were deleted; the log begins at offset %d, %d events"
-            " before it were carried forward",
+            "partition %s: %d segments with %d bytes were deleted; the log begins at offset %d;"
+            " %d earlier events are still needed and were rewritten at its end",
             self._name,
             len(deletable),
             nbytes,
@@ -243,10 +247,10 @@ class LogTrimmer:
 
     def _check_settings(self) -> None:
         if self._outdated:
-            raise Conflict("the topic's settings have changed")
+            raise Conflict("the topic's settings have changed during this retention pass")
 
     async def _carry(self, prefix: Prefix) -> int:
-        """Write the prefix's live events as CARRY records, and return their number."""
+        """Rewrite the live events of old segments at the end of the log; return their number."""
         carried, nbytes = PendingSet(), 0
         had_space = self._committer.has_space()
         steps = prefix.loads()
@@ -255,7 +259,9 @@ class LogTrimmer:
                 raise Overloaded("the node is shutting down")
             if isinstance(step, Load):
                 if had_space and not self._committer.has_space():
-                    raise Overloaded("the disk filled up while carrying live events forward")
+                    raise Overloaded(
+                        "the disk filled up while rewriting the live events of old segments"
+                    )
                 await self._write(partial(CarryProposal, step))
                 carried.add_many(step.offsets)
                 nbytes += step.nbytes
@@ -266,9 +272,9 @@ class LogTrimmer:
         return count
 
     def _spare_bytes(self) -> int:
-        """Return the disk space available for CARRY records.
+        """Return how many bytes of disk retention may use to rewrite live events.
 
-        On a full disk this is half of the reserve, so that events can still fire.
+        On a full disk this is half of the emergency reserve; the rest lets events still fire.
         """
         left = self._log.spendable(emergency=True)
         return max(self._log.spendable(emergency=False), left // 2)
@@ -285,18 +291,18 @@ class LogTrimmer:
         """Tell whether there is disk space for a checkpoint.
 
         Raises:
-            Overloaded: there is no space, and the last checkpoint is older than `cut`.
+            Overloaded: there is no space, and recovery still needs the segments to delete.
         """
         has_space = self._committer.has_space()
         if not has_space and self._state.saved_lsn < cut.lsn:
-            raise Overloaded("there is no disk space for saving the views")
+            raise Overloaded("there is no disk space for the checkpoint that must precede deletion")
         return has_space
 
     async def _drop_obsolete(self, prefix: Prefix) -> None:
-        """Drop the view entries that only the deleted segments needed.
+        """Drop the derived state that only the deleted segments needed.
 
-        This must follow the deletion: after a crash, a group could still start in those segments.
-        Rows left behind by a crash or a full disk are harmless.
+        This must follow the deletion: if a crash kept those segments, a group could still read
+        them. State left behind by a crash or a full disk is harmless.
         """
         # Match the views that a rebuild from the remaining log would give.
         self._state.timers.cancelled.discard_all(prefix.cancels)

@@ -2,7 +2,7 @@
 
 LevelDB silently skips a truncated manifest, a missing log file and zeroed blocks of its log.
 Checkpoints are incremental, so the newest one would look complete without the timers and ids of the
-lost one.
+lost one. Numbered marker keys, called links, expose the loss.
 
 Checkpoint n therefore writes link n and deletes link n - 1; the first also writes link 0, which
 stays. A lost checkpoint leaves its predecessor's link behind, or, if it was the first, no link 0.
@@ -23,7 +23,7 @@ _TOTAL: Final = b"written:total"
 
 
 def write(store: KeyValue, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
-    """Write a checkpoint's rows and its link in one batch."""
+    """Write a checkpoint atomically, with a numbered marker key that reveals its later loss."""
     total = _total(store)
     rows = [(_link(total + 1), b""), (_TOTAL, (total + 1).to_bytes(8))]
     if total:
@@ -34,7 +34,7 @@ def write(store: KeyValue, puts: Iterable[tuple[bytes, bytes]], deletes: Iterabl
 
 
 def verify(store: KeyValue) -> None:
-    """Raise CorruptStateError if a checkpoint is missing. Views that predate the chain pass."""
+    """Raise CorruptStateError if the store lost a checkpoint. Older formats are not checked."""
     total = _total(store)
     expected = [_link(0), _link(total)] if total else []
     if [key for key, _ in store.scan(_LINKS, _TOTAL)] != expected:

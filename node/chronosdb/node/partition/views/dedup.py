@@ -38,7 +38,7 @@ class DedupIndex:
         return len(self._fresh) + len(self._writing)
 
     def add(self, offsets: Mapping[bytes, int]) -> None:
-        """Index new events, given their offsets by id."""
+        """Add new events to the dedup index, given a map from message id to offset."""
         self._fresh.update(offsets)
         self._highest_fresh = max(self._highest_fresh, max(offsets, default=b""))
 
@@ -55,13 +55,13 @@ class DedupIndex:
     def last(self, message_id: bytes) -> int | None:
         """Return the offset of the last event with this id, even outside the dedup window.
 
-        The id is found until a checkpoint deletes its row.
+        An expired id can still be found until a checkpoint deletes it from the store.
         """
         [raw] = self._store.get_many([message_id])
         return self._newest(message_id, raw)
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to save. They stay readable in memory until `end_checkpoint`."""
+        """Return the (id, offset) pairs to checkpoint. They stay in memory until it ends."""
         assert not self._writing
         self._writing, self._fresh = self._fresh, {}
         self._highest_stored = max(self._highest_stored, self._highest_fresh)
@@ -94,7 +94,7 @@ class DedupIndex:
         return self._saved(message_id, raw) if offset is None else offset
 
     def _saved(self, message_id: bytes, raw: bytes | None) -> int | None:
-        """Return an id's offset after the running checkpoint, given its stored value `raw`."""
+        """Return an id's offset from the checkpoint being written, or else from the store."""
         offset = self._writing.get(message_id)
         if offset is None and raw is not None:
             return int.from_bytes(raw, "little")

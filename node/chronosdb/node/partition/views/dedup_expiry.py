@@ -42,7 +42,7 @@ class Place(NamedTuple):
 
 
 class ExpiredIds(NamedTuple):
-    """The ids that a checkpoint deletes. Both are read from the log when iterated."""
+    """The expired message ids that a checkpoint deletes, as iterators that read the log lazily."""
 
     #: Ids of events that ended after leaving the window. A later scan would not find them.
     ended: Iterator[bytes]
@@ -64,7 +64,7 @@ class DedupExpiry:
         self.begin_at(Place(0, 0))
 
     def begin_at(self, place: Place) -> None:
-        """Resume id expiry at `place`, or at the start of the log if that is later."""
+        """Resume id expiry at the given record boundary, or at the log's start if that is later."""
         start = self._log.segments()[0].start
         #: Invariant: never decreases. An earlier event has a row only if it is pending or in
         #: `_ended`, or if a power cut undid the deletion, which is harmless.
@@ -75,7 +75,7 @@ class DedupExpiry:
         self._seen = self._log.next_offset
 
     def end(self, offsets: Int64s) -> None:
-        """Track events that fire or are cancelled. Call this while they are still pending."""
+        """Note events that are about to be marked fired or cancelled, so their ids can expire."""
         late = offsets[offsets < self.reached.offset]
         mask = self._timers.pending.filter(late)
         late = late if mask is None else late[mask]
@@ -93,7 +93,7 @@ class DedupExpiry:
         )
 
     def _within_reach(self, window: Place) -> Place:
-        """Return how far towards `window` one checkpoint expires ids: at least one record."""
+        """Return the log boundary up to which this checkpoint expires ids, limiting its work."""
         first = max(self.reached.offset, self._log.segments()[0].start.offset)
         last = first + _BACKLOG + self._log.next_offset - self._seen
         self._seen = self._log.next_offset

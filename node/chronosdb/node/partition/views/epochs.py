@@ -49,7 +49,7 @@ class EpochHistory:
             self.epoch_starts.append(EpochStart(epoch, lsn))
 
     def note_record(self, record: Record) -> None:
-        """Note a record at the end of the log, with its fingerprint if it begins an epoch."""
+        """If a newly appended record begins a leader epoch, remember its LSN and checksum."""
         if record.epoch != self.last:
             self.note(record.epoch, record.lsn)
             self.fingerprints[record.epoch] = fingerprint(record)
@@ -60,7 +60,7 @@ class EpochHistory:
             self.fingerprints.pop(self.epoch_starts.pop().epoch, None)
 
     def begin_at(self, lsn: int, keep: int = _DELETED_EPOCHS) -> None:
-        """Drop all but `keep` of the epochs that end at or before `lsn`, the new log start."""
+        """Forget the epochs that lie wholly before the new log start, except the newest `keep`."""
         gone = bisect_right(self.epoch_starts, lsn, key=lambda start: start.lsn) - 1 - keep
         if gone > 0:
             for start in self.epoch_starts[:gone]:
@@ -87,7 +87,7 @@ def fingerprint(record: Record) -> int:
 
 
 def before_fork(leader: Extent, follower: Extent) -> Extent:
-    """Return the follower's log up to the first epoch whose start differs from the leader's."""
+    """Cut the follower's log bounds at the first epoch that began differently on the leader."""
     starts = dict(leader.epoch_starts)
     for number, (epoch, lsn) in enumerate(follower.epoch_starts):
         if epoch in starts and _is_whole(leader, starts[epoch]) and _is_whole(follower, lsn):

@@ -26,7 +26,7 @@ _MARKS_MAX: Final = 1536
 
 
 class _Mark(NamedTuple):
-    """All records before `place` had been written at `uptime_ms`."""
+    """A point in the log, and the node uptime by which all earlier records had been written."""
 
     uptime_ms: int
     place: Place
@@ -36,10 +36,10 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[int, list[_Mark]]).decode
 
 
 class LogAge:
-    """One replica's marks. There are none unless its log time has been ahead of the clock."""
+    """Measures the age of records by node uptime when their timestamps lie in the future."""
 
     def __init__(self, saved: bytes | None = None) -> None:
-        """Start without marks, or from `to_bytes`. Raises MsgspecError."""
+        """Start empty, or restore the state saved by `to_bytes`. Raises MsgspecError if invalid."""
         self._uptime_ms, self._marks = (0, list[_Mark]()) if saved is None else _decode(saved)
         #: The clocks at the last `observe`.
         self._now_ms: int | None = None
@@ -48,7 +48,7 @@ class LogAge:
         self.is_ahead = False
 
     def observe(self, now_ms: int, monotonic_ms: int, log_ms: int, applied: Place | None) -> None:
-        """Advance the uptime, and mark `applied` if its timestamp `log_ms` is in the future."""
+        """Advance the uptime. If log timestamps are in the future, also note where the log ends."""
         if self._marks and self._monotonic_ms is not None:
             self._uptime_ms += monotonic_ms - self._monotonic_ms
         self._now_ms, self._monotonic_ms = now_ms, monotonic_ms
@@ -63,22 +63,22 @@ class LogAge:
             self._thin()
 
     def credible(self, log_ms: int) -> int:
-        """Return `log_ms`, or the wall-clock time if `log_ms` is implausibly far ahead."""
+        """Return the log timestamp `log_ms`, or the wall clock if it is implausibly far ahead."""
         if self._now_ms is not None and log_ms > self._now_ms + CREDIBLE_STEP_MS:
             return self._now_ms
         return log_ms
 
     def older_than(self, age_ms: int) -> Place:
-        """Return the place before which the marks prove every record older than `age_ms`."""
+        """Return the log position before which, by uptime, all records are older than `age_ms`."""
         count = bisect_right(self._marks, self._uptime_ms - age_ms - 1, key=lambda m: m.uptime_ms)
         return self._marks[count - 1].place if count else Place(0, 0)
 
     def to_bytes(self) -> bytes:
-        """Encode the uptime and the marks."""
+        """Encode the uptime and the (uptime, log position) samples for a checkpoint."""
         return msgspec.msgpack.encode((self._uptime_ms, self._marks))
 
     def _thin(self) -> None:
-        """Drop marks between close neighbours; their records count as younger from now on."""
+        """Drop closely spaced (uptime, log position) samples. This can only delay expiry."""
         kept = self._marks[:2]
         for mark in self._marks[2:]:
             span_ms = mark.uptime_ms - kept[-2].uptime_ms

@@ -42,7 +42,7 @@ class Portion:
     end_ms: int | None
 
     def parts(self, size: int) -> list[Portion]:
-        """Split into consecutive parts of about `size` timers, never within a millisecond."""
+        """Split into time ranges of about `size` timers; equal due times stay in one range."""
         if self.due.size <= size:
             return [self]
         due = _by_time(self.due)
@@ -60,7 +60,7 @@ class Portion:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A view of the timers due in [start_ms, stop_ms), which a worker thread can read."""
+    """A read handle on the timers due in [start_ms, stop_ms), safe to use in a worker thread."""
 
     store: KeyValue
     start_ms: int
@@ -70,10 +70,10 @@ class View:
     hidden_lsn: int | None
 
     def first(self, wanted: int, parts_max: float = _PARTS_MAX) -> Portion:
-        """Return the stored timers of the earliest time range with about `wanted` timers.
+        """Read about the `wanted` earliest timers from the key-value store.
 
-        In-memory timers count towards `wanted` but are not returned. A dense slice is split into
-        at most `parts_max` ranges, because each call reads all of it.
+        Unsaved timers count towards `wanted` but are not returned. Each call reads whole 16-second
+        time slices, so it returns at least 1/`parts_max` of what it read, to limit rereading.
         """
         rows: list[bytes] = []
         count = 0
@@ -107,7 +107,7 @@ class View:
         return Portion(due.where(distinct), portion.start_ms, portion.end_ms)
 
     def _slices(self) -> Iterator[tuple[int, list[bytes]]]:
-        """Yield the number and rows of each non-empty time slice."""
+        """Yield each non-empty time slice in the store as (slice number, encoded timer batches)."""
         bounds = _row_key(_slice(self.start_ms), 0), _row_key(_slice(self.stop_ms - 1) + 1, 0)
         for number, rows in groupby(self.store.scan(*bounds), lambda row: _parse_key(row[0])[0]):
             # Skip rows of the running checkpoint: their timers are still in memory.
@@ -115,7 +115,7 @@ class View:
 
 
 class Slices:
-    """All pending timers by time slice, plus stale ones that readers must skip."""
+    """All pending timers, bucketed by due time. Readers must skip those no longer pending."""
 
     def __init__(self, store: KeyValue) -> None:
         self._store = store
@@ -138,23 +138,23 @@ class Slices:
         return [_until(_since(run, start_ms), stop_ms) for run in runs]
 
     def view(self, start_ms: int, stop_ms: int = NEVER_MS) -> View:
-        """Return a view of the timers due in [start_ms, stop_ms)."""
+        """Return a handle from which a worker thread can read timers due in [start_ms, stop_ms)."""
         recent = self.recent(start_ms, stop_ms)
         return View(self._store, start_ms, stop_ms, recent, self._saving_lsn)
 
     def in_memory(self) -> list[Due]:
-        """Return the timers that may not be in a row yet, in no order."""
+        """Return the timers that no finished checkpoint has saved yet, unsorted."""
         return [*self._saving.parts(), *self._unsaved.parts()]
 
     def read_rows(
         self, key: bytes, max_rows: int, max_timers: int
     ) -> tuple[list[Due], bytes | None]:
-        """Read rows from `key` on until a limit is reached; return them and the next key, if any.
+        """Read a limited batch of saved timers from `key` on; return it and the next key, if any.
 
-        Blocks; any thread may call it.
+        Does blocking I/O; any thread may call it.
 
         Raises:
-            ViewsCorrupt: a row cannot be decoded, or has a timer of another slice.
+            ViewsCorrupt: stored timers cannot be decoded, or are under the wrong time key.
         """
         rows: list[Due] = []
         numbers: list[int] = []
@@ -172,11 +172,11 @@ class Slices:
         due = joined(rows)
         expected = np.repeat(numbers, [one.size for one in rows])
         if not np.array_equal(np.maximum(due.due_ms, 0) >> _SLICE_BITS, expected):
-            raise ViewsCorrupt("a row of timers has a due time outside its slice")
+            raise ViewsCorrupt("a stored row of timers has a due time outside its key's time range")
         return [due], next_key
 
     def begin_checkpoint(self, lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to save, omitting timers before `since_ms`. Any thread may iterate."""
+        """Return unsaved timers due from `since_ms` on, as key-value pairs to write in a thread."""
         assert not self._saving
         self._saving, self._unsaved = self._unsaved, _Runs()
         self._saving_lsn = lsn if self._saving else None
@@ -207,7 +207,7 @@ class _Runs:
         return [*self._runs, *self._added]
 
     def ordered(self) -> list[Due]:
-        """Return all timers as a few runs, each sorted by time."""
+        """Return all timers as a few arrays, each sorted by due time."""
         if self._added:
             run = _by_time(joined(self._added))
             self._added.clear()
@@ -218,12 +218,12 @@ class _Runs:
 
 
 def stale_rows(before_ms: int | None) -> tuple[bytes, bytes]:
-    """Return the key range of rows entirely due before `before_ms`, or of all rows if None."""
+    """Return the store's key range of time slices that end by `before_ms` (None: all slices)."""
     return _ROWS, _ROWS_END if before_ms is None else _row_key(_slice(before_ms), 0)
 
 
 def _rows(parts: list[Due], lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
-    """Encode the timers due from `since_ms` on as one row per time slice."""
+    """Encode the timers due from `since_ms` on as one key-value pair per time slice."""
     due = joined(parts)
     due = due.where(due.due_ms >= since_ms)
     slices = np.maximum(due.due_ms, 0) >> _SLICE_BITS
@@ -258,7 +258,7 @@ def _row_key(number: int, lsn: int) -> bytes:
 
 
 def _parse_key(key: bytes) -> tuple[int, int]:
-    """Decode a row key into its slice number and checkpoint LSN."""
+    """Decode a store key into its time slice number and the LSN of the checkpoint that wrote it."""
     number, lsn = _ROW_KEY.unpack(key[len(_ROWS) :])
     return number, lsn
 

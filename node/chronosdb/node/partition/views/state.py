@@ -84,7 +84,7 @@ class GroupState:
         self.retries.drop(start, stop)
 
     def retry(self, rows: RetryRows) -> None:
-        """Record failed deliveries; an ack that came first wins (I8)."""
+        """Record retries for failed deliveries, except those already acked (guarantee I8)."""
         is_open = [not self.cursor.is_settled(position) for position in rows["position"].tolist()]
         self.retries.update(rows.compress(is_open))
 
@@ -225,7 +225,7 @@ class PartitionState:
             self.groups[body.group] = GroupState(Cursor(body.start), since_ms=ts_ms)
 
     def _apply_carry(self, carry: Carry) -> None:
-        """Index a CARRY record. During a rebuild, also restore its pending events."""
+        """Index events that retention rewrote. During a rebuild, also restore the pending ones."""
         self.carried.add(carry)
         offsets = carry.offsets[carry.pending]
         known = self.timers.pending.filter(offsets)
@@ -246,7 +246,9 @@ class PartitionState:
         try:
             loaded = self._load()
         except (CorruptStateError, msgspec.MsgspecError) as error:
-            logger.warning("the views of a partition are rebuilt from its log: %s", error)
+            logger.warning(
+                "unusable checkpoint; rebuilding the partition state from its log: %s", error
+            )
             loaded = False
         self.is_rebuilt = not loaded
         if not loaded:
@@ -275,17 +277,17 @@ class PartitionState:
 
     @property
     def dedup_expired_lsn(self) -> int:
-        """The LSN below which only pending events keep their ids, after the running checkpoint."""
+        """The LSN up to which checkpoints have expired message ids, counting one in progress."""
         return self._dedup_expiry.reached.lsn
 
     def observe_time(self, now_ms: int, monotonic_ms: int) -> None:
-        """Bring `age` up to date; `window_at` relies on it."""
+        """Pass the current clocks to the tracker of record age, which the dedup window uses."""
         offset = self._applied_offset
         applied = None if offset is None else Place(self.applied_lsn, offset)
         self.age.observe(now_ms, monotonic_ms, self.applied_ms, applied)
 
     def window_at(self, log_ms: int, window_ms: int) -> Place:
-        """Return the start of a dedup window of `window_ms` at log time `log_ms`."""
+        """Return the point in the log where a dedup window that ends at time `log_ms` begins."""
         since_ms = self.age.credible(log_ms) - window_ms
         first = first_since(self._log, since_ms)
         if first is None:
@@ -295,15 +297,15 @@ class PartitionState:
     def slide_window(self, log_ms: int, window_ms: int) -> None:
         """Advance the dedup window, so that older ids can be reused unless they are pending.
 
-        No record may be written at `log_ms`, and the clock may step back. Rows are therefore only
-        deleted by checkpoints, which use the time of the last applied record.
+        This deletes no ids, because the clock may step back and bring them into the window again.
+        Only checkpoints delete ids, going by the time of the last applied record.
         """
         self._window_ms = window_ms
         self.dedup.floor = self.window_at(log_ms, window_ms).offset
         self._log.release_files()
 
     def begin_checkpoint(self) -> Checkpoint:
-        """Take a consistent snapshot of the views, for another thread to write."""
+        """Take a consistent snapshot of the partition's state, for another thread to write."""
         window = Place(0, 0)
         if self._window_ms is not None:
             # Use applied records only: another leader may truncate the rest.
@@ -346,7 +348,7 @@ class PartitionState:
         )
 
     def end_checkpoint(self, checkpoint: Checkpoint) -> None:
-        """Mark a checkpoint as saved, and free its in-memory entries."""
+        """Mark a checkpoint as saved, and free the in-memory copies of the data that it wrote."""
         self.dedup.end_checkpoint()
         self.timers.end_checkpoint()
         self.carried.end_checkpoint()
@@ -385,7 +387,7 @@ class PartitionState:
         return True
 
     def _reset(self) -> None:
-        """Discard all views, in memory and in the store."""
+        """Discard all state derived from the log, in memory and in the key-value store."""
         if self._store.get(_META_KEY) is not None:
             # First, so that a crash cannot leave half of the rows looking like a checkpoint.
             self._store.write((), [_META_KEY])
@@ -413,7 +415,7 @@ class PartitionState:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A snapshot of the views at `applied_lsn`, ready to be written."""
+    """A snapshot of the partition's state at `applied_lsn`, ready to be written."""
 
     store: KeyValue
     puts: Iterable[tuple[bytes, bytes]]
@@ -425,7 +427,7 @@ class Checkpoint:
     applied_lsn: int
 
     def write(self) -> None:
-        """Write one atomic batch, then delete obsolete rows. Blocks: call it in a thread."""
+        """Write the checkpoint atomically, then delete obsolete keys. Does blocking I/O."""
         checkpoint_chain.write(self.store, self.puts, self.deletes)
         while keys := list(islice(self.forgotten, _DELETES_PER_BATCH)):
             self.store.write((), keys)

@@ -18,11 +18,11 @@ class TimerMemory:
         self._partitions: set[str] = set()
 
     def join(self, partition: str) -> None:
-        """Give a partition a share of the budget."""
+        """Give a partition an equal share of the node's memory for timers."""
         self._partitions.add(partition)
 
     def leave(self, partition: str) -> None:
-        """Release a partition's share, if it has one."""
+        """Release a partition's share of the node's memory for timers, if it has one."""
         self._partitions.discard(partition)
 
     @property

@@ -21,7 +21,7 @@ _WIDTHS: Final = ((1, 1 << 8), (2, 1 << 16), (4, 1 << 32), (8, 1 << 64))
 
 
 def packed(due: Due) -> bytes:
-    """Encode one or more timers as a row, keeping their order."""
+    """Encode one or more timers as one value for the key-value store, keeping their order."""
     first_ms, times = _differences(due.due_ms)
     lowest, offsets = _differences(due.offsets)
     head = _HEAD.pack(due.size, first_ms, lowest, times.itemsize, offsets.itemsize)
@@ -29,7 +29,7 @@ def packed(due: Due) -> bytes:
 
 
 def unpacked(row: bytes) -> Due:
-    """Decode a row of timers."""
+    """Decode a stored batch of timers into due times and offsets."""
     size, first_ms, lowest, time_bytes, offset_bytes = _HEAD.unpack_from(row)
     times = np.frombuffer(row, f"<u{time_bytes}", size, _HEAD.size)
     offsets = np.frombuffer(row, f"<u{offset_bytes}", size, _HEAD.size + times.nbytes)
@@ -37,7 +37,7 @@ def unpacked(row: bytes) -> Due:
 
 
 def count(row: bytes) -> int:
-    """Return the number of timers in a row."""
+    """Return the number of timers in a stored batch, without decoding it."""
     size: int = _HEAD.unpack_from(row)[0]
     return size
 

@@ -1,9 +1,9 @@
 """A partition's timers: the pending offsets, and the timing wheel that fires them.
 
-All timers are kept in time slices, mostly in the store (`slices.py`). The wheel holds those due
-before the *horizon*, within its share of memory, and loads more as it drains.
+All timers are bucketed by due time, mostly on disk (`slices.py`). The wheel holds as many of the
+earliest as its memory allows, up to a time called the *horizon*, and loads more as it drains.
 
-A cancelled or rescheduled timer stays in the wheel and the rows, and is skipped when it comes due:
+A cancelled or rescheduled timer stays in the wheel and on disk, and is skipped when it comes due:
 `pending` and `moved` are authoritative.
 """
 
@@ -43,7 +43,7 @@ _decode_moved: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 class Timers:
     """Pending offsets and their due times.
 
-    Invariant (I13): `pending` is exactly published - fired - cancelled of the log applied so far.
+    `pending` holds exactly the events published but neither fired nor cancelled (guarantee I13).
     """
 
     def __init__(self, store: KeyValue, now_ms: int, memory: TimerMemory) -> None:
@@ -76,7 +76,7 @@ class Timers:
         self._taken_ms: int | None = None
 
     def begin_rebuild(self) -> None:
-        """Clear the timers for a rebuild, and keep the wheel empty until `fill`.
+        """Clear all timers before a rebuild from the log, during which the wheel stays empty.
 
         Most timers of a long log have already fired, so they never need to enter the wheel.
         """
@@ -90,7 +90,7 @@ class Timers:
         self._incoming.append(Due(due_ms, np.arange(first_offset, stop, dtype=np.int64)))
 
     def restore(self, due: Due, published_due_ms: Int64s) -> None:
-        """Add carried pending events whose PUBLISH and MOVE records may have been deleted."""
+        """Restore the timers of pending events that retention rewrote at the end of the log."""
         self.pending.add_many(due.offsets)
         self._incoming.append(due)
         moved = due.where(due.due_ms != published_due_ms)
@@ -109,7 +109,8 @@ class Timers:
     def move(self, due: Due) -> None:
         """Reschedule pending events.
 
-        During a rebuild an offset may not be pending yet; a later CARRY record restores it.
+        Offsets that are not pending are skipped. In a rebuild, retention may have deleted their
+        PUBLISH record; their rewritten copy later in the log has the new due time.
         """
         mask = self.pending.filter(due.offsets)
         if mask is not None:
@@ -127,7 +128,7 @@ class Timers:
         return None if raw is None else int.from_bytes(raw, "little", signed=True)
 
     def place(self) -> None:
-        """Insert new and rescheduled timers into the slices and the wheel, unless they fired."""
+        """Add new and rescheduled timers, if still pending, to the due-time index and the wheel."""
         for due in self._incoming:
             valid = self.valid(due)
             if valid.size:
@@ -153,12 +154,12 @@ class Timers:
         return due
 
     def put_back(self, due: Due) -> None:
-        """Undo `expire` for timers whose FIRE record could not be written."""
+        """Put due timers back into the wheel because their FIRE record could not be written."""
         self._taken_ms = None
         self.wheel.insert(due.due_ms, due.offsets)
 
     def sweep(self, now_ms: int) -> None:
-        """Remove fired and cancelled timers from a follower's wheel, which never expires any."""
+        """Remove fired and cancelled timers from a follower's wheel, which never fires any."""
         self._keep_share(now_ms)
         waiting: list[Due] = []
         while True:
@@ -180,27 +181,31 @@ class Timers:
         return self._horizon_ms if wakeup_ms is None else wakeup_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
-        """Count the wheel's timers between consecutive edges, up to the horizon."""
+        """Count the timers due between consecutive `edges_ms`, for fully loaded intervals only."""
         horizon_ms = self._horizon_ms
         return self.wheel.count_due(
             [edge for edge in edges_ms if horizon_ms is None or edge <= horizon_ms]
         )
 
     def upcoming(self, start_ms: int, stop_ms: int, limit: int) -> Due:
-        """Return roughly the wheel's first `limit` pending timers in a range, unsorted."""
+        """Return about the `limit` earliest loaded timers due in [start_ms, stop_ms), unsorted."""
         due = Due(*self.wheel.peek(start_ms, stop_ms, limit))
         mask = self.pending.filter(due.offsets) if len(self.cancelled) else None
         return due if mask is None else due.where(mask)
 
     def view(self, start_ms: int, end_ms: int) -> View:
-        """Return a view of the timers due in [start_ms, end_ms). Filter its rows with `valid`."""
+        """Return a reader of the timers due in [start_ms, end_ms), including outdated ones.
+
+        Pass its results to `valid` to drop fired, cancelled and rescheduled timers.
+        """
         return self._slices.view(start_ms, end_ms)
 
     @contextmanager
     def audit(self) -> Iterator[tuple[PendingSet, list[Due]]]:
-        """Yield a copy of the pending set, and the timers that `read_rows` may not find.
+        """Start a check that every pending event has a timer.
 
-        `confirm` removes offsets from the copy. So does `move`, which gives them a new timer.
+        Yields the set of offsets still to verify, and the timers not yet saved to disk. An offset
+        leaves the set when its timer is passed to `confirm`, or when it is rescheduled.
         """
         self._unconfirmed = self.pending.copy()
         try:
@@ -214,7 +219,7 @@ class Timers:
         return self._slices.read_rows(key, max_rows, max_timers)
 
     def confirm(self, due: Due) -> None:
-        """Mark timers as found by the audit, except outdated ones and those the wheel missed."""
+        """Tell the running audit that these timers exist. Ignores any that cannot fire."""
         unfired_ms = self._unfired_ms()
         if unfired_ms is not None:
             due = due.where(due.due_ms >= unfired_ms)
@@ -226,21 +231,21 @@ class Timers:
         return self._horizon_ms is not None and len(self.wheel) < self._low_mark
 
     def missing(self) -> View:
-        """Return a view of the timers beyond the horizon.
+        """Return a reader of the later timers, which are not loaded into the wheel yet.
 
-        No checkpoint may run while the view is being read.
+        No checkpoint may run while the reader is in use.
         """
         assert self._horizon_ms is not None
         return self._slices.view(self._horizon_ms)
 
     def read(self, view: View) -> list[Portion]:
-        """Read the next timers to pass to `load_portion`. Blocks; any thread may call it."""
+        """Read the next timers to load into the wheel. Does blocking I/O, in any thread."""
         return view.first(max(1, min(_STEP, self._memory.share // 4))).parts(_STEP)
 
     def load_portion(self, portion: Portion) -> None:
         """Load stored timers into the wheel, with the in-memory timers of the same time range.
 
-        The portion is ignored if the horizon has moved since it was read.
+        Does nothing if that range no longer starts where the wheel's loaded range ends.
         """
         start_ms = portion.start_ms
         if self._horizon_ms != start_ms:
@@ -251,7 +256,7 @@ class Timers:
         self._insert(self.valid(due))
 
     def load(self) -> None:
-        """Load the last checkpoint, if any. The wheel stays empty until `fill`."""
+        """Load the timer state of the last checkpoint, if any, without filling the wheel yet."""
         raw = self._store.get(_PENDING_KEY)
         if raw is None:
             return
@@ -261,7 +266,7 @@ class Timers:
         self._horizon_ms = BEGINNING_MS
 
     def fill(self) -> None:
-        """Load the next timers into the wheel after `begin_rebuild` or `load`. Blocks."""
+        """Load the earliest timers into the empty wheel after recovery. Does blocking I/O."""
         if self._horizon_ms == BEGINNING_MS:
             self._load_at_once()
             # Skip overdue cancelled timers here, off the event loop: there may be millions.
@@ -269,7 +274,7 @@ class Timers:
                 self._load_at_once()
 
     def begin_checkpoint(self, lsn: int) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to save. They stay readable in memory until `end_checkpoint`."""
+        """Return the key-value pairs to checkpoint. They stay in memory until `end_checkpoint`."""
         self._saving_ended, self._ended = self._ended, {}
         head = [
             (_PENDING_KEY, self.pending.to_bytes()),
@@ -285,12 +290,12 @@ class Timers:
         return chain(head, ended, self._slices.begin_checkpoint(lsn, since_ms))
 
     def end_checkpoint(self) -> None:
-        """Free the entries that the checkpoint has saved."""
+        """Free the in-memory copies of the timers that the checkpoint has saved."""
         self._slices.end_checkpoint()
         self._saving_ended = {}
 
     def stale_rows(self) -> tuple[bytes, bytes]:
-        """Return the key range of rows in which every timer has fired."""
+        """Return the store's key range that holds no pending timer, and so can be deleted."""
         return stale_rows(self._unfired_ms())
 
     def ended_rows(self, offset: int) -> tuple[bytes, bytes]:
@@ -300,7 +305,7 @@ class Timers:
     def _stored(self, key: bytes) -> bytes:
         raw = self._store.get(key)
         if raw is None:
-            raise CorruptStateError(f"the checkpoint has no {key!r} row")
+            raise CorruptStateError(f"the timer checkpoint is incomplete: key {key!r} is missing")
         return raw
 
     def _end(self, offsets: Int64s) -> None:
@@ -310,7 +315,7 @@ class Timers:
                 self._ended[offset] = self.moved.pop(offset)
 
     def valid(self, due: Due) -> Due:
-        """Keep the timers that are pending at their current due time, without duplicates."""
+        """Filter out duplicate timers and those of events since fired, cancelled or rescheduled."""
         mask = self.pending.filter(due.offsets)
         if mask is not None:
             due = due.where(mask)
@@ -331,9 +336,9 @@ class Timers:
         return self._horizon_ms is not None and self._horizon_ms <= now_ms
 
     def _keep_share(self, now_ms: int) -> None:
-        """Replace an overfull wheel after the clock stepped back.
+        """Discard and reload a wheel that exceeds its memory limit after the clock stepped back.
 
-        A wheel cannot evict timers that are due before its own time.
+        The wheel's time never goes back, so it considers those timers due and cannot evict them.
         """
         if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
             self.wheel = Wheel(now_ms)
@@ -344,7 +349,7 @@ class Timers:
             self.load_portion(portion)
 
     def _insert(self, due: Due) -> None:
-        """Insert the timers due before the horizon into the wheel."""
+        """Insert timers into the wheel, except those due after the time range it has loaded."""
         if self._horizon_ms is not None:
             due = due.where(due.due_ms < self._horizon_ms)
         if due.size:

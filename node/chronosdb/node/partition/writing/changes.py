@@ -78,7 +78,7 @@ class ChangeProposal:
         return None if staging.state.carried.find(offset) is None else offset
 
     def _expiry(self, staging: Staging, offset: int) -> int | None:
-        """Return the time at which the event expires. Raises ReadNeeded."""
+        """Return when the event expires. Raises ReadNeeded if it must first be read from disk."""
         if offset in self._expiries:
             return self._expiries[offset]
         if (stored := staging.in_memory(offset)) is not None:
@@ -150,6 +150,6 @@ def _check_expiry(expires_ms: int | None, due_ms: int) -> None:
     """Raise InvalidArgument if the event would have expired by `due_ms`."""
     if expires_ms is not None and due_ms >= expires_ms:
         raise InvalidArgument(
-            f"the event expires at {expires_ms}: due at {due_ms}, it would never be delivered."
+            f"the event expires at {expires_ms}, so it would never be delivered if due at {due_ms}."
             " Choose an earlier time, or cancel it and publish a new event"
         )

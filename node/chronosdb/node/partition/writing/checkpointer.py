@@ -1,4 +1,4 @@
-"""The checkpointer: saves a partition's views in a worker thread.
+"""The checkpointer: saves the state derived from a partition's log, in a worker thread.
 
 The snapshot is taken between two write groups, and publishing continues while it is written. A lost
 checkpoint loses no data: the next start replays the log's tail.
@@ -34,7 +34,7 @@ _AGE_INTERVAL_S: Final = 3600.0
 
 
 class Checkpointer:
-    """Saves views after `nbytes` of log, or `interval_ms` after the first change."""
+    """Writes a checkpoint after `nbytes` of new log, or `interval_ms` after an unsaved change."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class Checkpointer:
 
     @property
     def is_lagging(self) -> bool:
-        """Whether unsaved changes have reached their limit."""
+        """Whether checkpoints are so far behind the log that new writes must be held back."""
         state, limit = self._state, self._lag_max_bytes
         return (
             state.applied_lsn - state.saved_lsn >= limit
@@ -114,7 +114,7 @@ class Checkpointer:
                 await self.save()
 
     async def save(self) -> None:
-        """Write a checkpoint now. Raises CorruptRecord like `run`.
+        """Write a checkpoint now. Raises CorruptRecord if expired ids cannot be read from the log.
 
         The write is shielded from cancellation, because a snapshot cannot be undone.
         """
@@ -141,7 +141,8 @@ class Checkpointer:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "%s: no disk space to save its views; the next startup will be slower", self._name
+                "partition %s: no disk space for a checkpoint; the next startup will be slower",
+                self._name,
             )
 
     def _is_due(self) -> bool:

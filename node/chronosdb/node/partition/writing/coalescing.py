@@ -1,7 +1,7 @@
-"""Coalescing the small publishes of a write group into one record.
+"""Merging the small publishes of one group commit into a single log record.
 
 Otherwise, concurrent single-event publishes would each cost a record header, a checksum, a cache
-entry and a slice in every delivery.
+entry and a separate copy operation in every delivery.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Published: TypeAlias = tuple[Stored, Mapping[bytes, int]]
 def coalesce(
     drafts: Sequence[Draft], published: Sequence[Published]
 ) -> tuple[Sequence[Draft], Sequence[Published]]:
-    """Merge adjacent small PUBLISH drafts and their batches, preserving offsets and order."""
+    """Merge adjacent small PUBLISH records before they are written, keeping offsets and order."""
     if len(published) < 2:
         return drafts, published
     joined_drafts: list[Draft] = []
@@ -47,7 +47,7 @@ _Written: TypeAlias = tuple[Draft, Published]
 
 
 def _runs(written: Sequence[_Written]) -> Iterator[list[_Written]]:
-    """Group adjacent publishes into runs of at most COALESCED_BYTES."""
+    """Group adjacent publishes into lists of at most COALESCED_BYTES, each to become one record."""
     run: list[_Written] = []
     size = 0
     for one in written:

@@ -1,9 +1,9 @@
 """The committer: the only task that writes a partition's log and changes its state.
 
-It uses group commit: take the queued proposals, decide them, add the events that came due, append
-everything, sync once, apply, and only then respond. Followers receive the records during the sync,
-and the group is applied once a quorum has it. The first failed write or sync stops the committer
-(I15).
+It uses group commit: turn the queued write requests (proposals) into records, add the events that
+came due, append everything, sync once, apply, and only then respond. Followers receive the records
+during the sync, and they are applied once a quorum has them. The first failed write or sync stops
+the committer (fail-stop, guarantee I15).
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class CommitOptions:
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """A write group whose records are ready to append."""
+    """The requests and records of one group commit, ready to append to the log."""
 
     proposals: Sequence[Proposal]
     drafts: Sequence[Draft]
@@ -87,7 +87,7 @@ class _Group:
 
 @dataclass(slots=True)
 class _Decisions:
-    """One pass over the proposals of a write group. It counts only if none of them needs a read."""
+    """The accepted and refused requests of a group commit; redone if any needs a disk read."""
 
     staging: Staging
     accepted: list[Proposal] = field(default_factory=list)
@@ -177,7 +177,7 @@ class Committer:
         self._wake.set()
 
     async def drop_before(self, lsn: int) -> None:
-        """Delete the log segments below `lsn`, between two write groups.
+        """Delete the log segments below `lsn`, between two group commits.
 
         Raises:
             Overloaded: the disk is too full to record the new start, or the partition is stopping.
@@ -201,7 +201,7 @@ class Committer:
         await self._checkpointer.save()
 
     def observe_time(self) -> None:
-        """Bring the age of the log's records up to date."""
+        """Read the clocks to update the record ages that retention and the dedup window use."""
         self._checkpointer.observe_time()
 
     def has_space(self) -> bool:
@@ -209,13 +209,13 @@ class Committer:
         return self._log.has_space()
 
     def reconfigure(self, options: CommitOptions, limits: Limits) -> None:
-        """Apply changed topic settings from the next write group on."""
+        """Apply changed topic settings from the next group commit on."""
         if options.dedup_window_ms != self._options.dedup_window_ms:
             self._window_checked_ms = 0
         self._options, self._limits = options, limits
 
     def stop(self) -> None:
-        """Finish the queued proposals, save the views, and make `run` return."""
+        """Finish the queued writes, write a checkpoint, and make `run` return."""
         self._stopping = True
         self._wake.set()
 
@@ -226,7 +226,7 @@ class Committer:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a write group is under way, also while paused."""
+        """Whether a group commit is in progress; one may still be finishing after a pause."""
         return self._writing
 
     def depose(self, error: ChronosError) -> None:
@@ -346,7 +346,7 @@ class Committer:
                 proposal.committed()
 
     async def _store(self, group: _Group, sync: bool) -> list[Record]:
-        """Write a group to the local log, and send it to the followers before syncing."""
+        """Append a batch of records to the local log, and send it to followers before syncing."""
         monotonic_s = trio.lowlevel.current_clock().current_time
         run = self._env.threads.run
         if self._replication is None:
@@ -379,9 +379,10 @@ class Committer:
         return rest
 
     def _decide(self, proposals: Sequence[Proposal]) -> _Decisions:
-        """Turn proposals into drafts, all at one instant.
+        """Validate write requests and build their log records, using one clock reading for all.
 
-        This changes nothing except, for retention, the earliest position at which groups may begin.
+        Safe to repeat: the only side effect is that retention may raise the earliest position at
+        which a consumer group can start.
         """
         state, now_ms = self._state, self._env.clock.now_ms()
         next_offset = self._log.next_offset
@@ -407,7 +408,7 @@ class Committer:
     async def _read_for(
         self, proposals: Sequence[Proposal], reads: Sequence[tuple[Proposal, ReadNeeded]]
     ) -> list[Proposal]:
-        """Do the reads that proposals need; return the proposals to decide again."""
+        """Read from disk the events that write requests need; return the requests to try again."""
         waiting = list(proposals)
         if len(reads) == _READS_MAX:
             stop = waiting.index(reads[-1][0]) + 1
@@ -425,7 +426,7 @@ class Committer:
         return waiting
 
     def _group_of(self, decisions: _Decisions) -> _Group:
-        """Send the refusals, and add the timers that are due, taking them out of the wheel."""
+        """Assemble a group commit: fail refused requests, and add a FIRE record for due timers."""
         for proposal, error in decisions.refused:
             proposal.refused(error)
         state, staging, drafts = self._state, decisions.staging, decisions.drafts
@@ -451,13 +452,13 @@ class Committer:
         return written
 
     def _append(self, group: _Group) -> list[Record]:
-        """Reserve space and append a write group to the log. Runs in a worker thread."""
+        """Reserve space and append a group commit to the log. Runs in a worker thread."""
         nbytes = sum(draft.nbytes for draft in group.drafts)
         self._log.reserve(nbytes, emergency=not group.published)
         return self._log.append(group.drafts)
 
     async def _save_space(self, group: _Group, error: DiskFull) -> None:
-        """Handle a full disk: refuse sheddable proposals and write the rest into the reserve."""
+        """Handle a full disk: refuse publishes, and write acks and firings into reserved space."""
         self._disk.full()
         self._state.index.on_change()  # The indexer may have space to give back.
         self._state.timers.put_back(group.expired)

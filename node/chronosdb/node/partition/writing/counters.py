@@ -37,7 +37,7 @@ GROUP_BYTES: Final = tuple(4**n for n in range(4, 13))
 
 @dataclass(slots=True)
 class DiskCounters:
-    """Cumulative disk statistics of all logs and views on a node."""
+    """Cumulative statistics of the log writes, fsyncs and checkpoints on a node."""
 
     #: Size of a write group in the log.
     group_bytes: Histogram = field(default_factory=lambda: Histogram(GROUP_BYTES))
@@ -103,7 +103,7 @@ class Counters:
             self.duplicates += sum(outcome.duplicates)
 
     def sent(self, frame: Deliver, due_ms: Int64s) -> None:
-        """Count a sent frame, and record the lateness of its first attempts."""
+        """Count the events of a sent frame, and record how late the first-time deliveries were."""
         self.delivered += len(due_ms)
         first = np.frombuffer(frame.attempts, np.uint16) == 1
         self.lateness_ms.add_many(frame.sent_ms - (due_ms if first.all() else due_ms[first]))

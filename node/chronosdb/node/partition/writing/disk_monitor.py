@@ -38,7 +38,7 @@ class DiskMonitor:
         if now_s - began_s > _SLOW_S and not self._warned_recently(now_s):
             self._warned_s = now_s
             logger.warning(
-                "%s: an fsync took %.1f s; acks wait for it. Is the disk failing, or shared?",
+                "partition %s: an fsync took %.1f s, delaying acks. Is the disk failing or shared?",
                 self._name,
                 now_s - began_s,
             )
@@ -56,15 +56,15 @@ class DiskMonitor:
         if not self._is_full:
             self._is_full = True
             logger.warning(
-                "%s: the disk is full; publishes are refused, other writes use the reserve",
+                "partition %s: the disk is full; refusing publishes, but not consumer acks",
                 self._name,
             )
 
     def stored(self) -> None:
-        """Log that a full disk accepts events again."""
+        """Log that the disk has space again, if it was last reported as full."""
         if self._is_full:
             self._is_full = False
-            logger.info("%s: there is disk space again", self._name)
+            logger.info("partition %s: there is disk space again", self._name)
 
     def _warned_recently(self, now_s: float) -> bool:
         return self._warned_s is not None and now_s - self._warned_s < _WARN_INTERVAL_S

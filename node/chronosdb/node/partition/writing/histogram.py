@@ -15,7 +15,7 @@ _FEW: Final = 8
 
 
 class Histogram:
-    """Bucket counts and their sum.
+    """A count of values per bucket, and the sum of all values.
 
     There is one writer. A concurrent reader may see a value in `counts` before `total`.
     """

@@ -28,7 +28,7 @@ class Limits:
             )
 
     def check_pending(self, pending: int, more: int) -> None:
-        """Check that `more` events can be added to the `pending` ones.
+        """Check that adding `more` pending events keeps the partition within `max_pending`.
 
         Raises:
             Overloaded: the total would exceed `max_pending`.

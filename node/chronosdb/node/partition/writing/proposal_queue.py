@@ -16,7 +16,7 @@ class ProposalQueue:
     """A partition's FIFO queue of proposals, with a byte limit on publishes."""
 
     def __init__(self, queue_bytes: int, group_bytes: int, *, one_by_one: bool) -> None:
-        """Queue up to `queue_bytes` of publishes, and form write groups of about `group_bytes`."""
+        """Queue up to `queue_bytes` of publishes, and form group commits of about `group_bytes`."""
         self._queue_bytes = queue_bytes
         self._group_bytes = group_bytes
         self._group_proposals = 1 if one_by_one else _GROUP_PROPOSALS
@@ -28,7 +28,7 @@ class ProposalQueue:
         return bool(self._queue)
 
     def add(self, proposal: Proposal) -> None:
-        """Queue a proposal. Raises Overloaded if it is sheddable and the queue is full."""
+        """Queue a write request. A full queue refuses publishes (Overloaded), but never acks."""
         if proposal.sheddable:
             if self._nbytes > self._queue_bytes:
                 raise Overloaded(f"the write queue is full ({self._nbytes} bytes); slow down")
@@ -36,7 +36,7 @@ class ProposalQueue:
         self._queue.append(proposal)
 
     def take(self) -> list[Proposal]:
-        """Remove and return the next write group. An exclusive proposal forms its own group."""
+        """Dequeue the requests for the next group commit. One marked `exclusive` is taken alone."""
         group: list[Proposal] = []
         nbytes = 0
         while self._queue and len(group) < self._group_proposals and nbytes < self._group_bytes:

@@ -44,7 +44,7 @@ class Placement(NamedTuple):
 
 
 class PublishProposal:
-    """Stores a batch, skipping duplicate events (I5)."""
+    """A request to store a batch of events, skipping duplicate message ids (guarantee I5)."""
 
     sheddable = True
     exclusive = False
@@ -120,7 +120,7 @@ class PublishProposal:
         return (batch.select(new) if new else batch), [ids[i] for i in new]
 
     def _conflicts(self, ids: list[bytes], known: list[int | None], first: int) -> list[str]:
-        """List the conflicting ids from index `first` on, so that one error reports many."""
+        """List the ids reused with different content, from index `first` on, for one error."""
         names: list[str] = []
         bytes_left = _NAMED_BYTES
         for i in range(first, len(ids)):
@@ -133,7 +133,7 @@ class PublishProposal:
         return names
 
     def _compare(self, staging: Staging, known: list[int | None]) -> None:
-        """Compare each event whose id is known with the stored one. Raises ReadNeeded."""
+        """Compare events with stored ones of the same id. Raises ReadNeeded if not in memory."""
         cold: list[tuple[int, int]] = []
         for i, offset in enumerate(known):
             if offset is None:
@@ -156,7 +156,7 @@ class PublishProposal:
 
 
 class SettleProposal:
-    """Settles positions for a group, collecting further acks until it is decided.
+    """A request to record a consumer group's acks. Further acks can join it while it is queued.
 
     It has no effect if the group is reset or deleted first.
     """
@@ -180,11 +180,11 @@ class SettleProposal:
 
     @property
     def open(self) -> bool:
-        """Whether the proposal accepts more acks: it is neither decided nor full."""
+        """Whether more acks can join this request: it is neither full nor being written yet."""
         return not self._decided and self._joined < _JOINED_RUNS
 
     def add(self, runs: Iterable[Run], outcome: Outcome) -> None:
-        """Add positions to settle. `outcome` is called on completion even if `runs` is empty."""
+        """Add ranges of delivery positions, possibly none; call `outcome` when the write ends."""
         assert not self._decided
         for start, stop in runs:
             self._runs.add(start, stop)
@@ -208,7 +208,7 @@ class SettleProposal:
 
 @dataclass(frozen=True, slots=True)
 class WriteProposal:
-    """Writes the record that `draft` returns, if any."""
+    """A generic write request: appends the record built by its `draft` callback, if any."""
 
     draft: Callable[[Staging], Draft | None]
     outcome: Outcome
@@ -230,7 +230,7 @@ class WriteProposal:
 def retry(
     group: str, state: GroupState, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
 ) -> WriteProposal:
-    """Log failed deliveries, so that attempts are counted across restarts."""
+    """Propose a RETRY record for failed deliveries, so that attempt counts survive restarts."""
 
     def draft(staging: Staging) -> Draft | None:
         if not staging.is_current(group, state):
@@ -250,7 +250,7 @@ def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
 
 
 def reset_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
-    """Propose resetting a group to `start`: the only way to move a cursor back (I7)."""
+    """Propose resetting a group to `start`: the only way to move its cursor back (guarantee I7)."""
 
     def draft(staging: Staging) -> Draft | None:
         return _group_draft(staging, group, start)
@@ -287,7 +287,7 @@ def _group_draft(staging: Staging, group: str, start: int) -> Draft:
 
 
 def _stamped(batch: EventBatch, now_ms: int) -> EventBatch:
-    """Replace the due time NOW with `now_ms`."""
+    """Replace the placeholder due time NOW in a batch with the actual time `now_ms`."""
     due = np.frombuffer(batch.due, np.int64)
     return batch.with_due(np.where(due == NOW, now_ms, due).tobytes())
 

@@ -1,7 +1,7 @@
-"""The staging area of a write group, and the interface of proposals.
+"""The uncommitted changes of one group commit, and the interface of write requests (proposals).
 
-A proposal's `decide` sees the state including earlier proposals of the same write group.
-Afterwards, either `committed` or `refused` is called, exactly once.
+A proposal's `decide` method builds its record, and sees the changes of earlier proposals in the
+same commit. Afterwards, either its `committed` or its `refused` method is called, exactly once.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from chronosdb.wire.errors import ChronosError
 
 
 class ReadNeeded(Exception):
-    """A proposal needs events from disk. The committer awaits `read`, then decides it again."""
+    """A write request needs events from disk. The committer awaits `read`, then retries it."""
 
     def __init__(self, read: Callable[[], Awaitable[None]]) -> None:
         super().__init__()
@@ -34,7 +34,7 @@ class ReadNeeded(Exception):
 
 @dataclass(slots=True)
 class Staging:
-    """The partition state plus the changes of the write group that is being built."""
+    """The partition state plus the changes of the group commit that is being built."""
 
     now_ms: int
     state: PartitionState
@@ -61,7 +61,7 @@ class Staging:
     waiting: int = 0
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
-        """Look up ids in the dedup index and in this write group. Return None if all are new."""
+        """Look up ids in the dedup index and in this group commit. Return None if all are new."""
         known = self.state.dedup.find(ids)
         for _, offsets in self.published[self._merged :]:
             self._known.update(offsets)
@@ -78,11 +78,11 @@ class Staging:
         return self.groups.get(name, name in self.state.groups)
 
     def is_current(self, name: str, group: GroupState) -> bool:
-        """Tell whether `group` is still the named consumer group's current incarnation."""
+        """Tell whether a consumer group was neither reset nor deleted since `group` was read."""
         return name not in self.groups and self.state.groups.get(name) is group
 
     def in_memory(self, offset: int) -> Stored | None:
-        """Return the batch that holds `offset`, if it is in this group or in the cache."""
+        """Return the batch that holds `offset`, if it is staged for this commit or cached."""
         return self._published_with(offset) or self.events.cached.stored(offset)
 
     def event_state(self, offset: int) -> EventState:
@@ -101,7 +101,7 @@ class Staging:
         return self.published[i][0] if i >= 0 else None
 
     def remaining(self, expired: Due) -> Due:
-        """Return `expired` without the events that this write group cancels or reschedules."""
+        """Filter due timers, dropping events that this commit cancels or reschedules."""
         if not self.withdrawn:
             return expired
         keep = [offset not in self.withdrawn for offset in expired.offsets.tolist()]
@@ -122,7 +122,7 @@ class Staging:
         self.waiting -= len(offsets)
 
     def add(self, stored: Stored, ids: Mapping[bytes, int]) -> None:
-        """Stage a batch at `next_offset`, given its offsets by id.
+        """Stage a batch of new events at the next offset, with its map from message id to offset.
 
         Raises:
             InvalidArgument, Overloaded: the batch exceeds the topic's limits.
@@ -157,7 +157,7 @@ class Proposal(Protocol):
 
     @property
     def exclusive(self) -> bool:
-        """Whether the proposal must be decided and synced in a write group of its own."""
+        """Whether the request must be written and synced alone, not batched with others."""
         ...
 
     @property
