@@ -31,7 +31,11 @@ class Phases:
         cls, logs: Iterable[Path], victim: str, name: str, killed_s: float, acked_s: float
     ) -> Self:
         """Measure partition `name`'s failover from `victim`. Times are Unix seconds."""
-        marks = (f"node {victim} is fenced", f"{name}: leading epoch ", f"{name}: serving from")
+        marks = (
+            f"state change: node {victim} is fenced",
+            f"partition {name}: leading epoch ",
+            f"partition {name}: serving from",
+        )
         said = [
             (at_s, text)
             for log in logs

@@ -15,7 +15,8 @@ from typing import Any, Final
 from tests.proof.history import Recorder
 
 _LINE: Final = re.compile(
-    r"(?P<at>\S+ \S+) INFO +chronosdb\.node\.replication\.leader: (?P<topic>\S+)/(?P<partition>\d+):"
+    r"(?P<at>\S+ \S+) INFO +chronosdb\.node\.replication\.leader: (?:partition )?"
+    r"(?P<topic>\S+)/(?P<partition>\d+):"
     r" (?:leading epoch (?P<epoch>\d+)|serving from lsn (?P<lsn>\d+))"
 )
 

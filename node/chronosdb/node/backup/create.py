@@ -1,7 +1,7 @@
-"""Creating a backup: take a cut, then copy the records that the directory does not have yet.
+"""Creates a backup: chooses an end LSN for each log (a *cut*), then copies the new records.
 
-If retention deletes records before they are copied, the live events among them have moved beyond
-the cut. A new cut is taken then; it reuses everything copied so far, so each round is shorter.
+Retention may delete records before they are copied, after rewriting the events still needed at the
+end of the log. The backup then chooses a later cut, and reuses what it has copied so far.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ async def create_backup(
     quick: bool = False,
     progress: Progress = no_progress,
 ) -> Created:
-    """Add a backup to a directory. With `quick`, reused files are checked by size only.
+    """Add a backup to a directory. `quick` skips the checksums of files from earlier backups.
 
     Raises:
         BackupError: the directory cannot be used for this cluster.
@@ -85,7 +85,7 @@ async def create_backup(
 
 
 class _Copier:
-    """Copies logs into a repository until they match a cut."""
+    """Copies each partition's log into the backup directory, up to a consistent set of end LSNs."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class _Copier:
         self._resumable_bytes = 0
 
     async def reuse(self, base: Manifest, *, quick: bool) -> None:
-        """Start from the chunks of an earlier backup, up to the first damaged one of each log."""
+        """Reuse an earlier backup's files for each log, up to the log's first damaged file."""
         check = self._repository.check_size if quick else self._repository.read
         with self._progress("checking the previous backup", base.size) as advance:
             for log in base.logs:
@@ -123,7 +123,7 @@ class _Copier:
                 self._logs[log.log] = replace(log, chunks=tuple(intact))
 
     async def run(self) -> tuple[Manifest, ClusterView]:
-        """Return the manifest and the metadata of the first cut that is copied completely."""
+        """Copy all logs, retrying until they are consistent; return the manifest and metadata."""
         for _ in range(_ROUNDS):
             created_ms = self._clock.now_ms()
             cut = await take_cut(self._source)
@@ -140,7 +140,7 @@ class _Copier:
         )
 
     async def _copy_cut(self, cut: Cut) -> ClusterView | None:
-        """Copy all logs; return the matching metadata, or None if a new cut is needed."""
+        """Copy each log up to its chosen end LSN; return the metadata, or None to retry."""
         self._logs = {
             log: _reusable(log, self._logs.get(log), span) for log, span in cut.ranges.items()
         }
@@ -167,14 +167,14 @@ class _Copier:
         return view
 
     async def _start_over(self, log: LogName, advance: Advance) -> None:
-        """Copy a trimmed or diverged log now: by the next round it could be trimmed again."""
+        """Copy a trimmed or diverged log from its start, before retention can trim it again."""
         with suppress(NotFound, Conflict):
             span = await self._source.describe(log)
             self._logs[log] = LogBackup(log, span.start, ())
             await self._copy_log(log, span, advance)
 
     async def _copy_log(self, log: LogName, span: LogRange, advance: Advance) -> None:
-        """Extend a log's chunks to the end of `span`; raises Conflict if they do not lead there."""
+        """Back up the rest of a log's LSN range `span`; raise Conflict if trimmed or diverged."""
         end = self._logs[log].end
         while end.lsn < span.end.lsn:
             stop_lsn = min(span.end.lsn, end.lsn + _CHUNK_BYTES)
@@ -200,7 +200,7 @@ class _Copier:
 
 
 def _reusable(log: LogName, earlier: LogBackup | None, span: LogRange) -> LogBackup:
-    """Select the earlier chunks that cover the beginning of `span`."""
+    """Select the files of an earlier backup that hold the start of the LSN range `span`."""
     known = () if earlier is None else earlier.chunks
     chunks = tuple(chunk for chunk in known if span.start.lsn < chunk.end.lsn <= span.end.lsn)
     if chunks and chunks[0].start_lsn > span.start.lsn:

@@ -1,15 +1,15 @@
-"""Choosing where a backup ends in each log, so that no event falls between two partitions.
+"""Chooses a consistent end LSN for each log in a backup (a *cut*), so that no event is lost.
 
-Partitions commit independently, and three things write to one place and then record that in
-another:
+Three operations publish an event and then record elsewhere that they did. A backup must never hold
+the second write without the first:
 
-- The scheduler publishes an occurrence, then advances the schedule. So the metadata is read first.
-- A dead letter is published to the dead-letter topic, then settled in its source. So the source is cut
-  before its dead-letter topic.
-- A redrive publishes to the source, then settles the letter, which needs the opposite order. So the
-  cut of both is repeated until no letter was redriven while it was taken.
+- The scheduler publishes an event, then advances its schedule. So the metadata is read first.
+- A failed event is published to the dead-letter topic, then marked done in its source topic. So the
+  source's end is chosen first.
+- A redrive moves an event the other way, which needs the opposite order. So both ends are chosen
+  again until no redrive happened in between.
 
-Each step that a restored node then repeats uses the same message id, and is deduplicated.
+A restored node may repeat such a publish. It uses the same message id, and is deduplicated.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _REDRIVE_RETRY_S: Final = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The metadata, and the range of every log of its topics."""
+    """The contents chosen for a backup: a metadata snapshot and the LSN range of every log."""
 
     view: ClusterView
     ranges: dict[LogName, LogRange]
@@ -48,10 +48,10 @@ async def read_metadata(source: BackupSource) -> ClusterView:
 
 
 async def take_cut(source: BackupSource) -> Cut | None:
-    """Take a consistent cut; return None if a topic change interfered and it must be repeated.
+    """Choose consistent LSN ranges to back up; return None if a topic change forces a retry.
 
     Raises:
-        Overloaded: a redrive did not pause in time.
+        Overloaded: dead letters were redriven continuously until the timeout.
     """
     before = await read_metadata(source)
     families = defaultdict[str, list[TopicInfo]](list)
@@ -76,7 +76,7 @@ async def take_cut(source: BackupSource) -> Cut | None:
 
 
 def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView:
-    """Remove the topics that `later` no longer has, with their groups and schedules."""
+    """Drop topics missing from the newer metadata `later`, with their groups and schedules."""
     ids = {topic.id for topic in later.topics.values()}
     topics = {name: topic for name, topic in view.topics.items() if topic.id in ids}
     return replace(
@@ -88,7 +88,7 @@ def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView
 
 
 async def _cut_family(source: BackupSource, family: Sequence[TopicInfo]) -> dict[LogName, LogRange]:
-    """Cut a topic and then its dead-letter topics."""
+    """Choose the LSN ranges to back up for a topic, and then for its dead-letter topics."""
     deadline_s = trio.current_time() + _REDRIVE_TIMEOUT_S
     while trio.current_time() < deadline_s:
         earlier = await _describe(source, family[1:])
@@ -99,7 +99,7 @@ async def _cut_family(source: BackupSource, family: Sequence[TopicInfo]) -> dict
         await trio.sleep(_REDRIVE_RETRY_S)
     raise Overloaded(
         f"cannot back up topic {family[0].name!r}: its dead letters have been redriven or purged"
-        f" without a pause for {_REDRIVE_TIMEOUT_S:g} s"
+        f" without a pause for {_REDRIVE_TIMEOUT_S:g} s; retry when that has finished"
     )
 
 

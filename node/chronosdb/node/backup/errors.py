@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class BackupError(Exception):
-    """The operation failed; the message names the object and the remedy."""
+    """A backup, restore or recovery failed. The message gives the cause and the remedy."""
 
 
 class CorruptBackup(BackupError):

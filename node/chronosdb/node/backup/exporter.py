@@ -1,6 +1,6 @@
 """The node's side of a backup: serves the metadata and committed log records.
 
-A backup pins nothing on the node. Disk reads, checksums and encoding run in worker threads.
+A backup does not hold back retention. Disk reads, checksums and encoding run in worker threads.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Exporter:
         self._image: tuple[int, bytes] | None = None
 
     async def read_metadata(self, request: m.ReadMetadata) -> m.MetadataPage:
-        """Return a page of a metadata image. Raises Conflict if the image has expired."""
+        """Return a page of a serialized metadata snapshot; raise Conflict if it has expired."""
         if request.version is None:
             # A standalone node needs no read barrier, and on a full disk could not write one.
             view = await self._metadata.read() if self._broker.addresses() else self._metadata.view
@@ -114,14 +114,17 @@ def _redrive_digest(partition: Partition) -> str:
 
 
 def _read_records(log: Log, request: m.ReadLog, end_lsn: int) -> bytes:
-    """Read committed records, or raise Conflict if the log does not contain the start point."""
+    """Read committed records for a backup; raise Conflict if the log lacks the requested start."""
     lsn = request.start.lsn
     try:
         if lsn < end_lsn and _contains(log, request.start):
             return log.raw(lsn, min(request.max_bytes, _PAGE_BYTES), end_lsn)
     except OutOfRange:
         pass
-    raise Conflict(f"the log does not continue at lsn {lsn}: it was trimmed or has diverged")
+    raise Conflict(
+        f"cannot back up further records: the log does not continue at lsn {lsn}: it was trimmed"
+        " or has diverged"
+    )
 
 
 def _contains(log: Log, point: m.LogPoint) -> bool:

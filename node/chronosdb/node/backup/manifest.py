@@ -24,7 +24,7 @@ class Blob(msgspec.Struct, frozen=True):
 
 
 class Chunk(Blob, frozen=True):
-    """A blob of whole, consecutive log records."""
+    """A backup file that holds whole, consecutive log records."""
 
     end: LogPoint
 
@@ -35,7 +35,7 @@ class Chunk(Blob, frozen=True):
 
 
 class LogBackup(msgspec.Struct, frozen=True):
-    """One partition's log. The first chunk may begin before `start`."""
+    """The backup files of one partition's log. The first may include records before its start."""
 
     log: LogName
     start: LogPoint
@@ -43,12 +43,12 @@ class LogBackup(msgspec.Struct, frozen=True):
 
     @property
     def end(self) -> LogPoint:
-        """The point after the last record."""
+        """The location in the log just after the last backed-up record."""
         return self.chunks[-1].end if self.chunks else self.start
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """One complete backup."""
+    """The description of one complete backup: its metadata file and the files of each log."""
 
     number: int
     cluster_id: str
@@ -66,7 +66,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def size(self) -> int:
-        """The bytes in those files."""
+        """The total size in bytes of all files that the backup needs."""
         return sum(blob.size for blob in self.blobs())
 
 
@@ -90,8 +90,8 @@ def decode_manifest(data: bytes, path: str) -> Manifest:
     """Decode the content of the manifest file at `path`.
 
     Raises:
-        CorruptBackup: it is damaged.
-        BackupError: it has another format.
+        CorruptBackup: the file is damaged.
+        BackupError: the file has an unsupported format version.
     """
     try:
         envelope = _ENVELOPE.decode(data)
@@ -101,17 +101,17 @@ def decode_manifest(data: bytes, path: str) -> Manifest:
                 " use the version of ChronosDB that wrote it"
             )
         if sha256(bytes(envelope.manifest)).hexdigest() != envelope.sha256:
-            raise CorruptBackup(path, "its checksum does not match")
+            raise CorruptBackup(path, "the manifest's checksum does not match its content")
         return _MANIFEST.decode(envelope.manifest)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise CorruptBackup(path, str(error)) from None
 
 
 def log_point(point: Point, epoch: int) -> LogPoint:
-    """Convert a point of a log, given the epoch of the record before it."""
+    """Convert a log location to its backup form, which adds the preceding record's epoch."""
     return LogPoint(point.lsn, point.offset, point.position, point.ts_ms, epoch)
 
 
 def wal_point(point: LogPoint) -> Point:
-    """Convert back to a point of a log."""
+    """Convert a log location from its backup form to the write-ahead log's `Point`."""
     return Point(point.lsn, point.offset, point.position, point.ts_ms)

@@ -13,5 +13,5 @@ Progress: TypeAlias = Callable[[str, int], AbstractContextManager[Advance]]
 
 
 def no_progress(_title: str, _total: int) -> AbstractContextManager[Advance]:
-    """Report nothing."""
+    """Return a progress reporter that shows nothing."""
     return nullcontext(lambda _nbytes, _name: None)

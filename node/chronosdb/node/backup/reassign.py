@@ -1,4 +1,4 @@
-"""Rewriting metadata for a new set of nodes (pure)."""
+"""Rewriting metadata for a new set of nodes (no I/O)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ def reassign(
 ) -> ClusterView:
     """Give every partition new replicas, all in sync, and a new epoch; unassign all consumers.
 
-    `used_epochs` has the epochs found in logs, by topic id and partition: a log can be ahead of the
-    view.
+    Each new epoch also exceeds the one in `used_epochs`, the last epoch in the partition's log,
+    because a log can be ahead of the metadata.
     """
 
     def moved(topic: TopicInfo) -> TopicInfo:

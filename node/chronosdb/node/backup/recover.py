@@ -33,7 +33,7 @@ from chronosdb.wal.layout import join
 
 
 class Condition(StrEnum):
-    """The state of the survivor's replica, according to the survivor's own metadata."""
+    """How up to date a replica on the surviving node is, according to that node's metadata."""
 
     LEADER = "leader"
     IN_SYNC = "in_sync"
@@ -45,7 +45,7 @@ class Condition(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """The local replica of one partition."""
+    """The state of one partition's replica on the node from which the cluster is recovered."""
 
     id: PartitionId
     condition: Condition
@@ -57,7 +57,7 @@ class Survivor:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """The findings in a data directory, from which it is recovered."""
+    """The metadata and replicas found on a surviving node, and the members to be removed."""
 
     data_dir: DataDir
     bootstrap_record: BootstrapRecord
@@ -69,10 +69,10 @@ class RecoveryPlan:
 
 @contextmanager
 def plan_recovery(env: Environment, path: str) -> Iterator[RecoveryPlan]:
-    """Inspect a data directory, and keep it locked inside the block.
+    """Yield a recovery plan for a data directory, which stays locked in the `with` block.
 
     Raises:
-        BackupError: it is not a cluster member's, or a log is corrupt.
+        BackupError: the directory does not belong to a cluster member, or a log is corrupt.
         Locked: its node is running.
     """
     disk, data_dir = env.disk, DataDir(path)
@@ -132,7 +132,7 @@ def recover(env: Environment, plan: RecoveryPlan) -> None:
 
 
 def _quarantine_unknown_logs(disk: Disk, plan: RecoveryPlan, now_ms: int) -> None:
-    """Quarantine logs of topics that the metadata has lost: their ids will be issued again."""
+    """Quarantine logs of topics that the metadata has lost, since new topics will reuse the ids."""
     topics = Fences(disk, _fences_path(plan.data_dir)).topics
     for name in disk.listdir(plan.data_dir.partitions):
         partition = PartitionId.of_directory(name)

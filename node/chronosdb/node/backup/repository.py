@@ -1,7 +1,7 @@
-"""A backup directory: numbered manifests, and the immutable blobs that they share.
+"""A backup directory: one numbered manifest per backup, and shared immutable data files (blobs).
 
-Blobs are durable before the manifest that names them, and are deleted after it. A crash at any
-moment therefore leaves every manifest complete. All methods block.
+A blob is made durable before any manifest lists it, and is deleted only once none does. A crash
+therefore never leaves a manifest with missing blobs. All methods do blocking I/O.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Repository:
         return [int(match[1]) for match in matches if match]
 
     def select(self, number: int | None) -> list[int]:
-        """Return `[number]`, or all backup numbers for None. Raises BackupError if missing."""
+        """List the given backup number, or all if it is None. Raise BackupError if none exists."""
         numbers = self.numbers()
         if not numbers:
             raise BackupError(
@@ -79,7 +79,7 @@ class Repository:
         return numbers if number is None else [number]
 
     def manifest(self, number: int | None = None) -> Manifest:
-        """Read a manifest, by default the newest; raises BackupError."""
+        """Read a backup's manifest, by default the newest; raise BackupError if that fails."""
         return self._read_manifest(self._manifest_path(self.select(number)[-1]))
 
     def base(self) -> Manifest | None:
@@ -108,7 +108,7 @@ class Repository:
         return expired
 
     def delete_unused_blobs(self) -> None:
-        """Delete blobs that no manifest names; none while a manifest is unreadable."""
+        """Delete data files that no backup uses. Do nothing if any manifest is unreadable."""
         self._disk.fsync_dir(self.path)
         paths = filter(
             self._disk.exists, [self._partial, *map(self._manifest_path, self.numbers())]
@@ -133,7 +133,7 @@ class Repository:
         with _reading(path):
             size = self._disk.size(path)
         if size != blob.size:
-            raise CorruptBackup(path, f"it has {size} bytes instead of {blob.size}")
+            raise CorruptBackup(path, f"the file has {size} bytes instead of {blob.size}")
 
     def read(self, blob: Blob) -> bytes:
         """Return the verified content of a blob; raises CorruptBackup."""
@@ -142,7 +142,7 @@ class Repository:
         with _reading(path):
             data = self._disk.read_file(path)
         if sha256(data).hexdigest() != blob.sha256:
-            raise CorruptBackup(path, "its checksum does not match")
+            raise CorruptBackup(path, "the file's checksum does not match the manifest")
         return data
 
     def metadata(self, manifest: Manifest) -> ClusterView:
@@ -165,8 +165,8 @@ def _reading(path: str) -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:
-        raise CorruptBackup(path, "it is missing") from None
+        raise CorruptBackup(path, "the file is missing") from None
     except PermissionError:
         raise
     except OSError as error:
-        raise CorruptBackup(path, f"it cannot be read ({error.strerror})") from None
+        raise CorruptBackup(path, f"the file cannot be read ({error.strerror})") from None

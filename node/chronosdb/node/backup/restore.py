@@ -1,4 +1,4 @@
-"""Restoring a backup into the empty data directory of a node, a cluster member, or workers.
+"""Restores a backup into an empty data directory: standalone, multi-worker or cluster member.
 
 The members of a new cluster are restored independently. Each computes the same metadata and
 placement from the backup and `initial_cluster`, and writes the logs that it holds.
@@ -65,7 +65,7 @@ def restore_backup(
 ) -> Restored:
     """Restore a backup, by default the newest, for the node that will start with `config`.
 
-    After an error the data directory is empty again. Blocks.
+    After an error the data directory is empty again. Does blocking I/O.
 
     Raises:
         BackupError: the backup is damaged, or the data directory is not empty.
@@ -103,7 +103,7 @@ def restore_backup(
 
 
 def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config:
-    """Return the configuration of the process that receives the data."""
+    """Return the configuration of the node to restore into; with workers, the first worker's."""
     if config.workers > 1:
         # The supervisor finds the other workers new, and moves partitions to them.
         first = worker_identity.load_or_create_workers(env, replace(config, workers=1))
@@ -136,7 +136,7 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
 
 
 def _fitted(topic: TopicInfo, config: Config, level: int) -> TopicInfo:
-    """Limit a topic's replication settings to the number of nodes; a standalone node has none."""
+    """Cap a topic's replication settings at the node count, or drop them for a standalone node."""
     settings = {"replication": config.replication or DEFAULT_REPLICATION, **topic.settings}
     for key in settings.keys() & _REPLICA_SETTINGS:
         if config.in_cluster:
@@ -195,7 +195,7 @@ def _records(repository: Repository, backup: LogBackup, advance: Advance) -> Ite
 
 @contextmanager
 def _empty_directory(disk: Disk, path: str) -> Iterator[None]:
-    """Lock and mark an empty directory while it is filled; empty it again after an error."""
+    """Lock an empty data directory and mark it as being restored; empty it again on an error."""
     disk.mkdir(path)
     _leftovers(disk, path)  # Before the lock as well, because locking writes a file.
     lock = disk.lock(DataDir(path).lock)
@@ -215,7 +215,7 @@ def _empty_directory(disk: Disk, path: str) -> Iterator[None]:
 
 
 def _leftovers(disk: Disk, path: str) -> list[str]:
-    """List the entries left by an interrupted restore; raise BackupError for any other entry."""
+    """List the files left by an interrupted restore; raise BackupError if there are other files."""
     names = disk.listdir(path)
     removable = _CREATED if RESTORING.name in names else frozenset()
     found = [name for name in names if name not in _IGNORED]

@@ -11,7 +11,7 @@ from chronosdb.node.backup.repository import Repository
 def verify_backups(
     repository: Repository, number: int | None = None, progress: Progress = no_progress
 ) -> dict[int, list[CorruptBackup]]:
-    """Return the damaged files of one backup, or of each. Shared files are read once.
+    """Return the damaged files of the given backup, or of all backups, keyed by backup number.
 
     Raises:
         BackupError: there is no such backup, or this version cannot read it.

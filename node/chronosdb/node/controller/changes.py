@@ -39,32 +39,35 @@ T = TypeVar("T")
 
 
 async def alter(metadata: Metadata, changes: Sequence[PartitionChange]) -> None:
-    """Submit partition changes. Stale ones are skipped and left to the next round."""
+    """Submit changes of partition leaders and replicas to Raft, skipping outdated changes."""
     for _ in range(_ATTEMPTS):
         fresh = [one for one in changes if _fits(metadata.view.topics.get(one.topic), one)]
         await submit_all(metadata, in_batches(AlterPartitions, fresh))
 
 
 def _fits(topic: TopicInfo | None, change: PartitionChange) -> bool:
-    """Return whether a change is current. A recreated topic may have fewer partitions."""
+    """Return whether a change's partition still exists and has the expected metadata version."""
     p = change.partition
     return topic is not None and p < topic.partitions and topic.versions[p] == change.version
 
 
 async def plan(metadata: Metadata, moves: Sequence[Move]) -> None:
-    """Submit reassignment targets in batches."""
+    """Store the target replicas of partition reassignments in the metadata, in batches."""
     await submit_all(metadata, in_batches(PlanMoves, moves))
 
 
 async def submit_all(metadata: Metadata, commands: Sequence[Command]) -> None:
-    """Submit commands that do not depend on each other."""
+    """Submit independent metadata commands to Raft concurrently."""
     async with trio.open_nursery() as nursery:
         for command in commands:
             nursery.start_soon(partial(_submit, metadata, command))
 
 
 async def _submit(metadata: Metadata, command: Command) -> None:
-    """Submit without forwarding: an isolated controller's decisions would depose good leaders."""
+    """Submit a metadata command only if this node is the Raft leader, and log any failure.
+
+    Forwarding it would let a controller cut off from the cluster replace healthy partition leaders.
+    """
     with trio.move_on_after(_TIMEOUT_S):
         try:
             await metadata.submit(command, as_leader=True)

@@ -127,7 +127,7 @@ class Controller:
         calls.serve("heartbeat", self._serve_heartbeat)
 
     def hold(self, replicas: LocalReplicas) -> None:
-        """Connect the local replicas, which are called without RPC. Call this before `run`."""
+        """Give the controller direct access to this node's replicas, before it starts running."""
         self.elections.fencing.here = replicas.fence
         self.elections.ready_here = replicas.ready
         self._transfers.here = replicas.prepare_transfer
@@ -145,7 +145,7 @@ class Controller:
         )
 
     def settled_s(self, node: str) -> float:
-        """Return how long a node has sent heartbeats without a gap, or 0 if it never has."""
+        """Return for how many seconds a node has sent heartbeats without a timeout; 0 if never."""
         heard = self._detector.last(node)
         return trio.current_time() - heard.since_s if heard is not None else 0.0
 
@@ -264,7 +264,7 @@ class Controller:
     def _due(
         self, leaderships: Sequence[PartitionLeadership], now_s: float
     ) -> list[PartitionLeadership]:
-        """Select this round's elections, longest waiting first, and record their start time."""
+        """Select the partitions to hold elections for now, longest waiting first."""
         open_, before_s = {leadership.key for leadership in leaderships}, self._held_s
         held_s = {k: s for k, s in before_s.items() if now_s - s < _RETRY_S or k in open_}
         ready = [
@@ -291,7 +291,8 @@ class Controller:
         }
         for node in sorted(self._skewed.keys() - before.keys()):
             logger.warning(
-                "node %s cannot lead: its clock is %d ms %s the other nodes'; correct the clock",
+                "node %s cannot lead: its clock is %d ms %s the other nodes' clocks; synchronize"
+                " it, for example with NTP",
                 node,
                 abs(self._skewed[node]),
                 "ahead of" if self._skewed[node] > 0 else "behind",
@@ -300,7 +301,7 @@ class Controller:
             logger.info("node %s: its clock is back within the skew limit", node)
 
     async def _mark(self, eligibility: LeaderEligibility) -> None:
-        """Commit changes of node state. A node that returns after a forced removal is drained."""
+        """Mark nodes as fenced or alive in the metadata; drain force-removed nodes that return."""
         states = (
             (eligibility.lost, NodeState.FENCED),
             (eligibility.back, NodeState.ALIVE),
@@ -314,7 +315,10 @@ class Controller:
         for command in commands:
             silent_s = self._detector.heartbeat_age_s(command.node, trio.current_time())
             logger.info(
-                "node %s is %s; last heartbeat %.1f s ago", command.node, command.state, silent_s
+                "state change: node %s is %s; last heartbeat %.1f s ago",
+                command.node,
+                command.state,
+                silent_s,
             )
         await submit_all(self._metadata, commands)
 
@@ -333,5 +337,5 @@ class Controller:
         try:
             return encode(self.record_heartbeat(peer, decode(body, Heartbeat)))
         except BadMessage as error:
-            logger.warning("node %s: %s", peer, error)
+            logger.warning("node %s sent an invalid heartbeat: %s", peer, error)
             return encode(HeartbeatResponse(0, self._env.clock.now_ms(), "invalid heartbeat"))

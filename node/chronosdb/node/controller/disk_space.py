@@ -1,6 +1,6 @@
 """Moves leadership away from a node whose disk is full, so that publishers need not wait.
 
-The node follows as far as its disk allows, leaves ISRs when it lags, and rejoins automatically.
+The node stays a follower. It leaves an ISR if it lags, and rejoins once it has caught up.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _POLL_S: Final = 1.0
 
 
 def full_threshold(reserve_bytes: int) -> int:
-    """Return the free space at or below which a disk counts as full."""
+    """Return the number of free bytes at or below which a disk counts as full."""
     return reserve_bytes * 17 // 16
 
 
@@ -58,4 +58,4 @@ class DiskSpaceMonitor:
                 "the disk is full (%d bytes free); moving leadership to other nodes", free
             )
         else:
-            logger.info("there is disk space again: this node may lead")
+            logger.info("there is disk space again: this node may lead partitions")

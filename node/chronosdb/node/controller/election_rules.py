@@ -1,4 +1,4 @@
-"""Election rules (pure): which partitions need a leader, when to wait, and which replica wins.
+"""Election rules (no I/O): which partitions need a leader, when to wait, and which replica wins.
 
 At cluster startup, elections wait briefly for preferred leaders. Otherwise the fastest node would
 win every partition and then transfer most of them, each at the cost of an election and a reopen.
@@ -37,14 +37,15 @@ class ReplicaPosition(NamedTuple):
 def winner(
     isr: Sequence[str], positions: Mapping[str, ReplicaPosition], fit: Sequence[str]
 ) -> str | None:
-    """Return the node in `fit` with the best log, or None if no choice is safe yet.
+    """Return the candidate with the most up-to-date log, or None if no choice is safe yet.
 
-    `fit` is in order of preference. Every committed record is on a quorum of the ISR, and at least
-    `overlap` respondents belong to that quorum. So the `overlap`-th best log, and any log at least
-    as good, holds all committed records.
+    `fit` lists the candidates in order of preference. Every committed record is on a majority of
+    the ISR. If at least k of the responding replicas must belong to that majority, then the k-th
+    best log, and any better one, holds all committed records.
 
-    That is true of witnesses only (I18). If there are too few although the whole ISR has responded,
-    as after a restore of every node, unverified replicas count too, and only the best log may win.
+    Replicas that may have been rolled back normally do not count (guarantee I18). The exception is
+    when the whole ISR has responded and too few others exist, as after a restore of every node.
+    Then they count too, but only the best log may win.
     """
     responded = _logs(isr, positions, Trust.WITNESS)
     overlap = quorum(len(isr)) - (len(isr) - len(responded))
@@ -91,12 +92,12 @@ class PartitionLeadership:
 
     @property
     def next_epoch(self) -> int:
-        """The epoch of the next leader, at which replicas are fenced."""
+        """The epoch that the next leader will have. Fenced replicas reject all older epochs."""
         return self.epoch + 1
 
 
 def leadership_of(topic: TopicInfo, p: int, wanted: str = "") -> PartitionLeadership:
-    """Return the leadership of a topic's partition `p`."""
+    """Return the leader, epoch and replicas of partition number `p` of a topic."""
     return PartitionLeadership(
         topic.name,
         topic.id,
@@ -113,7 +114,7 @@ def leadership_of(topic: TopicInfo, p: int, wanted: str = "") -> PartitionLeader
 def needed_elections(
     view: ClusterView, eligibility: LeaderEligibility, refused: Mapping[Key, int]
 ) -> list[PartitionLeadership]:
-    """List the partitions whose leader is missing, ineligible, or has given up its epoch."""
+    """List the partitions whose leader is missing, is ineligible, or has asked to be replaced."""
     return [
         leadership_of(topic, p)
         for topic in view.topics.values()
@@ -128,7 +129,7 @@ def election_result(
     positions: Mapping[str, ReplicaPosition],
     eligibility: LeaderEligibility,
 ) -> PartitionChange | None:
-    """Return the change that elects a leader, or None if the positions do not decide yet."""
+    """Return the metadata change that elects a leader, or None if no replica can safely win yet."""
     fit = sorted(
         (node for node in leadership.isr if node in eligibility.electable),
         key=_preference(leadership, eligibility),
@@ -140,7 +141,7 @@ def election_result(
 def leader_change(leadership: PartitionLeadership, leader: str) -> PartitionChange:
     """Build the change that sets or removes a partition's leader.
 
-    The ISR stays: only the leader knows which replicas can be removed safely.
+    The ISR is left unchanged: only the leader knows which replicas can be removed safely.
     """
     return PartitionChange(
         leadership.topic,
@@ -182,7 +183,7 @@ def awaited_nodes(
     reaches: Callable[[str], bool],
     now_s: float,
 ) -> frozenset[str]:
-    """Return the connected nodes that have sent no heartbeat yet, during cluster startup only."""
+    """Return the nodes that elections wait for at cluster startup: connected, no heartbeat yet."""
     ages_s = [now_s - last.since_s for n in eligibility.electable if (last := detector.last(n))]
     if not ages_s or max(ages_s) > _STARTS_S or min(ages_s) > _ARRIVAL_WAIT_S:
         return frozenset()
@@ -195,6 +196,6 @@ def awaited_nodes(
 
 
 def can_wait(leadership: PartitionLeadership, nodes: Collection[str]) -> bool:
-    """Return whether a partition's preferred leader is in sync and among the awaited `nodes`."""
+    """Return whether an election should wait because the preferred leader is still starting."""
     preferred = leadership.wanted or leadership.replicas[0]
     return preferred in nodes and preferred in leadership.isr

@@ -1,7 +1,7 @@
 """Runs leader elections: fencing of replicas, the commit of results, and leadership transfers.
 
 Among safe candidates, one that can serve at once is preferred. A replica that is rebuilding its
-views could keep the partition unavailable for minutes.
+state from the log could keep the partition unavailable for minutes.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Fencing:
     async def positions(
         self, leaderships: Iterable[PartitionLeadership], nodes: Collection[str]
     ) -> ReplicaPositions:
-        """Fence the in-sync replicas on `nodes`, and return the positions of those that respond."""
+        """Fence the in-sync replicas on `nodes`, and return where each responder's log ends."""
         wants: dict[str, list[tuple[int, int, int]]] = defaultdict(list)
         for leadership in leaderships:
             for node in leadership.isr:
@@ -136,7 +136,7 @@ class Elections:
     async def _hold(
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> None:
-        """Fence eligible nodes first, and the others only if needed: they are usually down."""
+        """Fence replicas and elect leaders. Nodes that seem down are contacted only if needed."""
         positions = await self.fencing.positions(leaderships, eligibility.electable)
         outcomes = {
             leadership: election_result(leadership, positions[leadership.key], eligibility)
@@ -172,7 +172,7 @@ class Elections:
         eligibility: LeaderEligibility,
         elected: dict[PartitionLeadership, PartitionChange],
     ) -> None:
-        """Replace a winner that cannot lead at once with the best candidate that can."""
+        """If an election's winner cannot serve immediately, choose a safe candidate that can."""
         one, electable = elected[leadership], eligibility.electable
         if one.leader == leadership.wanted:
             return  # the transfer has checked its readiness
@@ -228,7 +228,7 @@ class LeadershipTransfers:
         self._failed_s: dict[Key, dict[str, float]] = {}
 
     def is_backing_off(self, leadership: PartitionLeadership) -> bool:
-        """Return whether a transfer must wait because a recent attempt failed."""
+        """Return whether a leadership transfer must wait because a recent attempt failed."""
         failed_s = self._failed_s.get(leadership.key, {})
         again_s = failed_s.get(leadership.wanted, -inf) + _PAUSE_S
         next_s = max(failed_s.values(), default=-inf) + _NEXT_S
@@ -237,7 +237,7 @@ class LeadershipTransfers:
     async def prepare(
         self, leaderships: Sequence[PartitionLeadership]
     ) -> list[PartitionLeadership]:
-        """Return the transfers whose target has caught up and whose leader has paused writes."""
+        """Ask leaders to pause writes for a transfer; return the transfers that can proceed."""
         ready: list[PartitionLeadership] = []
         since_s = trio.current_time() - _PAUSE_S
         self._failed_s = {k: s for k, s in self._failed_s.items() if max(s.values()) > since_s}

@@ -1,7 +1,7 @@
-"""Failure detection (pure): heartbeat timeouts, clock skew and leader eligibility.
+"""Failure detection (no I/O): heartbeat timeouts, clock skew and leader eligibility.
 
 Times are monotonic seconds supplied by the caller. A node with a skewed clock must not lead,
-because it would fire events early or late (I17).
+because it would fire events early or late (guarantee I17).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class FailureDetector:
         self._in_charge_s = now_s
 
     def record_heartbeat(self, node: str, heartbeat: Heartbeat, now_s: float) -> None:
-        """Record a heartbeat, unless it is a delayed one from an earlier incarnation."""
+        """Record a heartbeat, unless it is a delayed one from before the sender's last restart."""
         last = self._heartbeats.get(node)
         if last is not None and heartbeat.incarnation < last.heartbeat.incarnation:
             return
@@ -52,9 +52,9 @@ class FailureDetector:
         self._in_charge_s = now_s
 
     def exclude_stall(self, since_s: float, now_s: float) -> None:
-        """Exclude a local stall from `since_s` to `now_s` from all heartbeat timeouts.
+        """Extend all heartbeat timeouts by the time for which this node itself was stalled.
 
-        Earlier time still counts, or a node that stalls often would never detect a failure.
+        The timeouts are not restarted, or a node that stalls often would never detect a failure.
         """
 
         def later(silent_s: float) -> float:
@@ -84,7 +84,7 @@ class FailureDetector:
         return last is not None and last.heartbeat.unanswered_ms > 1000 * self._fence_s
 
     def heartbeat_age_s(self, node: str, now_s: float) -> float:
-        """Return the time since a node's last heartbeat, excluding local stalls."""
+        """Return the seconds since a node's last heartbeat, minus time this node was stalled."""
         last = self._heartbeats.get(node)
         return now_s - (self._in_charge_s if last is None else last.silent_s)
 
@@ -93,8 +93,8 @@ class FailureDetector:
     ) -> float:
         """Return the time until which `leader` is certain to be the only active controller.
 
-        That is one lease after a majority of voters last followed it. A successor needs the vote of
-        one of them.
+        That is one lease duration after a majority of the Raft voters last named it as leader in
+        their heartbeats. A new leader cannot be elected without one of those voters.
         """
         times = sorted((self._followed_s(leader, voter, now_s) for voter in voters), reverse=True)
         return times[len(times) // 2] + lease_s if times else now_s + lease_s
@@ -108,7 +108,7 @@ class FailureDetector:
         return last.at_s
 
     def readings(self, now_s: float) -> dict[str, ClockReading]:
-        """Return the clock readings of the nodes that have not timed out."""
+        """Return the measured clock offset of each node whose heartbeats have not timed out."""
         return {
             node: last.heartbeat.reading
             for node, last in self._heartbeats.items()
@@ -121,8 +121,8 @@ def skewed_clocks(
 ) -> dict[str, int]:
     """Return the clock offsets, in ms, of nodes more than `max_ms` from the median clock.
 
-    With an even number of clocks, any time between the two middle ones is correct. Measurement
-    error counts in a node's favour, unless the node was skewed `before`.
+    With an even number of clocks, any time between the two middle ones counts as the median. A node
+    within measurement error of the limit keeps its status: `before` lists those already skewed.
     """
     ahead = {node: -reading.ahead_ms for node, reading in readings.items()}
     if not ahead:
@@ -156,7 +156,7 @@ class LeaderEligibility:
 def assess_eligibility(
     view: ClusterView, detector: FailureDetector, skewed: Collection[str], now_s: float
 ) -> LeaderEligibility:
-    """Classify the nodes by their state, heartbeats and clock skew."""
+    """Decide which nodes may lead partitions, from their state, heartbeats and clock skew."""
     nodes = [node for node in view.nodes.values() if not node.has_left]
     healthy = {
         node.node
@@ -191,7 +191,7 @@ def assess_eligibility(
 
 
 def _has_heartbeat(detector: FailureDetector, node: NodeInfo) -> bool:
-    """Return whether a node's registered incarnation has sent a heartbeat."""
+    """Return whether a node has sent a heartbeat since its latest registered start."""
     last = detector.last(node.node)
     return last is not None and last.heartbeat.incarnation == node.incarnation
 

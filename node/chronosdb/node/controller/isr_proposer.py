@@ -47,10 +47,10 @@ class IsrProposer:
     async def propose(
         self, topic: str, topic_id: int, partition: int, version: int, isr: tuple[str, ...]
     ) -> TopicInfo | None:
-        """Propose a new ISR for a partition at `version`, and wait for the final outcome.
+        """Propose a new ISR, conditional on the partition's metadata `version`, and wait.
 
-        Return the topic, or None if it was deleted. An unchanged version means that the proposal
-        was rejected; otherwise this change or another one was applied.
+        Return the topic's metadata, or None if the topic was deleted. If the partition's version is
+        unchanged, the proposal was rejected. Otherwise this change or a competing one was applied.
         """
         proposal = _Proposal(topic, topic_id, partition, version, isr)
         self._waiting.append(proposal)
@@ -63,7 +63,7 @@ class IsrProposer:
         return self._topic_of(proposal)
 
     async def run(self) -> None:
-        """Submit pending proposals, until cancelled."""
+        """Submit the queued ISR changes to Raft in batches, until cancelled."""
         while True:
             await self._wake.wait()
             await trio.sleep(_GATHER_S)
@@ -74,7 +74,7 @@ class IsrProposer:
                 await self._submit(batch)
 
     def _open(self) -> list[PartitionChange]:
-        """Return the next batch of undecided changes, and complete the decided proposals."""
+        """Return the next batch of ISR changes to submit, and wake callers of finished ones."""
         undecided, self._waiting = self._waiting, []
         changes: dict[tuple[int, int], PartitionChange] = {}
         for one in undecided:

@@ -36,10 +36,10 @@ _EAGER_S: Final = 0.05
 async def register_incarnation(
     metadata: Metadata, node: str, address: str, on_chosen: Callable[[int], None] = lambda _: None
 ) -> int:
-    """Register this start of a node with its client `address`, and return the incarnation.
+    """Register a node's start and client `address`; return its incarnation (its start count).
 
-    The partitions that the previous incarnation led get new elections. `on_chosen` receives the
-    incarnation before the cluster can learn of it.
+    The partitions that the previous incarnation led get new elections. The `on_chosen` callback
+    receives the new incarnation before it is submitted to Raft.
 
     Raises:
         ChronosError: no Raft leader was reached in time.
@@ -56,7 +56,7 @@ async def register_incarnation(
 
 @final
 class HeartbeatSender:
-    """One node's heartbeats and its lease. Implements `replication.assignment.LeaseView`."""
+    """Sends this node's heartbeats, and tracks the lease that allows it to lead partitions."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class HeartbeatSender:
         return trio.current_time() < self._until_s and self._since <= self._metadata.applied_index
 
     def watch(self, on_change: Callable[[bool], None]) -> None:
-        """Register a callback that runs soon after `held` changes."""
+        """Register a callback that runs soon after this node gains or loses its lease."""
         self._watchers.append(on_change)
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
@@ -117,7 +117,7 @@ class HeartbeatSender:
     async def resign(self) -> None:
         """Transfer the Raft leadership and then all partitions to other nodes, and wait.
 
-        Partitions without another in-sync replica stay. The caller must set a deadline.
+        This node keeps leading partitions with no other in-sync replica. The caller sets a timeout.
         """
         self._resigns = True
         self._wake.set()
@@ -129,7 +129,7 @@ class HeartbeatSender:
             await changed.wait()
 
     async def run(self, incarnation: int) -> None:
-        """Send heartbeats for `incarnation`, until cancelled."""
+        """Send heartbeats that carry this node's start count, `incarnation`, until cancelled."""
         self._incarnation = incarnation
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._notify_watchers)
@@ -151,7 +151,7 @@ class HeartbeatSender:
         return sorted({*self._metadata.view.voters, *([leader] if leader else [])})
 
     async def _watch_raft_leader(self) -> None:
-        """Send a heartbeat as soon as the Raft leader changes: it needs a majority's to act."""
+        """Send a heartbeat at once to a new Raft leader, which needs them to act as controller."""
         known = None
         while True:
             changed = self._metadata.changed
@@ -199,7 +199,7 @@ class HeartbeatSender:
         )
 
     def _still_refused(self) -> list[tuple[int, int, int]]:
-        """List the election requests that are still open; a random range if there are too many."""
+        """List the partitions that this node needs new elections for; a subset if too many."""
         if not self._refused:
             return []
         led = {
@@ -224,7 +224,12 @@ class HeartbeatSender:
             self._granted.set()
         elif node == self._metadata.leader and response.why != self._why:
             self._why = response.why
-            logger.info("node %s has no lease from %s: %s", self._me, node, response.why)
+            logger.info(
+                "node %s was denied its lease to lead partitions by controller %s: %s",
+                self._me,
+                node,
+                response.why,
+            )
 
     async def _notify_watchers(self) -> None:
         reported = 0
@@ -234,7 +239,9 @@ class HeartbeatSender:
             if lease != reported:
                 reported = lease
                 logger.info(
-                    "node %s %s", self._me, "may lead" if reported else "has lost its lease"
+                    "leadership lease changed: node %s %s",
+                    self._me,
+                    "may lead" if reported else "has lost its lease",
                 )
                 for on_change in self._watchers:
                     on_change(bool(reported))

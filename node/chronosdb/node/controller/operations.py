@@ -88,13 +88,14 @@ class Operations:
         replicas of a node that will never return, and loses the records that only it had.
 
         Raises:
-            Conflict: no node can take its replicas, its vote is needed, or it is a worker.
-            NotFound: the node is unknown. Removing it would block its name forever.
+            Conflict: no node can take its replicas, it is a needed Raft voter, or a worker process.
+            NotFound: the node is unknown.
         """
         if self._of_workers and worker_number(node) is not None:
             raise Conflict(
-                f"cannot remove {node}: it is a worker, and its name must stay usable; drain it,"
-                " wait until it holds no replicas, stop, and start with fewer workers"
+                f"cannot remove {node}: it is a worker, and a removed name can never be reused;"
+                " instead drain it, wait until it holds no replicas, then restart with fewer"
+                " workers"
             )
         view = await self._metadata.read()
         info = view.nodes.get(node)
@@ -115,9 +116,9 @@ class Operations:
         stuck = reassignment_plan.immovable(view, node)
         if stuck is not None:
             raise Conflict(
-                f"cannot remove {node}: topic {stuck.name!r} needs {len(stuck.replicas[0])} replicas,"
-                " and too few other nodes are alive; add a node, lower its replication, or use force"
-                f" if {node} is gone for good"
+                f"cannot remove {node}: topic {stuck.name!r} needs {len(stuck.replicas[0])}"
+                " replicas, and too few other nodes are alive; add a node, lower its replication,"
+                f" or use --force if {node} is gone for good"
             )
         await self._drain(node)
 
@@ -132,7 +133,7 @@ class Operations:
             await self._metadata.submit(command)
 
     async def _take_vote(self, view: ClusterView, node: str) -> None:
-        """Move the vote of `node` to another node, if one can take it."""
+        """Remove `node` from the Raft voters, and promote another node if one is available."""
         if node in view.voters:
             # With a voter down, adding first would only enlarge the majority.
             if all_voters_up(view):
@@ -152,7 +153,9 @@ class Operations:
             info = view.nodes.get(voter)
             if voter != node and info is not None and info.state is NodeState.ALIVE:
                 return voter
-        raise Conflict(f"{node} is the only voter that is alive: add a node first")
+        raise Conflict(
+            f"cannot remove node {node}: it is the only voter that is alive; add a node first"
+        )
 
     async def transfer_metadata(self, to: str) -> None:
         """Transfer the Raft leadership to voter `to`. Raises Timeout."""
@@ -169,7 +172,8 @@ class Operations:
         replicas = info.target(partition) or info.replicas[partition]
         if to not in replicas:
             raise InvalidArgument(
-                f"{to} holds no replica of {topic}/{partition}; choose one of {', '.join(replicas)}"
+                f"node {to} holds no replica of {topic}/{partition}; choose one of"
+                f" {', '.join(replicas)}"
             )
         target = (to, *(node for node in replicas if node != to))
         await self._metadata.submit(PlanMoves((Move(topic, partition, target),)))
@@ -182,7 +186,7 @@ class Operations:
         return reassignment_plan.unfinished(self._metadata.view)
 
     async def cancel_moves(self) -> None:
-        """Cancel all reassignments. Those that a drain requires are planned again."""
+        """Cancel all partition reassignments. Those needed to drain a node will start again."""
         moves = reassignment_plan.cancelled(await self._metadata.read())
         for command in in_batches(PlanMoves, moves):
             await self._metadata.submit(command)
@@ -217,7 +221,7 @@ class Operations:
     async def _drain(self, node: str, state: NodeState = NodeState.DRAINING) -> None:
         """Mark a node as draining or lost, retrying if the controller concurrently fences it.
 
-        Either state ends the loop, since the controller drains a lost node that sends heartbeats.
+        Both states count as success: the controller changes lost to draining if the node is alive.
         """
         info = await self._node(node)
         while info.state is not state:

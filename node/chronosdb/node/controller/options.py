@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ControllerOptions:
-    """Controller settings. They must match on all nodes, or a lease could outlast fencing."""
+    """Controller settings. All nodes must agree, or a fenced node could still hold its lease."""
 
     heartbeat_interval_ms: int = 250
     #: How long a node may lead after its last heartbeat that was answered.
@@ -35,12 +35,12 @@ class ControllerOptions:
 
     @property
     def lease_s(self) -> float:
-        """The duration of a node lease."""
+        """The seconds for which a node may lead partitions after an acknowledged heartbeat."""
         return self.lease_ms / 1000
 
     @property
     def all_read_s(self) -> float:
-        """The time within which every live node reports a fresh clock reading."""
+        """The seconds within which every live node reports a new measurement of its clock."""
         return 3 * self.heartbeat_interval_ms / 1000
 
     @property

@@ -45,7 +45,7 @@ class ActiveController(Protocol):
 
 
 class Reassigner:
-    """Moves replicas, leaderships and votes towards their desired nodes, one step per round."""
+    """Gradually moves replicas, partition leaders and Raft voter roles to their target nodes."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Reassigner:
         self._why = ""
 
     async def run(self) -> None:
-        """Run rounds while the controller is active, until cancelled."""
+        """Periodically advance reassignments while this node is the controller, until cancelled."""
         while True:
             if self._controller.is_active:
                 await self._run_round(self._metadata.view, self._controller.eligibility)
@@ -97,7 +97,7 @@ class Reassigner:
         settled: frozenset[str],
         transfers: Sequence[PartitionLeadership],
     ) -> list[PartitionLeadership]:
-        """Select urgent transfers, and a rate-limited number of returns to preferred leaders."""
+        """Select leadership transfers: urgent ones, then a few back to preferred leaders."""
         urgent: dict[Key, PartitionLeadership] = {}
         # Transfers that failed recently sort last, so that they do not starve the others.
         leader_moves = reassignment_plan.leaders_to_move(view, eligibility)

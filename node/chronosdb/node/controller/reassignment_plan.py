@@ -1,7 +1,7 @@
-"""Replica reassignment (pure): the target replicas of each partition, and the next step.
+"""Replica reassignment (no I/O): the target replicas of each partition, and the next step.
 
-Targets are stored in the metadata, so a new controller can continue. Those that follow from drains
-and replication settings are recomputed until they are met.
+Targets are stored in the metadata, so a new controller can continue. Targets required by a draining
+node or a changed replication factor are recomputed until they are reached.
 
 New replicas are added first. Once the whole target is in sync, the leader removes the old replicas
 from the ISR, and then they are dropped. A move therefore never reduces redundancy.
@@ -45,7 +45,7 @@ class _Place:
 
     @property
     def bound_for(self) -> tuple[str, ...]:
-        """The reassignment target, or the current replicas if there is none."""
+        """The nodes that the partition is being reassigned to, or else its current replicas."""
         return self.topic.target(self.partition) or self.replicas
 
     @property
@@ -56,18 +56,18 @@ class _Place:
 
     @property
     def enough(self) -> int:
-        """The minimum size of an acceptable target."""
+        """The minimum number of replicas that a reassignment must leave the partition with."""
         return min(self.copies, len(self.bound_for))
 
     def best(self, racks: Mapping[str, str]) -> tuple[str, ...]:
-        """Return the placement that a new partition would get on the nodes in `racks`."""
+        """Return the partition's ideal replica nodes. `racks` maps each candidate to its rack."""
         return place(self.topic.id, self.partition, racks, self.copies)
 
     def to(self, target: tuple[str, ...]) -> Move:
         return Move(self.topic.name, self.partition, target)
 
     def altered(self, replicas: tuple[str, ...], isr: tuple[str, ...]) -> PartitionChange:
-        """Build a change to new replicas, with the first as leader."""
+        """Build a metadata change that sets the replicas and ISR; the first replica leads."""
         name, p, version = self.topic.name, self.partition, self.topic.versions[self.partition]
         return PartitionChange(name, p, version, replicas[0], replicas, isr, anew=True)
 
@@ -84,7 +84,7 @@ def eligible_racks(view: ClusterView) -> dict[str, str]:
 
 
 def needed_moves(view: ClusterView, gone: Collection[str] = ()) -> list[Move]:
-    """List the unplanned moves that drains and replication settings require.
+    """List the new reassignments needed to drain nodes and to meet replication factors.
 
     Nodes in `gone` have been down too long, and are replaced as targets.
     """
@@ -102,7 +102,7 @@ def needed_moves(view: ClusterView, gone: Collection[str] = ()) -> list[Move]:
 
 
 def _without(one: _Place, leaving: Collection[str], racks: Mapping[str, str]) -> tuple[str, ...]:
-    """Return a partition's target with the `leaving` nodes replaced by nodes from `racks`."""
+    """Return a partition's target replicas, with the `leaving` nodes replaced by available ones."""
     remaining = tuple(node for node in one.bound_for if node not in leaving)
     if remaining == one.bound_for and len(remaining) == one.copies:
         return remaining  # The common case needs no placement.
@@ -166,14 +166,14 @@ def _even_placement(
 
 
 def initial_placements(view: ClusterView, assignable: Collection[str]) -> list[PartitionChange]:
-    """Place the empty partitions that were created while no node was available."""
+    """Assign replicas to the partitions that were created while no node was available."""
     racks = {node: rack for node, rack in eligible_racks(view).items() if node in assignable}
     empty = [(one, one.best(racks)) for one in _places(view) if not one.replicas]
     return [one.altered(placed, placed) for one, placed in empty if placed]
 
 
 def immovable(view: ClusterView, node: str) -> TopicInfo | None:
-    """Return a topic whose replica on `node` no other node can take, if there is one."""
+    """Return a topic that blocks draining `node` because no other node can take its replica."""
     racks = eligible_racks(view)
     for one in _places(view):
         if node in one.bound_for and len(_without(one, {node}, racks)) < one.enough:
@@ -184,8 +184,8 @@ def immovable(view: ClusterView, node: str) -> TopicInfo | None:
 def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionChange]]:
     """Plan the removal of a permanently lost node, however few replicas remain.
 
-    Return safe moves, and unclean changes for partitions where a quorum of the ISR is lost. Those
-    partitions may lose acknowledged records.
+    Return two lists: ordinary reassignments, and unclean leader changes for partitions that have
+    lost a majority of their ISR. The latter may lose acknowledged records.
     """
     racks = {name: rack for name, rack in eligible_racks(view).items() if name != node}
     given_up = {node, *(n.node for n in view.nodes.values() if n.state is NodeState.LOST)}
@@ -227,7 +227,7 @@ class Steps:
 
 
 def next_steps(view: ClusterView, eligibility: LeaderEligibility, in_flight_max: int) -> Steps:
-    """Plan each reassignment's next step, with at most `in_flight_max` catching up at once."""
+    """Plan each reassignment's next step. At most `in_flight_max` partitions copy data at once."""
     moving = [
         (topic, p) for topic in view.topics.values() for p, to in enumerate(topic.targets) if to
     ]
@@ -276,7 +276,7 @@ def _with(
 def _prepare_transfer(
     topic: TopicInfo, p: int, eligibility: LeaderEligibility
 ) -> Iterator[PartitionLeadership]:
-    """Yield transfers for a leader outside the target: it cannot remove itself from the ISR."""
+    """Yield the possible leadership transfers if a reassignment removes the leader's replica."""
     if topic.leaders[p] in {NO_LEADER, *topic.target(p)}:
         return
     for successor in topic.target(p):
@@ -285,7 +285,7 @@ def _prepare_transfer(
 
 
 def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[PartitionLeadership]:
-    """List transfers away from draining or resigning nodes, one per possible target."""
+    """List leadership transfers away from draining or resigning nodes, one per candidate."""
     return [
         leadership_of(topic, p, wanted=successor)
         for topic in view.topics.values()
@@ -298,7 +298,7 @@ def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[P
 def leaders_to_return(
     view: ClusterView, eligibility: LeaderEligibility, settled: Collection[str]
 ) -> list[PartitionLeadership]:
-    """List transfers back to more preferred replicas that are in sync and on `settled` nodes."""
+    """List leadership transfers back to preferred replicas on stable (`settled`) nodes."""
     leaderships = []
     for topic in view.topics.values():
         for p, leader in enumerate(topic.leaders):

@@ -32,12 +32,14 @@ async def update_topic(
     reset: Collection[str] = (),
     validate: Callable[[Settings], None] | None = None,
 ) -> None:
-    """Apply `changes` and drop the settings in `reset`, if `validate` accepts the result. Idempotent.
+    """Set the topic settings in `changes`, and restore the defaults of those in `reset`.
+
+    The optional `validate` callback can reject the resulting settings. Idempotent.
 
     Raises:
         NotFound: there is no such topic.
         InvalidArgument: a setting is unknown, out of bounds, or contradicts another.
-        Conflict: the feature level is too low.
+        Conflict: the cluster's upgrade to a version with topic updates is not finalized.
         Overloaded: a concurrent update came first; retry.
     """
     _check_request(changes, reset)
@@ -53,9 +55,9 @@ async def update_topic(
 
 
 async def align_dead_letter_topic(metadata: Metadata, before: TopicInfo) -> None:
-    """Give a dead-letter topic the present durability of its topic, which used to be as in `before`.
+    """Copy a topic's updated durability settings to its dead-letter topic.
 
-    A setting in which the dead-letter topic was more durable than its topic is never lowered.
+    `before` is the topic before the update. Stricter settings of the dead-letter topic are kept.
     """
     topics = metadata.view.topics
     source, letters = topics.get(before.name), topics.get(before.name + SUFFIX)
@@ -88,7 +90,7 @@ def _check_request(changes: Settings, reset: Collection[str]) -> None:
     if problem := settings_problem({**dict.fromkeys(reset, 1), **changes}, TOPIC_SETTINGS):
         raise InvalidArgument(problem)
     if both := sorted(changes.keys() & reset):
-        raise InvalidArgument(f"{', '.join(both)} cannot be both set and reset")
+        raise InvalidArgument(f"topic settings {', '.join(both)} cannot be both set and reset")
 
 
 async def _replace_settings(metadata: Metadata, topic: TopicInfo, settings: Settings) -> None:

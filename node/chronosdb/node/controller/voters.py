@@ -1,4 +1,4 @@
-"""Chooses Raft voters (pure): three, or five in larger clusters; even counts are transient."""
+"""Chooses Raft voters (no I/O): three, or five in larger clusters; even counts are transient."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _FEW, _MANY = 3, 5
 
 
 def removed_voter(view: ClusterView) -> str | None:
-    """Return a removed node that still votes, because its promotion raced with its removal."""
+    """Return a node that was removed from the cluster but is still a Raft voter, if any."""
     known = (view.nodes.get(voter) for voter in view.voters)
     return next((info.node for info in known if info is not None and info.has_left), None)
 
@@ -26,7 +26,7 @@ def next_voter(view: ClusterView, eligibility: LeaderEligibility, most: int = 0)
 
 
 def replacement_voter(view: ClusterView, leaving: str, most: int = 0) -> str | None:
-    """Choose the node that must get a vote so that an odd number remains without `leaving`."""
+    """Choose a node to replace the Raft voter `leaving`, if needed to keep the count odd."""
     voters = set(view.voters) - {leaving}
     if len(voters) % 2 or len(voters) >= min(most or _MANY, _MANY):
         return None

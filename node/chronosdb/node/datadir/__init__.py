@@ -1,1 +1,1 @@
-"""The data directory: identity, bootstrap and the view store."""
+"""The data directory: its identity, its initialization, and the store of log-derived state."""

@@ -83,7 +83,7 @@ def cluster_id(config: Config) -> str:
 
 
 def restored_cluster_id(cluster_name: str, digest: str) -> str:
-    """Return the id of a restored cluster, whose nodes also accept the original `cluster_name`."""
+    """Return a new id for a restored cluster: its original name plus a digest of the restore."""
     suffix = _RESTORED + digest[:12]
     name = cluster_name.partition(_RESTORED)[0] or "cluster"
     return name[: _NAME_CHARS_MAX - len(suffix)] + suffix
@@ -117,7 +117,7 @@ def _first_start(env: Environment, data_dir: DataDir, config: Config) -> Bootstr
 
 
 def _check_growth(config: Config, known: Identity, data_dir: DataDir) -> None:
-    """Require a formerly standalone node, which has data, to be the sole initial voter."""
+    """Check that a standalone node that becomes a cluster is the cluster's only initial voter."""
     if [name for name, _ in config.initial_cluster] != [known.node_id]:
         problem = (
             f"{data_dir.path} was set up for standalone node {known.node_id}. To turn it into a"
@@ -135,7 +135,7 @@ def _check_growth(config: Config, known: Identity, data_dir: DataDir) -> None:
 
 
 def peer_addresses(nodes: Nodes, me: str) -> dict[str, str]:
-    """Return the addresses of all `nodes` except `me`, by name."""
+    """Map each node's name to its peer address, leaving out this node, `me`."""
     return {name: str(address) for name, address in nodes if name != me}
 
 

@@ -21,7 +21,7 @@ _DIRECTORY_ID_BITS: Final = 128
 
 
 class BootstrapRecord(msgspec.Struct, frozen=True):
-    """The contents of the bootstrap record, stored in the file `charter`."""
+    """A node's name, cluster id and initial peers, saved at first start in the file `charter`."""
 
     format: int
     cluster_id: str

@@ -16,7 +16,7 @@ _FORMAT: Final = 1
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """A data directory's owner. Written on first use and whenever the feature level rises."""
+    """The cluster and node that own a data directory, and the directory's format version."""
 
     format: int
     cluster_id: str
@@ -24,7 +24,7 @@ class Identity(msgspec.Struct, frozen=True):
 
     @property
     def pinned_level(self) -> int:
-        """The feature level that a version must support to open this directory."""
+        """The feature level that a ChronosDB release must support to open this data directory."""
         return self.format - _FORMAT
 
 
@@ -34,7 +34,7 @@ _DECODER: Final = msgspec.json.Decoder(Identity)
 def load_or_create(
     env: Environment, data_dir: DataDir, node_id: str, cluster_id: str = ""
 ) -> Identity:
-    """Load the identity of `data_dir`, creating it if necessary. An empty id matches any.
+    """Load or create the identity file of `data_dir`, checking any node or cluster id given.
 
     Raises:
         ConfigError: the file is unreadable, or names another node or cluster.
@@ -67,7 +67,7 @@ def read_identity(env: Environment, data_dir: DataDir) -> Identity | None:
 
 
 def pin_level(env: Environment, data_dir: DataDir, identity: Identity, level: int) -> Identity:
-    """Make versions below feature level `level` refuse `data_dir`, and return the new identity.
+    """Rewrite and return the identity, so releases below feature level `level` refuse to start.
 
     Raises:
         DiskFull: nothing was changed.

@@ -25,7 +25,7 @@ def read_json_file(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], know
     """Decode a versioned JSON file, or return None if it does not exist.
 
     Raises:
-        ConfigError: the file is malformed, or its format is not between 1 and `known`.
+        ConfigError: the file is malformed, or its format version is unsupported (above `known`).
     """
     if not disk.exists(path):
         return None

@@ -12,13 +12,13 @@ from chronosdb.wal.layout import join
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """An empty file that exists while `command` changes a data directory."""
+    """An empty file that exists while a restore or recovery is changing a data directory."""
 
     name: str
     command: str
 
     def set(self, disk: Disk, data_dir: str) -> None:
-        """Create the marker durably."""
+        """Durably create the marker file, which shows that a restore or recovery is under way."""
         disk.open(join(data_dir, self.name), create=True).close()
         disk.fsync_dir(data_dir)
 
@@ -29,7 +29,7 @@ class Marker:
         disk.fsync_dir(data_dir)
 
     def check(self, disk: Disk, data_dir: str) -> None:
-        """Raise ConfigError if the marker exists."""
+        """Raise ConfigError if an unfinished restore or recovery has left this marker file."""
         if disk.exists(join(data_dir, self.name)):
             raise ConfigError([f"`{self.command}` did not finish in {data_dir}: run it again"])
 

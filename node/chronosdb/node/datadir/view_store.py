@@ -1,4 +1,4 @@
-"""Opens the node's view store, and discards it after any sign of corruption.
+"""Opens the key-value store of views (state derived from the logs), discarding it if corrupt.
 
 Views can always be rebuilt from the logs, so all corruption is handled alike: the node stops and
 leaves a marker file, and the next start begins with an empty store.
@@ -27,10 +27,10 @@ _SIGBUS_REPORT: Final = "Fatal Python error: Bus error"
 
 @contextmanager
 def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> Iterator[KeyValue]:
-    """Open the store; it is empty if it was missing, is unreadable, or failed in the last run.
+    """Open the store of log-derived state, starting empty if it is missing or was corrupt.
 
     Raises:
-        ViewsCorrupt: the store reported corruption, and the block was cancelled.
+        ViewsCorrupt: the store reported corruption, and the `with` block was cancelled.
     """
     marker = data_dir.views + _MARKER_SUFFIX
     crash_report = join(data_dir.path, _CRASH_REPORT)
@@ -40,7 +40,9 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
         env.disk.write_file_atomic(marker, b"")
     if env.disk.exists(marker):
         logger.warning(
-            "the views in %s failed before; they are rebuilt from the logs", data_dir.views
+            "the views (derived state) in %s were corrupt in the last run; they are rebuilt from"
+            " the logs",
+            data_dir.views,
         )
         env.discard_views(data_dir.views)
         env.disk.unlink(marker)
@@ -59,7 +61,7 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
 
 @contextmanager
 def _fail_on_corruption(views: KeyValue) -> Iterator[None]:
-    """Cancel the block and raise, even if a request handler caught the store's error."""
+    """Abort the `with` block when the store reports corruption, even if that error is caught."""
     errors: list[ViewsCorrupt] = []
     token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
 

@@ -21,7 +21,7 @@ _SECRET_BITS: Final = 256
 
 
 class WorkersIdentity(msgspec.Struct, frozen=True):
-    """The workers' shared identity. Written before any worker starts and when the count changes."""
+    """The cluster id, peer address and number of the worker processes in a data directory."""
 
     format: int
     cluster_id: str
@@ -50,17 +50,17 @@ def has_workers_identity(disk: Disk, data_dir: str) -> bool:
 
 
 def is_worker(disk: Disk, data_dir: str) -> bool:
-    """Return whether a directory has a worker's name and its parent was set up for workers."""
+    """Return whether a directory is one worker's subdirectory of a multi-worker data directory."""
     return worker_number(data_dir.rpartition("/")[2]) is not None and has_workers_identity(
         disk, parent(data_dir)
     )
 
 
 def load_or_create_workers(env: Environment, config: Config) -> WorkersIdentity:
-    """Load the workers' identity, creating it and the secret in a new directory.
+    """Load the worker processes' shared identity file; on first use, create it and their secret.
 
     Raises:
-        ConfigError: the directory is for a single process, another peer address, or more workers.
+        ConfigError: the directory was set up without workers, with more, or for another address.
     """
     data_dir = config.data_dir
     if not has_workers_identity(env.disk, data_dir):
@@ -89,7 +89,7 @@ def write_worker_count(disk: Disk, data_dir: str, identity: WorkersIdentity, wor
 
 
 def retired(disk: Disk, config: Config) -> list[int]:
-    """Return the numbers of workers that have a directory but exceed the configured count."""
+    """Return the ids of workers that have a directory but are above the configured worker count."""
     numbers = map(worker_number, disk.listdir(config.data_dir))
     return sorted(n for n in numbers if n is not None and n > config.workers)
 

@@ -20,7 +20,7 @@ from chronosdb.wire.problems import ProblemKind
 
 @dataclass(slots=True)
 class PartitionSurvey:
-    """Counts and problems of all partitions."""
+    """Cluster-wide counts of partitions, leaders and replicas, and the problems found in them."""
 
     total: int = 0
     moving: int = 0
@@ -35,7 +35,7 @@ class PartitionSurvey:
 async def survey_partitions(
     view: ClusterView, readings: Mapping[str, NodeReading], *, expect_replicas: bool
 ) -> PartitionSurvey:
-    """Examine every partition; `readings` holds the nodes that responded."""
+    """Check each partition's leader and replicas against the nodes' status reports, `readings`."""
     survey, pacer = PartitionSurvey(), Pacer()
     up = {
         name
@@ -101,7 +101,7 @@ def _topic_problem(topic: str, kind: ProblemKind, partitions: Sequence[int]) -> 
 def metadata_problems(
     voters: Sequence[str], leader: str, readings: Mapping[str, NodeReading]
 ) -> Iterator[m.Problem]:
-    """Report a missing majority, or else a missing Raft leader."""
+    """Report a problem if no majority of Raft voters responds, or if there is no Raft leader."""
     missing = [voter for voter in voters if voter not in readings]
     if 2 * len(missing) >= len(voters):
         yield ProblemKind.NO_MAJORITY.problem(
@@ -115,7 +115,7 @@ def metadata_problems(
 
 
 def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
-    """Report nodes that are down, and nodes that would compute schedules differently."""
+    """Report nodes that are down, and differing time zone data or cron library versions."""
     calendars: dict[str, list[str]] = {}
     for node in nodes:
         # Such as a drained worker that is no longer started.

@@ -77,11 +77,11 @@ class Overview:
         fanout.serve(f.ReadNode, self._serve)
 
     def add_check(self, check: Check) -> None:
-        """Report what `check` finds as problems of this node, in status, metrics and alerts."""
+        """Register a health check whose problems appear in status, metrics and alerts."""
         self._checks.append(check)
 
     async def problems(self) -> list[m.Problem]:
-        """Return the problems of the whole cluster, exactly as `describe` does."""
+        """Return the problems of the whole cluster, as shown by `chronos cluster status`."""
         cluster, _ = await self.describe(None)
         return cluster.problems or []
 

@@ -1,4 +1,4 @@
-"""Keeps a walk over thousands of partitions from delaying timers."""
+"""Yields to the event loop during long loops over partitions, so that timers fire on time."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _BATCH: Final = 64
 
 
 class Pacer:
-    """Yields to the event loop once per batch of steps."""
+    """Makes a long loop yield to the event loop at regular intervals."""
 
     def __init__(self) -> None:
         self._steps = 0
 
     async def step(self) -> None:
-        """Count one item of work."""
+        """Count one loop iteration, and yield to the event loop after each batch of them."""
         self._steps += 1
         if self._steps % _BATCH == 0:
             await trio.lowlevel.checkpoint()

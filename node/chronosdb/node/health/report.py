@@ -1,4 +1,4 @@
-"""Orders and bounds a list of problems, and exports it as a metric."""
+"""Sorts and truncates a list of health problems, and exports it as a metric."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _RANKS: Final = {kind.code: rank for rank, kind in enumerate(ProblemKind)}
 
 
 def bounded(problems: Iterable[Problem]) -> list[Problem]:
-    """Keep the first problems of each kind, and replace the rest with one that counts them."""
+    """Limit the problems listed per kind, replacing the excess with an "N more" entry."""
     by_kind: dict[str, list[Problem]] = {}
     for problem in problems:
         by_kind.setdefault(problem.kind, []).append(problem)
@@ -31,19 +31,19 @@ def bounded(problems: Iterable[Problem]) -> list[Problem]:
 
 
 def worst_first(problems: Iterable[Problem]) -> list[Problem]:
-    """Sort by kind; kinds that only a newer node knows come last."""
+    """Sort problems by kind, most severe first. Kinds unknown to this version come last."""
     return sorted(problems, key=lambda problem: _RANKS.get(problem.kind, len(_RANKS)))
 
 
 def abbreviated(items: Sequence[object]) -> str:
-    """Join the first few items, and count the rest."""
+    """Format a list as its first few items followed by "and N more"."""
     shown = ", ".join(map(str, items[:_ITEMS_SHOWN]))
     hidden = len(items) - _ITEMS_SHOWN
     return f"{shown} and {hidden:,} more" if hidden > 0 else shown
 
 
 def problem_metric(problems: Iterable[Problem]) -> Metric:
-    """Build `chronosdb_problem`, with a sample for every kind."""
+    """Build the `chronosdb_problem` gauge: 1 for each kind of problem present, otherwise 0."""
     present = {problem.kind for problem in problems}
     return Metric(
         "problem",

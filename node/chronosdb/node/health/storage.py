@@ -1,4 +1,4 @@
-"""Problems of one node's storage: disk space, and groups that keep logs from shrinking."""
+"""Finds a node's storage problems: low disk space, and consumer groups that block retention."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _FILLING_SHARE: Final = 0.8
 
 @dataclass(frozen=True, slots=True)
 class StorageCheck:
-    """Implements `Check`."""
+    """A health check for low disk space, and for consumer groups that block log retention."""
 
     env: Environment
     #: Any directory on the data volume.
@@ -38,7 +38,7 @@ class StorageCheck:
     log_sizes: Callable[[], Iterable[tuple[str, int]]]
 
     async def __call__(self) -> list[Problem]:
-        """Return the current problems."""
+        """Return this node's current disk space and log retention problems."""
         return [*await self._disk_problems(), *await self._pinned_logs()]
 
     async def _disk_problems(self) -> list[Problem]:

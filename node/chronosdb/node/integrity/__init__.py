@@ -1,1 +1,1 @@
-"""Detection of lost synced data, and quarantine of records that the cluster has lost (I18)."""
+"""Detects the loss of fsynced data, and quarantines lost records (guarantee I18)."""

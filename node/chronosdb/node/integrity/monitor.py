@@ -1,4 +1,4 @@
-"""Keeps the alert for quarantined logs in step with the disk, and expires saved tails."""
+"""Reports quarantined logs as alerts, and deletes expired copies of truncated records."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _EXPIRY_INTERVAL_S: Final = 3600.0
 
 
 class QuarantineMonitor:
-    """Reads the disk on demand: `chronos log republish` and operators change it from outside."""
+    """Reports quarantined logs. Reads the disk each time, since operators may change them."""
 
     def __init__(self, env: Environment, partitions: str) -> None:
         self._env = env
         self._partitions = partitions
 
     async def problems(self) -> list[Problem]:
-        """Return a problem for each quarantined log that has not been republished."""
+        """Report each quarantined log whose events have not been published again."""
         kind = ProblemKind.QUARANTINED_RECORDS
         try:
             found = await self._env.threads.run(
@@ -40,7 +40,7 @@ class QuarantineMonitor:
         ]
 
     async def run(self) -> None:
-        """Expire saved tails, until cancelled."""
+        """Periodically delete expired copies of records truncated from logs, until cancelled."""
         env = self._env
         while True:
             await trio.sleep(_EXPIRY_INTERVAL_S)

@@ -1,9 +1,11 @@
-"""Records that a replica had to give up, kept beside its log for `chronos log republish`.
+"""Keeps records removed from a replica, so that `chronos log republish` can recover them.
 
-A *quarantined* log holds records that were committed and that the cluster has lost. It raises an alert
-until it is republished, and only an operator deletes it. A *saved tail* holds records that a new leader
-replaced and that were not known to be committed. That is routine after a crash, so it raises no alert and
-expires; it is kept because a replica learns of a commit later than the publisher does.
+A *quarantined* log holds committed records that the rest of the cluster has lost. It raises an
+alert until it is republished, and only an operator deletes it.
+
+A *saved tail* is a copy of records truncated to match a new leader. That is routine after a crash,
+so it raises no alert and expires. It is kept in case the records were committed without this
+replica knowing.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _REPUBLISHABLE: Final = frozenset({Kind.PUBLISH, Kind.CANCEL, Kind.MOVE})
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The topic and lost range of a quarantined log, stored in its directory."""
+    """A file in a quarantined log that names its topic and the first LSN that the cluster lost."""
 
     #: Empty if unknown.
     topic: str
@@ -47,12 +49,12 @@ _DECODER: Final = msgspec.json.Decoder(Manifest)
 
 
 def write_manifest(disk: Disk, directory: str, manifest: Manifest) -> None:
-    """Write a manifest durably. Raises DiskFull."""
+    """Durably write the file that describes a quarantined log. May raise DiskFull."""
     disk.write_file_atomic(layout.join(directory, _MANIFEST), msgspec.json.encode(manifest))
 
 
 def read_manifest(disk: Disk, directory: str) -> Manifest | None:
-    """Return a directory's manifest, if any. An unreadable one must not silence the alert."""
+    """Return a quarantined log's manifest: None if missing, a blank one if unreadable."""
     try:
         data = disk.read_file(layout.join(directory, _MANIFEST))
         return _DECODER.decode(data)
@@ -96,10 +98,14 @@ def quarantine(disk: Disk, directory: str, manifest: Manifest) -> str:
 
 
 def save_as_tail(disk: Disk, directory: str, manifest: Manifest) -> str:
-    """Keep a whole closed log as a saved tail, and return its new path. Raises DiskFull."""
+    """Set a closed log aside for a limited time, and return its new path. May raise DiskFull."""
     write_manifest(disk, directory, manifest)
     saved = move_aside(disk, directory, manifest.created_ms, TAIL)
-    logger.warning("cannot compare a reassigned log with other replicas; it is saved in %s", saved)
+    logger.warning(
+        "cannot verify that other replicas have all records of a reassigned log; instead of being"
+        " deleted, it is saved in %s",
+        saved,
+    )
     return saved
 
 
@@ -110,10 +116,12 @@ def awaiting_republish(disk: Disk, partitions: str) -> dict[str, Manifest]:
 
 
 def save_tail(plan: OpenPartition, log: Log, lsn: int) -> str | None:
-    """Copy the records from `lsn` on into a log of their own, if any can be republished.
+    """Copy the records from `lsn` on before they are truncated; return the copy's directory.
+
+    Return None without copying if they include no publish, cancel or reschedule.
 
     Raises:
-        DiskFull: they are not saved, and must not be cut yet.
+        DiskFull: the records were not saved, so the log must not be truncated yet.
     """
     with suppress(CorruptRecord):
         if not any(record.kind in _REPUBLISHABLE for record in log.scan(lsn)):
@@ -136,7 +144,7 @@ def save_tail(plan: OpenPartition, log: Log, lsn: int) -> str | None:
 
 
 def expire_tails(disk: Disk, partitions: str, now_ms: int) -> None:
-    """Delete the saved tails that have outlived `TAIL_LIFETIME_MS`."""
+    """Delete saved copies of truncated records that are older than `TAIL_LIFETIME_MS`."""
     for path, manifest in _manifests(disk, partitions, TAIL).items():
         if 0 < manifest.created_ms < now_ms - TAIL_LIFETIME_MS:
             with suppress(OSError):  # an operator may be deleting it too

@@ -1,7 +1,8 @@
 """Publishes the events of a quarantined log again, and repeats its cancels and reschedules.
 
-Events keep their ids, so a run that was interrupted can be repeated: what is stored already is a
-duplicate. Consumers' acks are not repeated, so an event that had been delivered is delivered again.
+Events keep their ids, so retrying after an interruption is safe: events already stored are
+deduplicated. Consumers' acks are not repeated, so an event that had been delivered is delivered
+again.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ class Report:
     reasons: list[str] = field(default_factory=list)
 
     def reject(self, what: str, why: object) -> None:
-        """Count an event or change that could not be republished."""
+        """Count an event, cancel or reschedule that could not be republished, and note why."""
         self.rejected += 1
         if len(self.reasons) < _REASONS_MAX:
             self.reasons.append(f"{what}: {why}")
 
 
 class Republisher:
-    """Repeats the records of one log from `from_lsn` on."""
+    """Sends a quarantined log's publishes, cancels and reschedules to the cluster again."""
 
     def __init__(self, client: Client, topic: str, log: Log, from_lsn: int) -> None:
         self._client = client
@@ -58,7 +59,7 @@ class Republisher:
         self._report = Report()
 
     async def run(self, advance: Callable[[int], None]) -> Report:
-        """Republish, calling `advance` with the bytes of log done.
+        """Republish the log's events, reporting bytes processed to the `advance` callback.
 
         Raises:
             ChronosError: the cluster is unavailable, or the topic does not exist.
@@ -112,7 +113,7 @@ class Republisher:
             self._report.changed += result.outcome in {"cancelled", "rescheduled"}
 
     async def _publish(self, events: Sequence[Event]) -> None:
-        """Publish events; halve a rejected batch, so that one event does not hold back the rest."""
+        """Publish events, splitting a rejected batch in half until the bad events are isolated."""
         try:
             results = await self._client.publish_many(self._topic, events, acks="quorum")
         except (Conflict, InvalidArgument) as error:
@@ -140,7 +141,7 @@ def _events_in(record: Record) -> Iterator[tuple[int, EventBatch, int, int]]:
 
 
 def _event(batch: EventBatch, index: int, due_ms: int | None) -> Event | None:
-    """Rebuild an event; None if it was cancelled or expired before it was due."""
+    """Rebuild an event for publishing; return None if it is cancelled or expires before due."""
     expires_ms = batch.expires(index)
     if due_ms is None or (expires_ms is not None and expires_ms <= due_ms):
         return None

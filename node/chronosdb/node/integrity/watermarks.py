@@ -1,9 +1,10 @@
-"""The watermark file: how far each log had got, recorded outside that log.
+"""The watermark file, which records how far each log was synced and committed.
 
-A truncated log looks like one that was never longer, so the evidence has to be kept elsewhere. A
-watermark is written after the fact that it records, without an fsync: it survives `kill -9` at once, and
-a power cut after the next `sync`. A stale or torn value is too low, never too high, so a crash alone
-never makes a replica suspect. For the same reason a watermark is lowered durably *before* its log is cut.
+A log that lost its end looks like one that was never longer, so its length is recorded here too.
+
+A value is written after the log reaches it, and is fsynced later. A crash can therefore leave it
+too low but never too high, and causes no false report of data loss. For the same reason, a value is
+lowered durably *before* its log is truncated on purpose.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ NODE: Final = b"\xff" * 16
 
 
 class Mark(IntEnum):
-    """The meaning of a cell. The numbers are stored."""
+    """The kinds of value in the watermark file. The enum's numbers are part of the file format."""
 
     SYNCED_LSN = 1
     COMMITTED_LSN = 2
@@ -40,7 +41,7 @@ class Mark(IntEnum):
 
 
 class Cell:
-    """One number at a fixed place in the file. Threads may write different cells concurrently."""
+    """One integer in the watermark file. Threads may write different ones concurrently."""
 
     def __init__(self, file: Watermarks, key: tuple[bytes, int], position: int, value: int) -> None:
         self._file = file
@@ -49,14 +50,14 @@ class Cell:
         self.value = value
 
     def set(self, value: int) -> None:
-        """Write a value, without an fsync."""
+        """Write a new value for this watermark to the file, without an fsync."""
         if value != self.value:
             self.value = value
             self._file.write(_encode(*self._key, value), self.position)
 
 
 class Watermarks:
-    """All cells of one node. A cell that is missing or corrupt reads as 0."""
+    """The file that records the progress of a node's logs. Missing or corrupt values read as 0."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self.path = path
@@ -77,11 +78,11 @@ class Watermarks:
 
     @property
     def log_ids(self) -> set[bytes]:
-        """The logs that have cells."""
+        """The ids of the logs that have values in the watermark file."""
         return {log_id for log_id, _ in self._cells} - {NODE}
 
     def cell(self, log_id: bytes, kind: Mark) -> Cell:
-        """Return a cell, assigning it a place on first use. Call on the event loop only."""
+        """Return the file slot for one watermark of a log, creating it. Event loop only."""
         key = log_id, kind
         if key not in self._cells:
             if not self._free:
@@ -91,32 +92,32 @@ class Watermarks:
         return self._cells[key]
 
     def release(self, log_id: bytes) -> None:
-        """Erase the cells of a log that this node no longer holds. Call on the event loop only."""
+        """Erase the watermarks of a log that was removed from this node. Event loop only."""
         for kind in Mark:
             if (cell := self._cells.pop((log_id, kind), None)) is not None:
                 self.write(bytes(_CELL_BYTES), cell.position)
                 self._free.append(cell.position)
 
     def retain(self, log_ids: Collection[bytes]) -> None:
-        """Erase the cells of all logs except `log_ids`."""
+        """Erase the watermarks of all logs except those in `log_ids`."""
         for log_id in sorted(self.log_ids.difference(log_ids)):
             self.release(log_id)
 
     def write(self, data: bytes, position: int) -> None:
-        """Write one cell. A full disk leaves it stale rather than stopping the node."""
+        """Write one watermark at a byte offset in the file. On a full disk, skip the write."""
         with suppress(DiskFull), full_disk_is_clean("write a watermark"):
             self._file.pwrite([data], position)
         self.is_dirty = True
 
     def sync(self) -> None:
-        """Make all cells durable."""
+        """Fsync the watermark file."""
         self.is_dirty = False
         with suppress(DiskFull), full_disk_is_clean("sync the watermarks"):
             self._file.fdatasync()
 
 
 class LogWatermarks:
-    """The watermarks of one replica. Methods block."""
+    """The recorded synced and committed LSNs of one replica. Methods do blocking I/O."""
 
     def __init__(self, file: Watermarks, log_id: bytes, high_watermark: Callable[[], int]) -> None:
         self._file = file
@@ -128,12 +129,13 @@ class LogWatermarks:
     def is_ahead_of(self, last_epoch: int, end_lsn: int) -> bool:
         """Return whether a log has lost synced records.
 
-        The epoch matters too: an old copy can be longer, by a tail that was truncated since.
+        Epochs are compared as well as lengths: a copy restored from before a truncation can be
+        longer.
         """
         return end_lsn < self.synced.value or 0 < last_epoch < self._epoch.value
 
     def track(self, log: Log, last_epoch: int) -> None:
-        """Record every sync of a log that was just opened, before it can be acknowledged."""
+        """Start recording a newly opened log's end LSN after each of its fsyncs."""
         # Nothing recorded applies to a log that was replaced by an older one.
         self.lower(0 if self.is_ahead_of(last_epoch, log.end_lsn) else log.end_lsn)
         self.synced.set(log.end_lsn)
@@ -146,7 +148,7 @@ class LogWatermarks:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the replica knows more to be committed than is recorded."""
+        """Whether the replica's high watermark is ahead of the value in the watermark file."""
         return self._high_watermark() > self.committed.value
 
     def record_committed(self) -> None:

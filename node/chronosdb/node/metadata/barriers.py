@@ -17,9 +17,9 @@ class _Round:
 
 
 class Barriers:
-    """Runs `step` for all callers of `wait`, one round at a time.
+    """Lets concurrent callers share one execution of an async operation.
 
-    A caller that arrives during a round waits for the next, so its step starts after its call.
+    A caller that arrives during an execution waits for the next one, so it sees no stale result.
     """
 
     def __init__(self, step: Callable[[], Awaitable[object]]) -> None:
@@ -29,10 +29,10 @@ class Barriers:
         self._running = trio.Lock()
 
     async def wait(self) -> None:
-        """Wait for the success of a step that started after this call.
+        """Wait for an execution of the shared operation that starts after this call.
 
         Raises:
-            ChronosError: the step failed.
+            ChronosError: the operation failed.
         """
         while True:
             mine = self._next

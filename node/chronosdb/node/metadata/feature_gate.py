@@ -7,10 +7,10 @@ from chronosdb.wire.errors import Conflict
 
 
 def require_level(view: ClusterView, level: FeatureLevel, action: str) -> None:
-    """Check that the cluster has reached `level`.
+    """Check that the cluster has been upgraded to feature level `level`.
 
     Raises:
-        Conflict: it has not. The message begins with `action`.
+        Conflict: the level is too low. The message names `action`, the refused operation.
     """
     if view.feature_level < level:
         raise Conflict(

@@ -1,4 +1,4 @@
-"""Encodes the Raft leader's response to a forwarded command (pure)."""
+"""Encodes the Raft leader's response to a forwarded command (no I/O)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def pack(outcome: Outcome, applied_index: int) -> bytes:
 
 
 def unpack(body: bytes) -> tuple[Outcome, int]:
-    """Decode the result of `pack`. An invalid response becomes an unknown outcome."""
+    """Decode a forwarded command's outcome; a malformed response counts as "outcome unknown"."""
     try:
         response = _DECODER.decode(body)
         if response.result is not None:

@@ -92,13 +92,13 @@ class Cluster:
 
 
 class RaftGuard(Protocol):
-    """Detects a rollback of the replica's files."""
+    """Detects that this node's Raft files were replaced by an older copy."""
 
     def check_raft(self, replica: Replica) -> None:
-        """Examine a replica that was just opened."""
+        """Check a newly opened Raft replica for signs that its files were rolled back."""
 
     def track_raft(self, replica: Replica) -> None:
-        """Record the replica's progress after a tick."""
+        """Record the Raft term and applied index, so that a later start can detect a rollback."""
 
 
 class Metadata:
@@ -121,7 +121,9 @@ class Metadata:
         try:
             self._replica = self._open(cluster)
         except StorageCorruptError as error:
-            raise StorageCorruptError(f"{error}; {self._remedy()}") from None
+            raise StorageCorruptError(
+                f"cannot load the metadata: {error}; {self._remedy()}"
+            ) from None
         self._guard = guard
         if guard is not None:
             guard.check_raft(self._replica)
@@ -190,7 +192,10 @@ class Metadata:
 
     @property
     def changed(self) -> trio.Event:
-        """An event set at the next change of view or leader. Get it before reading either."""
+        """An event that is set when the metadata or the Raft leader next changes.
+
+        Get the event before reading either value, or a change could be missed.
+        """
         return self._changed
 
     @property
@@ -205,12 +210,12 @@ class Metadata:
 
     @property
     def ready(self) -> bool:
-        """Whether the view shows all that was committed before the present leader's term."""
+        """Whether this node has applied everything committed before the current Raft term."""
         return self._replica.ready
 
     @property
     def applied_index(self) -> int:
-        """The index of the last Raft entry applied to the view."""
+        """The index of the last Raft entry applied to this node's copy of the metadata."""
         return self._replica.applied_index
 
     @property
@@ -219,11 +224,11 @@ class Metadata:
         return self._replica.term
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Drive the Raft replica until cancelled. Reports started once the view is current.
+        """Run the Raft replica until cancelled. Startup completes once the metadata is current.
 
         Raises:
             MetadataFailedError: the disk failed; no later request was acknowledged.
-            RemovedFromCluster: this node was removed, or its name belongs to another directory.
+            RemovedFromCluster: this node was removed, or another data directory has its name.
         """
         if self._cluster is None:
             await self._drive(_TICK_STANDALONE_S, task_status)
@@ -240,7 +245,7 @@ class Metadata:
             await self._drive(_TICK_S, task_status)
 
     def _is_lost(self) -> bool:
-        """Return whether contact with the leader is lost. A non-voter keeps naming the last one."""
+        """Return whether this node lacks contact with a Raft leader, or has not caught up yet."""
         one = self._replica
         return one.leader is None or not (one.ready and one.has_leader_contact)
 
@@ -284,13 +289,13 @@ class Metadata:
                 raise self._cluster.peers.removal_error
 
     async def change(self, command: Command, *, as_leader: bool = False) -> Result:
-        """Submit a client's command like `submit`, but raise Overloaded if the disk is full."""
+        """Commit a client's metadata command, but raise Overloaded if the disk is nearly full."""
         if self._env.disk.free_bytes(self._directory) < _SPARE_BYTES:
             raise Overloaded("no disk space to change topics or groups: free some space")
         return await self.submit(command, as_leader=as_leader)
 
     async def submit(self, command: Command, *, as_leader: bool = False) -> Result:
-        """Commit `command` through the Raft leader. With `as_leader`, never forward it.
+        """Commit a metadata command. A follower forwards it, unless `as_leader` is set.
 
         Raises:
             ChronosError: the command was rejected, or its outcome was not known in time.
@@ -312,7 +317,7 @@ class Metadata:
         )
 
     async def read(self) -> ClusterView:
-        """Return a view with everything committed before this call (a linearizable read).
+        """Return the metadata with everything committed before this call (a linearizable read).
 
         Concurrent readers share one Raft entry.
 
@@ -323,7 +328,7 @@ class Metadata:
         return self.view
 
     async def propagate(self) -> None:
-        """Wait briefly until every reachable node has applied as much as this one."""
+        """Wait briefly until every reachable node's metadata is as current as this node's."""
         cluster, index = self._cluster, self.applied_index.to_bytes(8, "big")
         if cluster is None or self.view.feature_level < FeatureLevel.V1:
             return
@@ -376,7 +381,7 @@ class Metadata:
         await trio.sleep(_RETRY_MIN_S)
 
     async def _wait_for_window(self) -> None:
-        """Wait until a new request cannot evict the stored result of the oldest open one."""
+        """Wait while too many requests are outstanding for Raft to deduplicate their retries."""
         while self._unanswered and self._seq - next(iter(self._unanswered)) >= _WINDOW:
             await self._responded.wait()
 
@@ -385,7 +390,7 @@ class Metadata:
         return Request(self._client_id, self._seq, self._env.clock.now_ms(), command)
 
     async def _outcome_of(self, request: Request, *, as_leader: bool) -> Outcome:
-        """Retry a request until its outcome is certain. A standalone node tries only once."""
+        """Retry a metadata request until it is known to be applied or rejected (clusters only)."""
         pause_s = _RETRY_MIN_S
         # An attempt with an unknown outcome may still apply, even if a later one is rejected.
         unknown: OutcomeUnknownError | None = None
@@ -453,7 +458,7 @@ class Metadata:
         return b""
 
     def _commit_initial_voters(self) -> None:
-        """Commit the initial voters as the first leader, for nodes that join later."""
+        """On the first Raft leader, commit the initial voter list, so new nodes can learn it."""
         replica = self._replica
         if self._bootstrapping or replica.view.voters or not (replica.is_leader and replica.ready):
             return
@@ -465,7 +470,7 @@ class Metadata:
         replica.submit(self._request(ChangeVoters(replica.voters, 0)), on_bootstrap)
 
     async def _enroll(self, bootstrap_record: BootstrapRecord) -> None:
-        """Commit this node's peer address and directory id, retrying until it succeeds."""
+        """Store this node's peer address and data directory id in the metadata, with retries."""
         while True:
             try:
                 await self.submit(
@@ -483,7 +488,7 @@ class Metadata:
         new = {name: one for name, one in reported.items() if name not in self._members}
         new.pop(self._node_id, None)
         if new:
-            logger.info("heard of other nodes: %s", "discovered nodes: %s".join(sorted(new)))
+            logger.info("discovered new peer nodes: %s", ", ".join(sorted(new)))
             self._update_peers(new)
 
     def _update_peers(self, reported: Mapping[str, PeerInfo] | None = None) -> None:

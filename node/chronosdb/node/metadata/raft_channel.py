@@ -17,7 +17,7 @@ _DECODER: msgspec.msgpack.Decoder[dict[str, Any]] = msgspec.msgpack.Decoder(dict
 
 
 class RaftChannel(Transport):
-    """The Raft transport over peer connections. Incoming messages go to `deliver`."""
+    """Sends Raft messages over peer connections, and passes received ones to a callback."""
 
     def __init__(self, peers: Peers, deliver: Callable[[str, Message], None]) -> None:
         self._peers = peers

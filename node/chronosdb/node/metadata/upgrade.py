@@ -31,7 +31,7 @@ _PIN_METHOD: Final = "pin_level"
 
 
 class Finalizer:
-    """One node's part in raising the feature level. `cluster` is None on a standalone node."""
+    """Finalizes a rolling upgrade by raising the feature level, which enables new data formats."""
 
     def __init__(
         self, env: Environment, config: Config, metadata: Metadata, cluster: Cluster | None = None
@@ -54,7 +54,7 @@ class Finalizer:
 
     @property
     def level(self) -> int:
-        """The cluster's feature level."""
+        """The cluster's feature level, which determines the data formats that nodes may write."""
         return self._metadata.view.feature_level
 
     def status(self) -> UpgradeStatus:
@@ -64,9 +64,10 @@ class Finalizer:
         )
 
     async def finalize_at_start(self, *, single_program: bool) -> None:
-        """Finalize before this node registers, if there is no rolling upgrade to wait for.
+        """Raise the feature level during startup, if there is no rolling upgrade to wait for.
 
-        That holds for a new cluster, and for a `single_program`: a standalone node or a set of workers.
+        That is the case in a new cluster, and if all nodes restart together (`single_program`): a
+        standalone node, or the worker processes of one machine.
 
         Raises:
             ChronosError: the metadata did not commit the level.
@@ -103,7 +104,7 @@ class Finalizer:
         await self._metadata.propagate()
 
     async def run(self) -> None:
-        """Pin the committed level and finalize when due. Returns once both are done."""
+        """Store the cluster's feature level locally, and finalize the upgrade once it is due."""
         while True:
             changed = self._metadata.changed
             try:
@@ -166,7 +167,8 @@ class Finalizer:
             self._identity = pin_level(self._env, self._data_dir, self._identity, level)
         except DiskFull:
             raise Overloaded(
-                f"node {self._identity.node_id} has no disk space: free some"
+                f"node {self._identity.node_id} has no disk space to record the new feature level:"
+                " free some space on it"
             ) from None
         if self._cluster is not None:
             self._cluster.peers.require_level(level)
@@ -184,7 +186,7 @@ class Finalizer:
             raise Overloaded(error.decode(errors="replace"))
 
     async def _serve_pin(self, _peer: str, body: bytes) -> bytes:
-        """Pin the level in `body`. The response is empty, or an error message."""
+        """Store the feature level that a peer sends; respond with an error text or nothing."""
         await trio.lowlevel.checkpoint()
         if len(body) != 1 or body[0] > self._supported:
             return f"node {self._identity.node_id} supports only level {self._supported}".encode()

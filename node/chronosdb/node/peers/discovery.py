@@ -39,7 +39,7 @@ class PeerDiscovery:
         rpc.serve("roster", self._serve)
 
     async def run(self, is_lost: Callable[[], bool]) -> None:
-        """Poll the known peers whenever `is_lost()` is true, until cancelled."""
+        """Fetch peer lists whenever the `is_lost` callback reports no Raft leader contact."""
         while True:
             await trio.sleep(_INTERVAL_S)
             for node, info in list(self._known().items()):

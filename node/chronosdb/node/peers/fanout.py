@@ -97,14 +97,14 @@ class Fanout:
                     node, await self._calls.request(node, "request", envelope)
                 )
             except RpcFailed as error:
-                raise Timeout(f"{error}; try again") from None
+                raise Timeout(f"a request to another node failed: {error}; try again") from None
             return _expected(node, response_type, response)
         raise Timeout(f"node {node} did not answer within {within_ms} ms; try again")
 
     async def request_all(
         self, message: m.Message, response_type: type[A], *, within_ms: int = RESPONSE_TIMEOUT_MS
     ) -> dict[str, A | ChronosError]:
-        """Send a request to all of `nodes()` concurrently; return each response or error."""
+        """Send a request to all unfenced nodes concurrently; return each response or error."""
         return await self.each(self.nodes(), message, response_type, within_ms=within_ms)
 
     async def each(

@@ -29,7 +29,10 @@ Limit: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
 
 
 class PublishOccurrence(Message, frozen=True, array_like=True, tag=200):
-    """Store a schedule's event. Accepted only from the Raft leader. Response: `Done`."""
+    """Publish one event of a recurring schedule. Only the Raft leader sends it.
+
+    Response: `Done`.
+    """
 
     topic: Name
     partition: PartitionId
@@ -37,7 +40,10 @@ class PublishOccurrence(Message, frozen=True, array_like=True, tag=200):
 
 
 class ListGroupParts(Message, frozen=True, array_like=True, tag=201):
-    """Request a node's local view of every group of a topic. Response: `GroupParts`."""
+    """Request a node's members and lag for each consumer group of a topic.
+
+    Response: `GroupParts`.
+    """
 
     topic: Name
 
@@ -51,14 +57,14 @@ class GroupPart(Struct, frozen=True, array_like=True):
 
 
 class GroupParts(Message, frozen=True, array_like=True, tag=202):
-    """The partitions of a topic that a node leads, and its view of the groups, sorted by name."""
+    """A node's report on a topic: the partitions it leads, and each group's members and lag."""
 
     partitions: list[int]
     groups: list[GroupPart]
 
 
 class LockGroup(Message, frozen=True, array_like=True, tag=203):
-    """Block joins to a group for `for_ms`. A group with members is locked only with `force`."""
+    """Stop consumers from joining a group for `for_ms`. Needs `force` if the group has members."""
 
     topic: Name
     group: Name
@@ -68,13 +74,16 @@ class LockGroup(Message, frozen=True, array_like=True, tag=203):
 
 
 class GroupLocked(Message, frozen=True, array_like=True, tag=204):
-    """The group's members on this node. If there are any, only a forced lock was granted."""
+    """The response to a group lock request, listing the group's members on the responding node.
+
+    If there are members, the lock was granted only if the request was forced.
+    """
 
     members: list[str]
 
 
 class UnlockGroup(Message, frozen=True, array_like=True, tag=205):
-    """Release a group lock. Response: `Done`."""
+    """Let consumers join a group again after it was locked for a change. Response: `Done`."""
 
     topic: Name
     group: Name
@@ -82,9 +91,9 @@ class UnlockGroup(Message, frozen=True, array_like=True, tag=205):
 
 
 class ResetCursors(Message, frozen=True, array_like=True, tag=206):
-    """Reset a locked group in those `partitions` that the receiver leads. Response: `GroupMoved`.
+    """Move a consumer group's cursors in the listed partitions that the receiving node leads.
 
-    A dry run needs no lock and changes nothing.
+    The group must be locked against joins first, except for a dry run. Response: `GroupMoved`.
     """
 
     topic: Name
@@ -96,7 +105,7 @@ class ResetCursors(Message, frozen=True, array_like=True, tag=206):
 
 
 class EndGroup(Message, frozen=True, array_like=True, tag=207):
-    """Delete a locked group from those `partitions` that the receiver leads."""
+    """Delete a consumer group, locked against joins, from partitions that the receiver leads."""
 
     topic: Name
     group: Name
@@ -111,9 +120,9 @@ class GroupEnded(Message, frozen=True, array_like=True, tag=208):
 
 
 class ForwardPublish(Message, frozen=True, array_like=True, tag=209):
-    """Store a client's validated batch. Needs feature level 1. Response: `Published`.
+    """Forward a client's validated events to their partition's leader. Response: `Published`.
 
-    Unlike `Publish` between nodes, this request honors `acks` and returns the offsets.
+    Needs feature level 1. The older `Publish` between nodes ignores `acks` and returns no offsets.
     """
 
     topic: Name
@@ -146,7 +155,7 @@ class Lag(Struct, frozen=True, array_like=True):
 
 
 class NodeReading(Message, frozen=True, array_like=True, tag=221):
-    """A node's local status. `heard` is empty unless the node is the Raft leader."""
+    """A node's report of its own status. Only the Raft leader's includes all nodes' heartbeats."""
 
     version: str
     heard: list[HeartbeatStatus]

@@ -67,7 +67,9 @@ class FrameReader:
             return None
         length = int.from_bytes(self._buffer[:_LENGTH_BYTES], "big")
         if length > self._limit:
-            raise BadFrame(f"a frame of {length:,} bytes is over the limit of {self._limit:,}")
+            raise BadFrame(
+                f"a frame of {length:,} bytes is over the limit of {self._limit:,} bytes"
+            )
         end = _LENGTH_BYTES + length
         if len(self._buffer) < end:
             return None

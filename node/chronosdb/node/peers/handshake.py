@@ -58,7 +58,7 @@ class Refusal(StrEnum):
 
 
 class Refused(Exception):
-    """The handshake was refused. `answer` is the frame to send to the other side, if any."""
+    """The handshake was refused. `answer` holds the refusal frame to send to the peer, if any."""
 
     def __init__(
         self, refusal: Refusal, text: str, *, answer: bytes = b"", proven: bool = False
@@ -71,7 +71,7 @@ class Refused(Exception):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The dialler's first frame."""
+    """The first handshake frame, in which the connecting node identifies itself."""
 
     protocol: _Id
     cluster_id: _Id
@@ -84,7 +84,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
-    """The acceptor's response to a correctly addressed Hello."""
+    """The second handshake frame: the accepting node's nonce and data directory id."""
 
     birth: _Id
     nonce: _Nonce
@@ -93,7 +93,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
 
 
 class Rejection(msgspec.Struct, frozen=True, array_like=True, tag="sorry"):
-    """An unauthenticated refusal by the acceptor."""
+    """A handshake frame in which the accepting node refuses a peer before authentication."""
 
     refusal: _Id
     text: _Text
@@ -106,7 +106,7 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag="proof"):
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True, tag="verdict"):
-    """The acceptor's authenticated decision. An empty `refusal` accepts the connection."""
+    """The last handshake frame: the authenticated decision. An empty `refusal` means accepted."""
 
     refusal: _Id
     text: _Text
@@ -138,7 +138,7 @@ class PeerValidator(Protocol):
     """Decides whether an authenticated node may connect."""
 
     def check_peer(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
-        """Record a node's feature level; return the reason to refuse it, or None."""
+        """Return the reason to refuse a peer's connection, or None. Notes its feature level."""
 
 
 class OutboundHandshake:
@@ -172,10 +172,10 @@ class OutboundHandshake:
         return msgspec.msgpack.encode(Proof(_mac(self._me.secret, "dialler", self._transcript)))
 
     def conclude(self, frame: bytes) -> Keys:
-        """Process the verdict and return the connection's keys.
+        """Verify the accepting node's final handshake frame, and return the connection's keys.
 
         Raises:
-            Refused: the acceptor refused this node, or failed validation itself.
+            Refused: either node refused the other.
             BadFrame: the frame is malformed.
         """
         answer = _decoded(frame, _VERDICT)
@@ -223,7 +223,7 @@ class InboundHandshake:
         return answer
 
     def conclude(self, frame: bytes) -> tuple[bytes, Keys]:
-        """Process the proof; return the verdict to send and the connection's keys.
+        """Verify that the peer knows the secret; return the reply and the connection's keys.
 
         Raises:
             Refused: the proof is wrong, or the dialler failed validation.

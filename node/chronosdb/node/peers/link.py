@@ -42,7 +42,7 @@ _STABLE_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class LinkContext:
-    """The dependencies and callbacks shared by a node's links."""
+    """The dependencies and callbacks shared by a node's outbound peer connections."""
 
     me: LocalNode
     #: Peer addresses given at startup, which may be newer than the stored ones.
@@ -181,6 +181,6 @@ async def _watch(stream: trio.abc.Stream, reader: FrameReader, opener: Opener) -
         with trio.move_on_after(_PING_TIMEOUT_S) as timeout:
             channel, body = opener.open(await read_frame(stream, reader))
             if channel != Channel.PING or body:
-                raise BadFrame("unexpected frame on an outbound connection")
+                raise BadFrame("unexpected frame on an outbound connection: expected only pings")
         if timeout.cancelled_caught:
             raise trio.TooSlowError("ping timed out")

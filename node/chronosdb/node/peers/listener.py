@@ -145,7 +145,7 @@ class Listener:
                     elif channel in self._context.handlers:
                         self._context.handlers[channel](peer, body)
                     else:
-                        raise BadFrame(f"unknown channel {channel}")
+                        raise BadFrame(f"a peer sent a frame on unknown channel {channel}")
                 now_s = trio.current_time()
                 timeout.deadline = now_s + _IDLE_TIMEOUT_S
                 if now_s - pinged_s > _KEEPALIVE_S:

@@ -27,7 +27,7 @@ class PeerInfo(msgspec.Struct, frozen=True):
 
 
 class PeerList(PeerValidator):
-    """All other nodes by name."""
+    """The other nodes of the cluster, by name. Decides which of them may connect."""
 
     def __init__(self, members: Mapping[str, PeerInfo]) -> None:
         self.members = members

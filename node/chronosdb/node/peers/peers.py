@@ -53,11 +53,11 @@ class Peers:
 
     @property
     def removal_error(self) -> RemovedFromCluster | None:
-        """The error to stop with, once an authenticated peer has permanently rejected this node."""
+        """The fatal error to raise if the cluster has permanently rejected this node, or None."""
         return self._removal_error
 
     def handle(self, channel: int, handler: Handler) -> None:
-        """Register the handler for a channel. Call this before `run`."""
+        """Register the handler for one kind of peer traffic, before the transport starts."""
         assert channel not in self._handlers, channel
         self._handlers[channel] = handler
 
@@ -66,7 +66,7 @@ class Peers:
         self._watchers.append((on_up, on_down))
 
     def watch_inbound(self, on_connected: Callable[[str], None]) -> None:
-        """Register a callback for new inbound connections; earlier frames may have been lost."""
+        """Register a callback for when a peer connects to this node, possibly after frame loss."""
         self._inbound_watchers.append(on_connected)
 
     def set_peers(self, members: Mapping[str, PeerInfo]) -> None:
@@ -142,7 +142,7 @@ class Peers:
             on_connected(peer)
 
     def _refused(self, peer: str, refused: Refused) -> None:
-        """Stop this node on an authenticated, permanent refusal. Others may be wrong or forged."""
+        """Stop this node if an authenticated peer rejects it for good; ignore other refusals."""
         if refused.proven and refused.refusal in {Refusal.REMOVED, Refusal.BIRTH}:
             self._removal_error = RemovedFromCluster(f"refused by peer {peer}: {refused}")
             self._down(peer)

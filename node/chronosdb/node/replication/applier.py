@@ -35,14 +35,14 @@ class Applier:
         self._nbytes = 0
 
     def written(self, records: Sequence[Record]) -> None:
-        """Cache records that were just appended to the log."""
+        """Cache records just appended to the log, so that applying them needs no disk read."""
         self._recent.extend(records)
         self._nbytes += sum(record.nbytes for record in records)
         while self._nbytes > _KEPT_BYTES:
             self._nbytes -= self._recent.popleft().nbytes
 
     def forget(self) -> None:
-        """Clear the cache after the log was truncated."""
+        """Clear the cache of records not yet applied, because the log was truncated."""
         self._recent.clear()
         self._nbytes = 0
 
@@ -51,7 +51,7 @@ class Applier:
     ) -> None:
         """Apply all records below `lsn`, which must be a committed record boundary.
 
-        `pause` is awaited after each batch.
+        The `pause` callback is awaited after each batch of records, so that other tasks can run.
 
         Raises:
             CorruptRecord: a record cannot be read.

@@ -41,11 +41,11 @@ class LeaseView(Protocol):
 
     @property
     def held(self) -> bool:
-        """Whether the node holds its lease now."""
+        """Whether this node currently holds the lease that allows it to lead partitions."""
         ...
 
     def watch(self, on_change: Callable[[bool], None]) -> None:
-        """Register a callback for changes of `held`."""
+        """Register a callback that runs when this node gains or loses its lease."""
         ...
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:

@@ -1,8 +1,8 @@
-"""Checks a replica that was reassigned to other nodes before its log is deleted (I18).
+"""Checks a replica's log before a reassignment to other nodes deletes it (guarantee I18).
 
-After a rollback or an unclean election, the remaining replicas can lack committed records that a
-node took with it while it was away. No leader contacts that node again, so it compares the logs
-itself: records are lost if another replica has committed a newer epoch in their place.
+After a rollback or an unclean election, a node that was offline may hold the only copy of some
+committed records. No leader contacts that node again, so it compares the logs itself. The cluster
+has lost its records if another replica has committed a newer epoch at the same LSNs.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ class DepartureCheck:
         self._view = view
 
     async def preserve(self, identity: PartitionId) -> None:
-        """Quarantine a closed log that has lost records; save it as a tail if that is unknown."""
+        """Quarantine a closed log if it holds committed records that the other replicas lack.
+
+        If the logs cannot be compared, keep this one for a limited time, without an alert.
+        """
         env, directory = self._env, self._data_dir.partition(identity.directory)
         topic = self._view().topics.get(identity.topic)
         if topic is None or topic.id != identity.topic_id or is_being_removed(env.disk, directory):
@@ -89,7 +92,10 @@ class DepartureCheck:
                 return
 
     def _epoch_before(self, directory: str, lsn: int) -> int:
-        """Return the epoch of the last record below `lsn`, or 0 if there is none. Blocks."""
+        """Return the epoch of the last record below `lsn`, or 0 if there is none.
+
+        Does blocking I/O.
+        """
         disk = self._env.disk
         with closing(Log.open(disk, directory, LogOptions(), log_id=None, writable=False)) as log:
             return log.epoch_before(min(lsn, log.end_lsn)) if lsn > log.start_lsn else 0
@@ -97,7 +103,7 @@ class DepartureCheck:
     async def _first_lost(
         self, identity: PartitionId, replicas: Sequence[str], epoch: int, committed_lsn: int
     ) -> int | None:
-        """Ask replicas until one can tell from which LSN they lack our records; None: no loss."""
+        """Return the LSN from which other replicas lack our committed records, or None."""
         body = encode(RecordRequest(identity.topic_id, identity.partition, _NO_RECORD, 0))
         while True:
             for node in replicas:

@@ -1,10 +1,10 @@
-"""The fences file: durable facts about this node's replicas, replaced atomically.
+"""The fences file, which stores the fencing epoch and status of each replica on this node.
 
-A replica rejects leaders below its *fencing epoch*. The epoch is persisted before it is confirmed,
-so an old leader cannot commit once enough replicas are fenced.
+A replica rejects leaders older than its *fencing epoch*. The epoch is stored before the controller
+gets a response, so an old leader cannot commit once enough replicas are fenced.
 
-The file also lists the replicas that are *incomplete* (lack committed records), *unverified* (may
-have been rolled back) and *held*, which distinguishes a lost replica from a new one.
+The file lists each replica that the node has *held*, to tell a lost log from a new one. It also
+marks replicas as *incomplete* (lack committed records) or *unverified* (may have been rolled back).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _DECODER: Final = msgspec.json.Decoder(_File)
 
 
 class Fences:
-    """One node's fences file. Writes block, and callers must serialize them."""
+    """The file of this node's fencing epochs. Callers must serialize its blocking writes."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         """Load the fences file, if it exists.
@@ -53,16 +53,16 @@ class Fences:
 
     @property
     def exists(self) -> bool:
-        """Whether the file is on disk."""
+        """Whether the fences file exists on disk."""
         return self._disk.exists(self._path)
 
     @property
     def topics(self) -> Mapping[str, str]:
-        """The topic name of each held replica, by directory name."""
+        """The topic name of each replica on this node, keyed by the replica's directory name."""
         return self._file.topics
 
     def trust(self, name: str) -> Trust:
-        """Return how far an election can rely on a replica."""
+        """Return whether a replica is intact, possibly rolled back, or known to lack records."""
         if self.is_incomplete(name):
             return Trust.INCOMPLETE
         return Trust.UNVERIFIED if name in self._file.unverified else Trust.WITNESS
@@ -80,7 +80,7 @@ class Fences:
         return name in self._file.held
 
     def hold(self, topics: Mapping[str, str]) -> None:
-        """Record replicas as held, with their topic names. Durable on return; raises DiskFull."""
+        """Durably record that this node hosts the given replicas. May raise DiskFull."""
         self._write(held=self._file.held.union(topics), topics={**self.topics, **topics})
 
     def persist_epochs(self, wants: Mapping[str, int]) -> None:
@@ -94,17 +94,17 @@ class Fences:
             self._write(epochs={**self._file.epochs, **raised})
 
     def mark_incomplete(self, name: str) -> None:
-        """Note that a replica has lost records. Durable on return; raises DiskFull."""
+        """Note that a replica has lost records. Durable on return; may raise DiskFull."""
         if not self.is_incomplete(name):
             self._write(parts=self._file.parts | {name})
 
     def mark_unverified(self, names: Collection[str]) -> None:
-        """Note that replicas may have lost records. Durable on return; raises DiskFull."""
+        """Note that replicas may have lost records. Durable on return; may raise DiskFull."""
         if not self._file.unverified.issuperset(names):
             self._write(unverified=self._file.unverified.union(names))
 
     def mark_complete(self, name: str) -> None:
-        """Note that a replica has caught up. Durable on return; raises DiskFull."""
+        """Note that a replica has caught up. Durable on return; may raise DiskFull."""
         self._write(parts=self._file.parts - {name}, unverified=self._file.unverified - {name})
 
     def forget(self, name: str) -> None:

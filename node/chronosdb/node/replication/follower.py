@@ -115,12 +115,14 @@ class Follower:
                     await self._apply()
                 except CorruptRecord as error:
                     # The replica manager repairs the record in the background.
-                    logger.warning("%s: applying is paused until a repair: %s", self._name, error)
+                    logger.warning(
+                        "partition %s: applying is paused until a repair: %s", self._name, error
+                    )
                 await trio.sleep(_CORRUPTION_RETRY_S)
                 self._wake.set()
 
     async def _sync_late(self) -> None:
-        """Sync appended records after the fsync interval, even if no more arrive."""
+        """Fsync appended records once the fsync interval has passed (periodic fsync mode)."""
         self._unsynced.set()
         while True:
             await self._unsynced.wait()
@@ -138,7 +140,7 @@ class Follower:
             await self._drop_segments()
 
     async def _keep_pace(self) -> None:
-        """Pause applying while checkpoints lag. Appends continue, so commits do not wait."""
+        """Write an overdue checkpoint before more records are applied. Appends do not wait."""
         if self._checkpointer.is_lagging:
             await self.save()
         await trio.lowlevel.checkpoint()
@@ -154,7 +156,7 @@ class Follower:
                 await self._checkpointer.save()
 
     def begin(self, epoch: int) -> BeginResult:
-        """Open a session with the newest leader. The caller holds the lock."""
+        """Start a replication session with the leader. The caller holds the replica's lock."""
         log = self._opened.log
         # Random, so that ids do not repeat after a restart.
         self._session = self._env.random.getrandbits(_SESSION_BITS) + 1
@@ -171,11 +173,11 @@ class Follower:
         )
 
     def end_session(self) -> None:
-        """Reject appends until the next `begin`."""
+        """End the replication session: reject appends until the leader starts a new one."""
         self._session = 0
 
     async def append(self, item: AppendItem) -> AppendResult:
-        """Handle an append. The caller holds the lock and has checked the epoch.
+        """Store the leader's records. The caller holds the replica's lock and checked the epoch.
 
         Raises:
             CommittedLost: the append would discard committed records.
@@ -221,7 +223,7 @@ class Follower:
         return Status.AGAIN
 
     def _reject(self, why: str) -> Status:
-        logger.warning("%s: rejected records from the leader: %s", self._name, why)
+        logger.warning("partition %s: rejected records from the leader: %s", self._name, why)
         self.end_session()
         return Status.AGAIN
 
@@ -250,7 +252,8 @@ class Follower:
             await self._save_tail(item.lsn)
             await self._env.threads.run(self._watermarks.lower, item.lsn)
             logger.info(
-                "%s: truncating the log from lsn %d to %d to match the leader of epoch %d",
+                "partition %s: truncating the log from lsn %d to %d to match the leader of epoch"
+                " %d",
                 self._name,
                 log.end_lsn,
                 item.lsn,
@@ -264,7 +267,9 @@ class Follower:
         saved = await self._env.threads.run(save_tail, self._plan, self._opened.log, lsn)
         if saved is not None:
             logger.warning(
-                "%s: records not known to be committed are saved in %s", self._name, saved
+                "partition %s: discarding records not known to be committed; a copy is in %s",
+                self._name,
+                saved,
             )
 
     async def _take(self, item: AppendItem) -> bool:
@@ -339,7 +344,7 @@ class Follower:
         state.first_position = max(state.first_position, start.position)
 
     def _sweep_views(self) -> None:
-        """Sweep the timers and advance the dedup window, which a leader does continuously."""
+        """Drop obsolete timers and expire old deduplication entries before a checkpoint."""
         state = self._opened.state
         state.timers.sweep(self._env.clock.now_ms())
         state.slide_window(state.applied_ms, self._plan.options.dedup_window_ms)

@@ -1,7 +1,7 @@
-"""The leader's view of one follower: its position, and the next records to send.
+"""The leader's record of how far one follower has replicated, and what to send it next.
 
-A session starts with a `begin` request and then streams one append at a time. Any failure starts a
-new session.
+A replication session starts with a `begin` request, which finds where the two logs diverge. The
+leader then sends one append at a time. Any failure starts a new session.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class LeaderEpoch(Protocol):
 
     @property
     def version(self) -> int:
-        """The partition's version in the metadata."""
+        """The partition's metadata version, which rises when its leader or replicas change."""
         ...
 
     def begun(self, node: str, lsn: int) -> None:
@@ -60,7 +60,10 @@ class LeaderEpoch(Protocol):
         ...
 
     def reached(self, node: str, lsn: int, sent_lsn: int, sent_s: float) -> None:
-        """Record a follower's sync up to `lsn`. At `sent_s`, this log ended at `sent_lsn`."""
+        """Record that a follower has fsynced its log up to `lsn`.
+
+        The append was sent at time `sent_s`, when the leader's log ended at `sent_lsn`.
+        """
         ...
 
     def refused(self, epoch: int) -> None:
@@ -104,12 +107,12 @@ class FollowerProgress:
 
     @property
     def streams(self) -> bool:
-        """Whether the follower has a session and needs no log reset."""
+        """Whether the follower is in a replication session and ready to receive records."""
         return self._session is not None and self._reset is None
 
     @property
     def must_begin(self) -> bool:
-        """Whether the next request must be `begin`."""
+        """Whether a replication session must be started before records can be sent."""
         return self._session is None
 
     @property
@@ -142,7 +145,7 @@ class FollowerProgress:
         )
 
     def begin_item(self) -> BeginItem:
-        """Build the `begin` request item for this follower."""
+        """Build this follower's part of a request to start replication sessions."""
         identity = self._leader.identity
         # An in-sync replica has not been dropped, so there is no need to wait for its node's
         # metadata.
@@ -150,7 +153,7 @@ class FollowerProgress:
         return BeginItem(identity.topic_id, identity.partition, self._leader.epoch, version)
 
     def begun(self, response: BeginResult) -> None:
-        """Handle the response to `begin`: find the LSN at which replication resumes."""
+        """Handle the follower's response to a session start: find the LSN to replicate from."""
         if response.status is Status.STALE:
             self._leader.refused(response.epoch)
         if response.status is not Status.OK:
@@ -175,7 +178,7 @@ class FollowerProgress:
         self._sent_watermark = -1
 
     async def append_item(self, max_bytes: int, threads: Threads) -> AppendItem | None:
-        """Build the next append, or return None if a new session is needed.
+        """Build the follower's next append; return None if its session must be restarted.
 
         Raises:
             CorruptRecord: the next record cannot be read from the leader's log.
@@ -209,7 +212,7 @@ class FollowerProgress:
     def appended(
         self, item: AppendItem, response: AppendResult, sent_lsn: int, sent_s: float
     ) -> None:
-        """Handle the response to an append that was sent when the log ended at `sent_lsn`."""
+        """Update the follower's replication progress from its response to an append."""
         if response.status is Status.STALE:
             self._leader.refused(response.epoch)
         if response.status is not Status.OK:
@@ -223,7 +226,7 @@ class FollowerProgress:
             self._leader.reached(self.node, response.end_lsn, sent_lsn, sent_s)
 
     def failed(self) -> None:
-        """End the session, because the follower's position is no longer known."""
+        """End the replication session after a failure: the follower's log end is now unknown."""
         self._session = None
         self._rest = b""
 

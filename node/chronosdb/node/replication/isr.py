@@ -70,11 +70,11 @@ class IsrTracker:
         return [self.assignment.isr, *([self._proposed] if self._proposed else [])]
 
     def begin(self, lsn: int) -> None:
-        """Start the epoch. All records committed so far are below `lsn`, the end of the log."""
+        """Start a leader epoch, taking the log end `lsn` as the upper bound of earlier commits."""
         self.high_watermark = lsn
 
     def assign(self, assignment: Assignment) -> None:
-        """Adopt an assignment that is at least as new as the current one."""
+        """Adopt the partition's replicas and ISR from equally new or newer metadata."""
         assert assignment.version >= self.assignment.version
         before, self.assignment = self.assignment, assignment
         self._changed.set()
@@ -82,7 +82,7 @@ class IsrTracker:
             return  # only settings or the reassignment target changed
         if assignment.isr != before.isr:
             logger.info(
-                "%s: the ISR is now %s (was %s)",
+                "partition %s: the ISR is now %s (was %s)",
                 self._name,
                 ", ".join(assignment.isr),
                 ", ".join(before.isr),
@@ -98,7 +98,7 @@ class IsrTracker:
             self._changed.set()
 
     def has_only(self, node: str, lsn: int, now_s: float) -> None:
-        """Lower a replica's position to `lsn` if it has lost records."""
+        """Lower a replica's recorded synced LSN to `lsn`, if its log has become shorter."""
         if self.synced.get(node, 0) > lsn:
             self.synced[node] = lsn
             self.grew(node, now_s)
@@ -108,14 +108,14 @@ class IsrTracker:
         return self.synced.get(node, 0) >= lsn
 
     def grew(self, node: str, now_s: float) -> None:
-        """Start a replica's lag timer, unless it is already running."""
+        """Start timing how long a replica lags behind the leader, unless it already lags."""
         self._behind_s.setdefault(node, now_s)
         if self._is_idle:
             self._is_idle = False
             self._changed.set()
 
     def was_caught_up(self, node: str, at_s: float | None) -> None:
-        """Record that a replica was caught up at `at_s`, or is now if `at_s` is None."""
+        """Record that a replica had all the leader's records at time `at_s` (None means now)."""
         if at_s is None:
             self._behind_s.pop(node, None)
         elif node in self._behind_s:

@@ -1,8 +1,8 @@
-"""The leader role: one epoch of one partition, from its EPOCH record until it is deposed.
+"""The leader role: leads one partition for one epoch.
 
-The leader applies and serves nothing new until a quorum has its EPOCH record. From then on, every
-future leader has all earlier records. The high watermark never falls, and passes records of earlier
-epochs only together with a record of this one.
+A new leader first appends an EPOCH record, like Raft's no-op entry, and serves nothing until a
+quorum has stored it. That commits all earlier records too: as in Raft, records of earlier epochs
+are committed only together with one of the current epoch. The high watermark never falls.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _POLL_S: Final = 0.005
 
 
 async def no_hook(_partition: Partition) -> None:
-    """Do nothing; the default `on_opened` hook."""
+    """Do nothing. This is the default callback for when a leader opens a partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class LeaderContext:
 
 
 class Leadership(Replication, LeaderEpoch):
-    """Leads one partition for one epoch, connecting its committer to its followers."""
+    """Leads one partition for one epoch: replicates its writes and decides when they commit."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class Leadership(Replication, LeaderEpoch):
 
     @property
     def partition(self) -> Partition | None:
-        """The partition, while it is served."""
+        """The partition that this leader serves to clients; None before and after serving."""
         return self._partition if self._leads else None
 
     def lag(self) -> dict[str, int]:
@@ -142,7 +142,7 @@ class Leadership(Replication, LeaderEpoch):
             nursery.cancel_scope.cancel()
 
     def assign(self, assignment: Assignment) -> None:
-        """Adopt a new assignment within the same epoch."""
+        """Adopt changed replicas or a changed ISR while the leader epoch stays the same."""
         self._isr.assign(assignment)
         self._reassigned()
 
@@ -154,7 +154,7 @@ class Leadership(Replication, LeaderEpoch):
         """Stop leading, and fail pending requests with NotLeader."""
         if self._error is not None:
             return
-        logger.info("%s: stopped leading epoch %d: %s", self._name, self.epoch, why)
+        logger.info("partition %s: stopped leading epoch %d: %s", self._name, self.epoch, why)
         self._error = NotLeader(
             f"{self._name}: this node is no longer the leader ({why}); the request may or may not"
             " have been stored: retry on the new leader",
@@ -201,7 +201,7 @@ class Leadership(Replication, LeaderEpoch):
         return caught_up
 
     async def _resume_after_transfer(self) -> None:
-        """Resume writes if no election follows a prepared transfer."""
+        """Resume the writes paused for a leadership transfer if no election follows in time."""
         while True:
             await self._transfer_prepared.wait()
             await trio.sleep(_TRANSFER_S)
@@ -209,7 +209,7 @@ class Leadership(Replication, LeaderEpoch):
                 self._partition.committer.pause(False)
 
     def stop(self) -> None:
-        """Finish the queued writes, then make `run` return."""
+        """Stop leading gracefully, after the queued writes have finished."""
         if self._partition is None:
             self.depose("the node is shutting down")
         else:
@@ -222,7 +222,7 @@ class Leadership(Replication, LeaderEpoch):
             self._context.hooks.on_deposed(self._partition)
 
     async def _begin(self) -> None:
-        """Write and commit the EPOCH record, then apply all records before it.
+        """Commit the record that starts this leader epoch, then apply all earlier records.
 
         Raises:
             Deposed: the leadership ended meanwhile.
@@ -238,7 +238,7 @@ class Leadership(Replication, LeaderEpoch):
             self._check()
         self.epochs.note_record(record)
         self._epoch_end_lsn = self.log.end_lsn
-        logger.info("%s: leading epoch %d from lsn %d", self._name, self.epoch, begin_lsn)
+        logger.info("partition %s: leading epoch %d from lsn %d", self._name, self.epoch, begin_lsn)
         self._update_followers()
         self.appended()
         await self._plan.env.threads.run(self.log.sync)
@@ -251,7 +251,7 @@ class Leadership(Replication, LeaderEpoch):
         self._check()
 
     def _write_epoch(self) -> Record:
-        """Append the EPOCH record. Blocks; raises DiskFull without writing anything."""
+        """Append the record that starts this epoch (blocking I/O). May raise DiskFull."""
         reserve_epoch_record(self.log, self._context.me)
         now_ms = self._plan.env.clock.now_ms()
         return self.log.append([records.epoch_start(self._context.me, now_ms, self.epoch)])[0]
@@ -264,7 +264,7 @@ class Leadership(Replication, LeaderEpoch):
             await nursery.start(partition.serve)
             if self._error is None:
                 self._leads = True
-                logger.info("%s: serving from lsn %d", self._name, self.log.end_lsn)
+                logger.info("partition %s: serving from lsn %d", self._name, self.log.end_lsn)
                 self._context.hooks.on_led(partition)
         self._end()
 
@@ -340,7 +340,7 @@ class Leadership(Replication, LeaderEpoch):
         self.depose(f"a replica was fenced at epoch {epoch}")
 
     def count(self) -> None:
-        """Advance the high watermark as far as the replicas' positions allow."""
+        """Advance the high watermark to the LSN that a quorum of the ISR has synced."""
         if self._error is not None or self._epoch_end_lsn is None:
             return
         lsn = quorum.watermark(self._isr.isrs, self._isr.synced, self._context.me)
@@ -357,10 +357,10 @@ class Leadership(Replication, LeaderEpoch):
         self._moved = trio.Event()
 
     def _update_followers(self) -> None:
-        """Create and remove `FollowerProgress` objects to match the assignment.
+        """Start and stop tracking followers to match the partition's current replicas.
 
-        A replica outside the ISR may have been dropped and recreated empty between two observed
-        versions, so its progress is discarded.
+        After a metadata change, the progress of followers outside the ISR is discarded: such a
+        replica may have been deleted and recreated empty without this leader noticing.
         """
         one = self._isr.assignment
         wanted = [n for n in one.replicas if n != self._context.me]
@@ -380,5 +380,5 @@ class Leadership(Replication, LeaderEpoch):
 
 
 def reserve_epoch_record(log: Log, me: str) -> None:
-    """Reserve log space for an EPOCH record. Blocks; raises DiskFull."""
+    """Reserve disk space for a new leader's first record (blocking I/O). May raise DiskFull."""
     log.reserve(records.epoch_start(me, 0, 0).nbytes, emergency=True)

@@ -31,7 +31,7 @@ class BadMessage(Exception):
 
 
 class Status(IntEnum):
-    """A follower's result for one request item."""
+    """A follower's result code for one partition in a replication request."""
 
     OK = 0
     #: The leader must start a new session.
@@ -66,7 +66,7 @@ class BeginItem(Struct, frozen=True, array_like=True):
 
 
 class BeginResult(Struct, frozen=True, array_like=True):
-    """A follower's log range and epoch history, in response to `begin`."""
+    """A follower's LSN range and epoch history, sent when a replication session starts."""
 
     status: Status
     #: The newest epoch that the follower knows of.
@@ -81,7 +81,7 @@ class BeginResult(Struct, frozen=True, array_like=True):
 
 
 class PlainPoint(Struct, frozen=True, array_like=True):
-    """The wire form of a `wal.Point`."""
+    """A location in a log, as sent to peers: LSN, event offset, delivery position and time."""
 
     lsn: _Number
     offset: _Number
@@ -116,7 +116,7 @@ class AppendItem(Struct, frozen=True, array_like=True):
 
 
 class AppendResult(Struct, frozen=True, array_like=True):
-    """A follower's position after an append."""
+    """A follower's response to one partition's append: a status and the end LSN of its log."""
 
     status: Status
     epoch: _Epoch
@@ -125,25 +125,25 @@ class AppendResult(Struct, frozen=True, array_like=True):
 
 
 class BeginRequest(Struct, frozen=True, array_like=True):
-    """The request body of the `begin` RPC."""
+    """A leader's request to start replication sessions for several partitions."""
 
     items: Annotated[list[BeginItem], Meta(max_length=ITEMS_MAX)]
 
 
 class BeginResponse(Struct, frozen=True, array_like=True):
-    """The response body of the `begin` RPC."""
+    """A follower's response to a request to start replication sessions, for each partition."""
 
     answers: Annotated[list[BeginResult], Meta(max_length=ITEMS_MAX)]
 
 
 class AppendRequest(Struct, frozen=True, array_like=True):
-    """The request body of the `append` RPC."""
+    """A leader's request that a follower append records to the logs of several partitions."""
 
     items: Annotated[list[AppendItem], Meta(max_length=ITEMS_MAX)]
 
 
 class AppendResponse(Struct, frozen=True, array_like=True):
-    """The response body of the `append` RPC."""
+    """A follower's response to an append request, with one result per partition."""
 
     answers: Annotated[list[AppendResult], Meta(max_length=ITEMS_MAX)]
 
@@ -169,7 +169,7 @@ class FenceResponse(Struct, frozen=True, array_like=True):
 
 
 class TransferRequest(Struct, frozen=True, array_like=True):
-    """Names a leadership transfer to node `to`, in the `handover` and `ready` RPCs."""
+    """A request to prepare a partition's leadership transfer, or to check the target node."""
 
     topic_id: _Number
     partition: _Number
@@ -178,7 +178,7 @@ class TransferRequest(Struct, frozen=True, array_like=True):
 
 
 class RecordRequest(Struct, frozen=True, array_like=True):
-    """Requests the record at `lsn` for a repair, starting at byte `skip`."""
+    """Requests a copy of the record at `lsn` for a repair, omitting its first `skip` bytes."""
 
     topic_id: _Number
     partition: _Number
@@ -187,7 +187,7 @@ class RecordRequest(Struct, frozen=True, array_like=True):
 
 
 class RecordResponse(Struct, frozen=True, array_like=True):
-    """A piece of a record (empty if unavailable), with the source log's epoch history."""
+    """Part of a record requested for a repair (empty if unavailable), and the sender's epochs."""
 
     start_lsn: _Number
     end_lsn: _Number
@@ -224,5 +224,5 @@ def decode(body: bytes, kind: type[T]) -> T:
     try:
         message: T = _decoders[kind].decode(body)
     except UNREADABLE as error:
-        raise BadMessage(f"invalid {kind.__name__}: {error}") from None
+        raise BadMessage(f"invalid {kind.__name__} message from a peer: {error}") from None
     return message

@@ -1,4 +1,4 @@
-"""Quorum rules for commits and ISR changes (pure).
+"""Quorum rules for commits and ISR changes (no I/O).
 
 A record is committed once a majority of the in-sync replicas (ISR), including the leader, has
 synced it. An election hears from enough of the ISR to intersect every majority. While an ISR change
@@ -21,7 +21,7 @@ def default_min_insync(replication: int) -> int:
 
 
 def watermark(isrs: Sequence[Collection[str]], synced: Mapping[str, int], leader: str) -> int:
-    """Return the highest LSN that the leader and a quorum of each ISR have synced."""
+    """Return the highest LSN synced by the leader and a quorum of each ISR, current or proposed."""
     return min(synced.get(leader, 0), *(_reached(isr, synced) for isr in isrs))
 
 

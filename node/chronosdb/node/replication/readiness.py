@@ -14,7 +14,7 @@ _TIMEOUT_S: Final = 0.3
 
 
 async def could_lead(calls: RpcEndpoint, request: TransferRequest) -> bool:
-    """Ask the transfer target whether it is ready to lead."""
+    """Ask the proposed new leader of a partition whether it could serve immediately."""
     with trio.move_on_after(_TIMEOUT_S):
         try:
             return decode(await calls.request(request.to, "ready", encode(request)), bool)

@@ -1,8 +1,8 @@
 """Repairs corrupt records from other replicas.
 
-Two logs are identical up to `epochs.common_prefix_end`, and committed records are identical
-everywhere. Another replica's record is therefore accepted if the logs agree up to its end, or if
-they agree up to its start and that replica knows it to be committed.
+The epoch histories of two logs show how long their common prefix is. Another replica's record is
+accepted if it lies within that prefix. A committed record that directly follows the prefix is
+accepted too, because committed records are identical on all replicas.
 
 A log that cannot be opened or repaired is quarantined and replicated again. Only an operator
 deletes the quarantined directory, since it may hold the only copy of some records.
@@ -87,7 +87,7 @@ class Repairer:
     ) -> bool:
         """Repair the record at `lsn`, and return whether it is intact now.
 
-        `mine` describes the local log, and `lock` guards it against truncation.
+        `mine` holds the local log's LSN range and epochs. `lock` guards the log against truncation.
 
         Raises:
             UnreadableTail: a replica has the records, but the log must be closed to write them.
@@ -104,7 +104,12 @@ class Repairer:
             except UnreadableTail:
                 raise
             except (BadCopy, CorruptRecord, OutOfRange, LogClosed, OSError) as error:
-                logger.warning("%s: cannot repair from node %s: %s", name, node, error)
+                logger.warning(
+                    "partition %s: cannot repair a corrupt record from node %s: %s",
+                    name,
+                    node,
+                    error,
+                )
                 continue
             if written is None:
                 continue
@@ -112,7 +117,7 @@ class Repairer:
                 return True
             self.repairs.records += len(written)
             logger.warning(
-                "%s: repaired the corrupt record at lsn %d with %d bytes from node %s",
+                "partition %s: repaired the corrupt record at lsn %d with %d bytes from node %s",
                 name,
                 lsn,
                 sum(map(len, written)),
@@ -124,9 +129,9 @@ class Repairer:
     async def _repair(
         self, log: Log, lsn: int, fetch: Callable[[int, int], Awaitable[bytes]], lock: trio.Lock
     ) -> list[bytes] | None:
-        """Repair the record at `lsn`, and those that share a bad sector with it, from one replica.
+        """Replace the record at `lsn`, and others in the same bad sector, with a peer's copies.
 
-        Return the records written (none if it was intact), or None if the replica lacks one.
+        Return the records written, which may be none, or None if the peer lacks a needed record.
         """
         records: list[bytes] = []
         next_lsn, stop_lsn = lsn, lsn + 1
@@ -149,9 +154,9 @@ class Repairer:
     async def _request(
         self, node: str, identity: PartitionId, mine: Extent, first_lsn: int, lsn: int
     ) -> bytes:
-        """Fetch the record at `lsn` for a repair that begins at `first_lsn`.
+        """Fetch a copy of the record at `lsn` from another node, for a repair.
 
-        Return nothing if the node lacks it, or if its log may differ from this one there.
+        Return empty bytes if that node lacks the record, or if its log may have diverged from ours.
         """
         raw = b""
         while True:
@@ -186,9 +191,9 @@ def is_valid_source(response: RecordResponse, mine: Extent, lsn: int, next_lsn: 
 
 
 def extent_around(log: Log, lsn: int) -> Extent:
-    """Reconstruct the epoch history around a corrupt record at `lsn`. Blocks.
+    """Reconstruct the epoch history around a corrupt record at `lsn`. Does blocking I/O.
 
-    An epoch that ends inside a corrupt range is reported as ending where that range starts.
+    If the epoch changes within corrupt records, the change is reported at the first of them.
 
     Raises:
         CorruptRecord: the preceding record is corrupt too.
@@ -207,7 +212,7 @@ def extent_around(log: Log, lsn: int) -> Extent:
 def serve_record(
     opened: OpenReplica, item: RecordRequest, high_watermark: int, piece_bytes: int
 ) -> RecordResponse:
-    """Read a piece of a record for a peer; empty if the record is missing or corrupt. Blocks."""
+    """Read part of a record for a peer's repair (blocking I/O); empty if missing or corrupt."""
     log = opened.log
     epoch_starts = [
         (entry.epoch, entry.lsn) for entry in opened.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
@@ -231,7 +236,7 @@ class ReadErrorGrace:
         self._since_s = 0.0
 
     def is_over(self, fault: ReplicaFault) -> bool:
-        """Return whether the log may be quarantined. Call this after each failed repair."""
+        """Return whether the grace period for read errors is over, so quarantine may proceed."""
         if fault is not self._fault:
             self._fault, self._since_s = fault, trio.current_time()
         unreadable = isinstance(fault, UnreadableRecord) or (
@@ -241,7 +246,7 @@ class ReadErrorGrace:
 
 
 async def until_corrupt(follower: Follower) -> CorruptRecord | None:
-    """Run a follower until corruption fails a checkpoint. The log must then be reopened."""
+    """Run a follower until a checkpoint hits a corrupt record, and return that error."""
     try:
         await follower.run()
     except* CorruptRecord as errors:
@@ -282,7 +287,7 @@ async def repair_closed(
 
 
 def _was_transient(log: Log, corruption: LogCorrupt | CorruptRecord) -> bool:
-    """Return whether `corruption` was a transient read error in a log that now opens. Blocks."""
+    """Return whether `corruption` was a transient read error in the log (blocking I/O)."""
     if isinstance(corruption, LogCorrupt):
         return corruption.recovery.unreadable
     try:
@@ -293,7 +298,7 @@ def _was_transient(log: Log, corruption: LogCorrupt | CorruptRecord) -> bool:
 
 
 def _open_for_repair(plan: OpenPartition) -> Log:
-    """Open a log for repair, read-only if it is too corrupt to open for writing. Blocks.
+    """Open a log for repair, read-only if it is too corrupt to open for writing. Does blocking I/O.
 
     Raises:
         LogMissing: no segment is left.

@@ -81,7 +81,7 @@ class ReplicaContext:
         )
 
     async def wait_for_space(self, log: Log, lock: trio.Lock, refuse: Callable[[], None]) -> None:
-        """Wait until space for an EPOCH record is reserved, calling `refuse` before each try."""
+        """Wait until the disk has space to lead again, calling `refuse` to decline meanwhile."""
         while True:
             refuse()
             await trio.sleep(_SPACE_POLL_S)
@@ -91,7 +91,7 @@ class ReplicaContext:
                     return
 
     async def note_held(self, name: str, topic: str) -> None:
-        """Record a replica before it acknowledges anything. Concurrent calls share one write.
+        """Durably record that this node hosts a replica, before it acknowledges any records.
 
         Raises:
             DiskFull: the replica was not recorded.
@@ -117,7 +117,7 @@ class ReplicaContext:
             await self.threads.run(self.fences.mark_unverified, [name])
 
     async def note_complete(self, name: str) -> None:
-        """Note that a replica has caught up. If the disk is full, a later call does so."""
+        """Record that a replica has caught up. On a full disk, leave that to a later call."""
         if self.fences.trust(name) is not Trust.WITNESS:
             async with self.fences_lock:
                 with suppress(DiskFull):
@@ -163,7 +163,7 @@ class Replica:
     # Called by the replica manager.
 
     async def open(self) -> None:
-        """Open or create the log. After corruption or a full disk, `run` retries."""
+        """Open or create the log. Corruption or a full disk is noted and retried later."""
         is_new = not self._plan.env.disk.exists(self._plan.directory)
         was_lost = is_new and self._context.fences.was_held(self._key)
         try:
@@ -194,7 +194,7 @@ class Replica:
         await self._close()
 
     def assign(self, assignment: Assignment) -> None:
-        """Adopt a new assignment from the metadata."""
+        """Adopt the partition's new leader, replicas and ISR from the metadata."""
         if assignment.version < self.assignment.version:
             return
         self.assignment = assignment
@@ -212,14 +212,14 @@ class Replica:
         self.see(assignment.epoch)
 
     def stop(self) -> None:
-        """Finish the queued writes, write a checkpoint, then make `run` return."""
+        """Stop the replica gracefully: finish the queued writes and write a checkpoint."""
         self._stopping = True
         if self._leadership is not None:
             self._leadership.stop()
         self._change()
 
     def drop(self) -> None:
-        """Make `run` return without waiting for commits: the other replicas may be gone."""
+        """Stop a removed replica without waiting for commits, as its followers may be gone."""
         self._stopping = True
         if self._leadership is not None:
             self._leadership.depose("the replica was removed from this node")
@@ -227,12 +227,12 @@ class Replica:
 
     @property
     def partition(self) -> Partition | None:
-        """The partition, while this node serves it."""
+        """The partition if this node leads and serves it, otherwise None."""
         return None if self._leadership is None else self._leadership.partition
 
     @property
     def leadership(self) -> Leadership | None:
-        """The leader role, if this replica has it, even before it starts serving."""
+        """This replica's leader role, even if it is not serving yet; None on a follower."""
         return self._leadership
 
     @property
@@ -268,14 +268,14 @@ class Replica:
         return self._high_watermark
 
     def _committed_lsn(self) -> int:
-        """Return the high watermark of the current role. Safe in any thread."""
+        """Return the replica's high watermark as leader or follower. Safe in any thread."""
         role = self._leadership or self._follower
         return 0 if role is None else role.high_watermark
 
     # Requests from other nodes.
 
     def see(self, epoch: int) -> None:
-        """Reject leaders older than `epoch` from now on, including this replica itself."""
+        """Reject leaders older than `epoch` from now on, and step down if this replica is one."""
         self._seen = max(self._seen, epoch)
         if self._leadership is not None and self._leadership.epoch < epoch:
             self._leadership.depose(f"superseded by epoch {epoch}")
@@ -321,9 +321,10 @@ class Replica:
             return response
 
     async def position(self, epoch: int) -> tuple[int, int, Trust] | None:
-        """Return the last record's epoch, the durable end, and how far they can be relied on.
+        """Return the log's last epoch, durable end LSN and trust level, for an election.
 
-        Leaders below `epoch` are refused by then. None: the log is not usable now.
+        Waits until this replica has stopped leading older epochs. Returns None if the log is
+        unusable.
         """
         while self._leadership is not None and self._leadership.epoch < epoch:
             await self._changed.wait()
@@ -346,7 +347,7 @@ class Replica:
 
     @property
     def _used_epoch(self) -> int:
-        """The newest epoch that this replica must not lead: it has had a leader, or may have."""
+        """The newest epoch that may already have had a leader. Only later ones may be led."""
         return max(self._led, 0 if self._open is None else self._open.epochs.last)
 
     def _change(self) -> None:
@@ -354,7 +355,7 @@ class Replica:
         self._changed = trio.Event()
 
     async def _follow(self) -> None:
-        """Follow until the replica must lead, stop or reset its log, or its fault changes."""
+        """Act as follower until elected or stopped, or until the log needs a reset or recovery."""
         follower, fault = self._follower, self._fault
         assert follower is not None and self._open is not None  # noqa: PT018
         async with trio.open_nursery() as nursery:
@@ -377,17 +378,18 @@ class Replica:
         self._change()
 
     async def _wait_for_space(self, log: Log) -> None:
-        """Clear a full-disk fault once there is space, which the leader's retention may free."""
+        """Wait until the disk has free space again, then clear the replica's disk-full error."""
         await self._context.wait_for_space(log, self._lock, self._call_election)
         if isinstance(self._fault, DiskFull):
             self._fault = None
         self._change()
 
     async def _reset_log(self, follower: Follower, start: Point) -> None:
-        """Empty the log and restart it at `start`, unless the disk is full."""
+        """Empty the log so that it begins at `start`, like the leader's. Skip on a full disk."""
         assert self._open is not None
         logger.warning(
-            "%s: the log ends at lsn %d, but the leader's starts at %d; replicating it again",
+            "partition %s: the log ends at lsn %d, but the leader's starts at %d; discarding the"
+            " local log and replicating it again",
             self._name,
             self._open.log.end_lsn,
             start.lsn,
@@ -401,7 +403,7 @@ class Replica:
                 await self._context.threads.run(self._open.log.close)
                 await self._open_log(known_lsn)
         except DiskFull as error:
-            logger.warning("%s: %s", self._name, error)
+            logger.warning("partition %s: cannot reset the log, will retry: %s", self._name, error)
             follower.reset_at = None  # the leader will ask again
             await trio.sleep(_PAUSE_S)
 
@@ -438,7 +440,7 @@ class Replica:
         )
 
     async def _recover(self, fault: ReplicaFault) -> None:
-        """Make one attempt to recover from a fault."""
+        """Try once to recover from a full disk, corruption, or divergence from the leader."""
         if isinstance(fault, DiskFull):
             if self._open is not None:
                 await self._follow()
@@ -497,7 +499,7 @@ class Replica:
                 self.identity, self.assignment.replicas, log, mine, lsn=lsn, lock=self._lock
             )
         except UnreadableTail as error:
-            logger.warning("%s: reopening the log to repair it: %s", self._name, error)
+            logger.warning("partition %s: reopening the log to repair it: %s", self._name, error)
             if self._leadership is not None:
                 self._leadership.report_corruption(error)
             elif not isinstance(self._fault, CommittedLost):
@@ -506,7 +508,7 @@ class Replica:
             return False
 
     async def _try_quarantine(self, why: Exception) -> bool:
-        """Quarantine the log if the newest leader can replace it. Return whether that was done."""
+        """Quarantine the log if it can be copied again from the leader; return True if done."""
         threads = self._context.threads
         try:
             async with self._lock:
@@ -522,15 +524,23 @@ class Replica:
                 aside = await threads.run(self._move_aside, why)
                 self._high_watermark = 0
                 self._context.repairer.repairs.quarantined += 1
-                logger.error("%s: %s; quarantined as %s, replicating again", self._name, why, aside)
+                logger.error(
+                    "partition %s: the log is unusable (%s); it was quarantined as %s and will be"
+                    " copied again from the leader",
+                    self._name,
+                    why,
+                    aside,
+                )
                 await self._open_log(0)
         except DiskFull as error:
-            logger.warning("%s: %s", self._name, error)
+            logger.warning(
+                "partition %s: cannot quarantine the log, will retry: %s", self._name, error
+            )
             return False
         return True
 
     def _move_aside(self, why: Exception) -> str:
-        """Move the closed log out of the way, and return its new path. Blocks."""
+        """Rename the closed log's directory for quarantine (blocking I/O); return the new path."""
         env, directory = self._plan.env, self._plan.directory
         if isinstance(why, CommittedLost):
             manifest = Manifest(self.identity.topic, why.lsn, env.clock.now_ms())
@@ -565,14 +575,14 @@ class Replica:
             opened = await self._context.threads.run(self._plan.open_replica, known_lsn)
             await self._check_length(opened.log, opened.epochs.last)
         except (LogCorrupt, CorruptRecord, DiskFull) as error:
-            logger.warning("%s: cannot open the log, will retry: %s", self._name, error)
+            logger.warning("partition %s: cannot open the log, will retry: %s", self._name, error)
             self._fault = error
         else:
             self._fault = None
             self._follow_from(opened, known_lsn)
 
     async def _check_length(self, log: Log, last_epoch: int) -> None:
-        """Mark the replica incomplete if its log is shorter than it was, then track its syncs.
+        """Mark the replica incomplete if its log has lost fsynced records; record future fsyncs.
 
         Raises:
             DiskFull: the mark could not be written; the log is closed.
@@ -580,8 +590,8 @@ class Replica:
         has_lost = self.watermarks.is_ahead_of(last_epoch, log.end_lsn)
         if has_lost and self._context.fences.trust(self._key) is Trust.WITNESS:
             logger.warning(
-                "%s: the log ends at lsn %d, but was synced up to %d; this replica does not count in"
-                " elections until it has caught up",
+                "partition %s: records were lost: the log ends at lsn %d, but was synced up to"
+                " %d; this replica does not count in elections until it has caught up",
                 self._name,
                 log.end_lsn,
                 self.watermarks.synced.value,

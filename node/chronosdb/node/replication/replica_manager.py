@@ -69,7 +69,7 @@ _WATERMARK_SYNC_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStatus:
-    """A snapshot of one replica's role and position."""
+    """A snapshot of one replica's role, epoch, high watermark, log size and follower lag."""
 
     #: "leader", "follower", "opening" (changing role) or "damaged" (awaiting repair).
     role: str
@@ -163,7 +163,7 @@ class ReplicaManager:
             nursery.cancel_scope.cancel()
 
     async def stop(self) -> None:
-        """Finish queued writes, checkpoint and close all replicas, then make `run` return."""
+        """Shut down gracefully: finish queued writes, then checkpoint and close all replicas."""
         replicas = list(self._replicas.values())
         for replica in replicas:
             replica.stop()
@@ -269,7 +269,7 @@ class ReplicaManager:
     async def ready(self, request: TransferRequest) -> bool:
         """Return whether the local replica has applied enough of its log to lead promptly.
 
-        This compares with the end of the log, because the high watermark is low after a restart.
+        The backlog is measured to the log end, because the high watermark is stale after a restart.
         """
         replica = self._replicas.get((request.topic_id, request.partition))
         if replica is None or replica.opened is None:
@@ -278,7 +278,7 @@ class ReplicaManager:
 
     @property
     def repairs(self) -> RepairCounters:
-        """The repair counters of this node."""
+        """The counts of records repaired and logs quarantined on this node."""
         return self._context.repairer.repairs
 
     async def _record(self, item: RecordRequest) -> RecordResponse:
@@ -301,7 +301,7 @@ class ReplicaManager:
                     opened.log.clear_corruption()
 
     async def _sync_watermarks(self) -> None:
-        """Record the last commits of idle replicas and sync the watermarks, until cancelled."""
+        """Periodically save each replica's high watermark to disk, until cancelled."""
         while True:
             await trio.sleep(_WATERMARK_SYNC_S)
             async with self._recording:
@@ -331,7 +331,7 @@ class ReplicaManager:
         return AppendResponse(await _each(self._append, append.items))
 
     def _sender(self, node: str) -> Sender:
-        """Return the sender for a node, starting it on first use."""
+        """Return the task that replicates records to a peer node, starting it on first use."""
         if node not in self._senders:
             sender = Sender(self._env.threads, node, self._calls, self._peers, self._options)
             self._senders[node] = sender
@@ -374,7 +374,7 @@ async def _position(want: tuple[Replica, int]) -> tuple[int, int, int, int, Trus
 async def _each_with_timeout(
     work: Callable[[Q], Awaitable[A]], requests: Sequence[Q], late: A
 ) -> list[A]:
-    """Run `work` on all items concurrently; those that time out get the result `late`."""
+    """Call `work` on all requests concurrently, using `late` as the result after a timeout."""
     results = [late] * len(requests)
 
     async def one(number: int, request: Q) -> None:

@@ -1,15 +1,15 @@
-"""Detects at startup that a cluster node's data directory may be older than it once was.
+"""Detects at startup that a node's data directory was rolled back, as by a snapshot restore.
 
-Such a node may have forgotten votes and acknowledgements. Its Raft vote is restricted until it has
-registered, and each of its replicas is *unverified* until it has caught up. The evidence:
+Such a node may have forgotten votes and acknowledgements. Its Raft vote is therefore restricted
+until it has registered, and elections distrust its replicas until they catch up. The evidence:
 
-- the files are copies: the file system identifies the bootstrap record differently than before;
-- the Raft term or journal is behind its watermark;
-- the watermarks or the fences are gone;
-- the cluster has registered a later start of this node than the directory remembers.
+- the files are copies: the file system's id of the bootstrap record has changed;
+- the Raft term or journal is behind the value recorded separately in the watermark file;
+- the watermark file or the file of fencing epochs is missing;
+- the cluster has registered more starts of this node than the directory has recorded.
 
-It also detects the reverse, that the cluster has lost metadata which this node applied. Logs that
-the surviving metadata would delete are then quarantined.
+It also detects that the rest of the cluster has lost metadata which this node applied. Logs that
+the cluster's metadata no longer assigns to this node are then quarantined instead of deleted.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ _ENTRY_LOST: Final = 1
 
 
 class RollbackGuard:
-    """Checks one start of a node: `check_raft`, then `check_incarnation`, then `finish`."""
+    """Checks during startup whether the node's data directory was rolled back to an older state.
+
+    Call `check_raft`, `check_incarnation` and `finish`, in that order.
+    """
 
     def __init__(
         self, env: Environment, watermarks: Watermarks, fences: Fences, file_identity: str
@@ -59,11 +62,11 @@ class RollbackGuard:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether the directory may have been rolled back, and the node has not registered since."""
+        """Whether a rollback of the data directory is suspected. Cleared after registration."""
         return self._directory.value == _SUSPECT
 
     def check_raft(self, replica: Replica) -> None:
-        """Examine the local evidence, before the Raft replica takes part in anything."""
+        """Check the local files for signs of a rollback, before this node takes part in Raft."""
         self._replica = replica
         if self.is_suspect:
             self._suspect("an earlier start detected this and did not catch up")
@@ -77,7 +80,7 @@ class RollbackGuard:
             self._directory.set(self._identity)
 
     def track_raft(self, replica: Replica) -> None:
-        """Record the Raft state that is durable and can never legitimately go back."""
+        """Record the Raft term and applied index, so that a later start can detect a rollback."""
         self._term.set(replica.term)
         # The applied index starts low after a restart. Entry 1 counts as applied without a sync.
         if replica.applied_index > max(1, self._index.value):
@@ -88,7 +91,7 @@ class RollbackGuard:
             self._entry.set(_entry_id(replica, replica.applied_index) if is_kept else _ENTRY_LOST)
 
     def check_incarnation(self, incarnation: int) -> None:
-        """Compare the incarnation about to be registered with the last one, and record it."""
+        """Detect a rollback by comparing the cluster's count of this node's starts with our own."""
         assert self._replica is not None
         last, view = self._incarnation.value, self._replica.view
         # Every node has run a version that keeps watermarks before a cluster reaches this level.
@@ -105,9 +108,10 @@ class RollbackGuard:
     async def finish(
         self, me: str, data_dir: DataDir, preserve: Callable[[PartitionId], Awaitable[None]]
     ) -> None:
-        """Pass a suspicion on to the replicas, once the node is registered and before they open.
+        """Mark all local replicas as unverified if the data directory may have been rolled back.
 
-        `preserve` is awaited for each replica that was removed while the node was down.
+        Call this after the node registers and before its replicas open. The `preserve` callback can
+        save the log of each replica that was reassigned while the node was down.
 
         Raises:
             DiskFull: the node cannot start.
@@ -138,7 +142,7 @@ class RollbackGuard:
             self._replica.restore_vote()
 
     def _sort_logs(self, me: str, data_dir: DataDir) -> list[PartitionId]:
-        """Quarantine the logs of lost metadata, and list the others that are about to be deleted."""
+        """Quarantine logs whose metadata the cluster lost; return other logs due for deletion."""
         assert self._replica is not None
         disk, view, entry = self._env.disk, self._replica.view, self._entry.value
         # The node has just registered, so it has applied every entry that the cluster still has.
@@ -166,8 +170,8 @@ class RollbackGuard:
 
     def _suspect(self, why: str) -> None:
         logger.warning(
-            "this node's data directory may have been rolled back: %s. It cannot decide an election"
-            " until it has caught up; start all other nodes",
+            "this node's data directory may have been rolled back: %s. Elections cannot rely on"
+            " this node until it has caught up; start all other nodes",
             why,
         )
         self._directory.set(_SUSPECT)
@@ -175,6 +179,6 @@ class RollbackGuard:
 
 
 def _entry_id(replica: Replica, index: int) -> int:
-    """Pack a journal entry's index and term; 0 if the journal no longer holds the entry."""
+    """Pack a Raft entry's index and term into one integer; 0 if the journal lacks the entry."""
     term = replica.term_at(index)
     return 0 if term is None else index * _TERM_MODULUS + term % _TERM_MODULUS

@@ -99,7 +99,7 @@ class Sender:
             self._schedule(follower, _LINGER_S)
 
     def peer_is_up(self) -> None:
-        """Restart all sessions after the peer has connected, since it may have restarted."""
+        """Restart replication sessions when the peer connects, since it may have restarted."""
         for follower in self._followers:
             if not follower.busy:
                 follower.failed()
@@ -108,7 +108,7 @@ class Sender:
         self._wake.set()
 
     async def run(self) -> None:
-        """Send requests, until cancelled."""
+        """Send replication requests to the peer, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._wait()
@@ -141,7 +141,7 @@ class Sender:
             self._wake.set()
 
     def _gather(self) -> list[FollowerProgress]:
-        """Select the followers for the next request, which is either `begin` or `append`."""
+        """Select the followers to batch into one request: all session starts, or all appends."""
         if not self._peers.is_up(self._node) or not self._peers.has_capacity(self._node):
             return []
         gathered: list[FollowerProgress] = []
@@ -205,7 +205,10 @@ class Sender:
             return await follower.append_item(max_bytes, self._threads)
         except CorruptRecord as error:
             logger.warning(
-                "%s: cannot send a corrupt record to peer %s: %s", follower.name, self._node, error
+                "partition %s: cannot send a corrupt record to peer %s: %s",
+                follower.name,
+                self._node,
+                error,
             )
             follower.failed()
             return None
@@ -219,12 +222,14 @@ class Sender:
             except RpcFailed:
                 return None
             except BadMessage as error:
-                logger.warning("peer %s sent a bad response to %s: %s", self._node, method, error)
+                logger.warning(
+                    "peer %s sent a bad response to the %s request: %s", self._node, method, error
+                )
         return None
 
     @contextmanager
     def _busy(self, followers: Sequence[FollowerProgress]) -> Iterator[None]:
-        """Release and reschedule the followers of a request when it ends."""
+        """When a request ends, mark its followers as idle and schedule their next send."""
         try:
             yield
         finally:
@@ -257,5 +262,5 @@ class Sender:
 
 
 def _is_backing_off(follower: FollowerProgress) -> bool:
-    """Return whether a follower is waiting for a retry, which new records must not hasten."""
+    """Return whether a follower is waiting out the retry delay after a failed request."""
     return follower.must_begin and follower.due_s is not None

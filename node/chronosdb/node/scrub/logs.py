@@ -23,7 +23,7 @@ _REMEDY: Final = (
 
 
 class LogScrubber:
-    """Scrubs committed records only: the others may be truncated while they are read."""
+    """Verifies and repairs a log's committed records; others could be truncated mid-read."""
 
     def __init__(self, threads: Threads, throttle: Throttle, progress: Progress) -> None:
         self._threads = threads
@@ -39,7 +39,7 @@ class LogScrubber:
         stop_lsn: int | None = None,
         on_progress: Callable[[int], None] = lambda _lsn: None,
     ) -> bool:
-        """Scrub a range, by default to the present end; return False if that was interrupted.
+        """Verify and repair an LSN range, by default to the end; return False if interrupted.
 
         Neither bound needs to be a record boundary.
 
@@ -64,7 +64,7 @@ class LogScrubber:
         except (LogClosed, OutOfRange):
             return False
         except OSError as error:
-            logger.warning("%s: cannot scrub the log now: %s", _name(target), error)
+            logger.warning("partition %s: cannot scrub the log now: %s", _name(target), error)
             return False
         return lsn >= stop_lsn
 
@@ -81,14 +81,22 @@ class LogScrubber:
                 next_lsn = await self._verify(target, opened, lsn)
                 self.repairs += 1
                 logger.warning(
-                    "%s: the scrub repaired lsn %d: %s", _name(target), lsn, corruption.why
+                    "partition %s: the scrub repaired lsn %d, which was corrupt: %s",
+                    _name(target),
+                    lsn,
+                    corruption.why,
                 )
                 return next_lsn
         next_lsn = await self._threads.run(opened.log.skip_corrupt, lsn)
         _require_open(target, opened)
         found = CorruptRange(lsn, next_lsn, corruption.why)
         if self._progress.mark_corrupt(target.identity.directory, found):
-            logger.error("%s: %s; %s", _name(target), corruption, _REMEDY)
+            logger.error(
+                "partition %s: the scrub found a corrupt record (%s); %s",
+                _name(target),
+                corruption,
+                _REMEDY,
+            )
         return next_lsn
 
     async def _verify(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> int:
@@ -111,7 +119,7 @@ class LogScrubber:
 
 
 def describe(target: ScrubTarget, found: CorruptRange) -> str:
-    """State a corrupt range and its remedy."""
+    """Return a message for operators that describes a corrupt log range and its remedy."""
     return (
         f"the log of {_name(target)} (partitions/{target.identity.directory}) is corrupt from lsn"
         f" {found.start_lsn} to {found.stop_lsn} ({found.reason}); {_REMEDY}"
@@ -120,7 +128,7 @@ def describe(target: ScrubTarget, found: CorruptRange) -> str:
 
 def _require_open(target: ScrubTarget, opened: OpenReplica) -> None:
     if target.opened is not opened or opened.log.has_deferred_repair:
-        raise LogClosed(f"the log of {_name(target)} is being reopened")
+        raise LogClosed(f"cannot scrub partition {_name(target)}: its log is being reopened")
 
 
 def _name(target: ScrubTarget) -> str:

@@ -18,7 +18,7 @@ _Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class Cursor(msgspec.Struct):
-    """The position of a recurring scrub pass over all partitions."""
+    """The partition and LSN that a periodic scrub of all partitions has reached."""
 
     #: Topic id and number of the next partition; None between two passes.
     partition: tuple[int, int] | None = None
@@ -48,7 +48,7 @@ class Progress(msgspec.Struct):
     timer_mismatches: _Natural = 0
 
     def mark_corrupt(self, directory: str, found: CorruptRange) -> bool:
-        """Remember a corrupt range; return False if it was known."""
+        """Record a corrupt LSN range of a log; return False if it was already recorded."""
         known = self.corrupt.get(directory, [])
         if any(one.start_lsn <= found.start_lsn < one.stop_lsn for one in known):
             return False
@@ -60,7 +60,7 @@ class Progress(msgspec.Struct):
         return True
 
     def mark_intact(self, directory: str, start_lsn: int, stop_lsn: int) -> None:
-        """Shorten or forget the ranges that begin in a part of the log that is intact or gone."""
+        """Update the list of corrupt ranges after an LSN range was verified or deleted."""
         left = []
         for one in self.corrupt.pop(directory, ()):
             if not start_lsn <= one.start_lsn < stop_lsn:

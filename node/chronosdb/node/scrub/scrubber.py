@@ -38,7 +38,7 @@ _REOPEN_S: Final = 1.0
 
 
 class Scrubber:
-    """The scrub of one node. `targets` lists its partitions by topic id and number."""
+    """Periodically checks the logs and timers of all partitions on this node for corruption."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Scrubber:
         """Scrub until cancelled.
 
         Raises:
-            ViewsCorrupt: timers are missing or unreadable; the views must be rebuilt.
+            ViewsCorrupt: timers are missing or unreadable; they must be rebuilt from the logs.
             LogFailed: the disk failed during a repair.
         """
         if not self._enabled:
@@ -82,7 +82,7 @@ class Scrubber:
                 await self._save()
 
     async def problems(self) -> list[Problem]:
-        """Report the first unrepaired range of each partition."""
+        """Report the first corrupt log range of each partition that could not be repaired."""
         corrupt = self._progress.corrupt
         return [
             ProblemKind.CORRUPT_LOG.problem(
@@ -166,13 +166,13 @@ class Scrubber:
             self._progress.timer_mismatches += 1
             await self._save()
             raise ViewsCorrupt(
-                f"{identity.topic}/{identity.partition}: {lost} pending events have no timer;"
-                " the next start rebuilds the views from the logs"
+                f"partition {identity.topic}/{identity.partition}: {lost} pending events have no"
+                " timer; restart the node to rebuild the timers from the logs"
             )
         return lost is not None
 
     async def _run_retries(self) -> None:
-        """Revisit the known corrupt ranges, and the places where other reads have failed."""
+        """Periodically scrub known corrupt log ranges, and records that readers failed to read."""
         corrupt = self._progress.corrupt
         while True:
             gone = set(corrupt)

@@ -18,12 +18,12 @@ class ScrubTarget(Protocol):
 
     @property
     def opened(self) -> OpenReplica | None:
-        """The log and its views, or None while closed. Reopening yields a new object."""
+        """The log and its derived state, or None while closed. Reopening yields a new object."""
         ...
 
     @property
     def log_lock(self) -> trio.Lock:
-        """Held while the log is truncated or replaced."""
+        """The lock that is held while the log is truncated or replaced."""
         ...
 
     async def repair_record(self, opened: OpenReplica, lsn: int, /) -> bool:
@@ -32,7 +32,7 @@ class ScrubTarget(Protocol):
 
 
 class StandaloneTarget:
-    """Implements `ScrubTarget` for a partition of a standalone node."""
+    """A partition of a standalone node to scrub. It has no other replica to repair from."""
 
     def __init__(self, partition: Partition) -> None:
         self.identity = partition.id

@@ -17,7 +17,7 @@ _BACKOFF_MAX_S: Final = 1.0
 
 
 class Throttle:
-    """Runs one step at a time, with pauses that keep to a rate."""
+    """Limits the scrub's bytes per second by pausing between its reads."""
 
     def __init__(self, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s
@@ -26,7 +26,7 @@ class Throttle:
 
     @asynccontextmanager
     async def step(self) -> AsyncIterator[None]:
-        """Wait until the next scrub step may run. Each counts as at least `STEP_BYTES`."""
+        """Wait until the rate limit allows the scrub's next read."""
         async with self._turn:
             await trio.sleep(self._pause_s)
             self._pause_s = STEP_BYTES / self._bytes_per_s
@@ -38,5 +38,5 @@ class Throttle:
                 self._pause_s = max(self._pause_s, backoff_s)
 
     def charge(self, nbytes: int) -> None:
-        """Note how much the current step has read."""
+        """Count the bytes that the scrub has just read against its rate limit."""
         self._pause_s = max(self._pause_s, nbytes / self._bytes_per_s)

@@ -20,11 +20,11 @@ async def count_lost_timers(
 ) -> int | None:
     """Count the pending events that have no timer; return None if the partition closes meanwhile.
 
-    The partition keeps serving. A timer that is not in memory when the check begins is in a row of
-    the store, and that row stays until its event fires, is cancelled or is rescheduled.
+    The partition can keep serving during the check: any timer that is not in memory at the start
+    stays in the key-value store until its event fires, is cancelled or is rescheduled.
 
     Raises:
-        ViewsCorrupt: a row cannot be read.
+        ViewsCorrupt: the stored timers cannot be read.
     """
     opened = target.opened
     if opened is None:
@@ -46,7 +46,7 @@ async def count_lost_timers(
 
 
 def _batches(parts: Iterable[Due]) -> Iterator[Due]:
-    """Regroup timers into batches of one step each."""
+    """Regroup timers into batches that take about a millisecond each to check."""
     batch: list[Due] = []
     size = 0
     for part in parts:
