@@ -38,6 +38,8 @@ NODE = m.NodeState("n1", "n1:9000", "n1:9001", "r1", "alive", True, True, 5, -3,
 CLUSTER = m.ClusterState("c1", "n1", "n2", [NODE], 6, 0, 1, 2)
 PLACE = m.ReplayPlace(9, 3, 0)
 
+_LOG = m.LogName("orders", 1, 0)
+_POINT = m.LogPoint(0, 0, 0, 0, 0)
 FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.Hello(2, "me", "secret"),
     m.Ping(1),
@@ -90,6 +92,9 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.UpdateTopic(1, "orders", {"max_attempts": 3}, ["retention_ms"]),
     m.DescribeUpgrade(1),
     m.FinalizeUpgrade(1),
+    m.ReadMetadata(1, None, 0),
+    m.DescribeLog(1, _LOG),
+    m.ReadLog(1, _LOG, _POINT, 2**20, 0),
 )
 FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.Welcome(2, "c" * 32, "node", 5, 2**24),
@@ -124,4 +129,7 @@ FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.StatsReply(1, STATS),
     m.ClusterReply(1, CLUSTER, [m.PartitionState(0, "n1", 7, [COPY])]),
     m.Moves(1, 3),
+    m.MetadataPage(1, "c" * 32, 7, 24, _I64S),
+    m.LogRange(1, _POINT, _POINT, ""),
+    m.LogPage(1, 24, _I64S),
 )

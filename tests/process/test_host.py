@@ -26,7 +26,7 @@ from chronosdb.node.frontends.http import server as http
 async def main():
     listeners = await TcpNetwork().listen("::", 9000)
     async with trio.open_nursery() as nursery:
-        await nursery.start(http.serve, http.Health(), "[::]:8080")
+        await nursery.start(http.serve, http.NodeEndpoints(), "[::]:8080")
         for host in ("127.0.0.1", "::1"):
             for port in (9000, 8080):
                 await (await trio.open_tcp_stream(host, port)).aclose()

@@ -65,7 +65,7 @@ async def test_repeated_signals_still_give_a_clean_shutdown(
 _ASKED_EARLY = """
 import signal, trio
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.main import live
+from chronosdb.node.main import run_service
 
 class Service:
     def __init__(self):
@@ -78,7 +78,7 @@ class Service:
     async def run(self, task_status):
         await self.stopped.wait()
 
-live(Config(), Service, trio.TASK_STATUS_IGNORED)
+run_service(Config(), Service, trio.TASK_STATUS_IGNORED)
 """
 
 

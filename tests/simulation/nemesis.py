@@ -70,6 +70,7 @@ class Nemesis:
         async with trio.open_nursery() as nursery:
             for kind, every_s in self._world.swarm.faults.items():
                 nursery.start_soon(self._repeat, kind, every_s, actions[kind])
+            await trio.sleep_forever()  # A run without faults has its load phase too.
 
     async def supervise(self) -> None:
         """Restart dead nodes until cancelled. Nodes can still die shortly after healing."""

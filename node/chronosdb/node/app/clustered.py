@@ -83,12 +83,7 @@ class ClusterMode:
         self._me = me = cluster.bootstrap_record.node_id
         self.cluster_id = cluster.bootstrap_record.cluster_id
         calls = cluster.calls
-        options = ControllerOptions(
-            heartbeat_interval_ms=config.heartbeat_interval_ms,
-            lease_ms=config.lease_ms,
-            max_clock_skew_ms=config.max_clock_skew_ms,
-            voters=config.voters,
-        )
+        options = _controller_options(config)
         data_dir = DataDir(config.data_dir)
         fences = Fences(env.disk, join(directory, "fences"))
         watermarks = Watermarks(env.disk, data_dir.watermarks)
@@ -364,3 +359,12 @@ class ClusterMode:
             identity.topic, identity.topic_id, index, base.version, isr
         )
         return None if topic is None else assignment_of(topic, index)
+
+
+def _controller_options(config: Config) -> ControllerOptions:
+    return ControllerOptions(
+        heartbeat_interval_ms=config.heartbeat_interval_ms,
+        lease_ms=config.lease_ms,
+        max_clock_skew_ms=config.max_clock_skew_ms,
+        voters=config.voters,
+    )
