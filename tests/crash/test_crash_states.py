@@ -16,6 +16,7 @@ from chronosdb.wal.recovery import TailContent, Verdict
 from chronosdb.wal.segment_writer import SegmentWriter
 from tests.crash.campaign import run_script
 from tests.crash.watch import Tally, Violation
+from tests.support.soak import soak
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -37,7 +38,7 @@ def test_no_crash_state_violates_a_guarantee(tallies: dict[int, Tally]) -> None:
     assert len(total.kinds) == 7
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("number", [2, 4])
 def test_a_script_is_reproducible_from_its_number(tallies: dict[int, Tally], number: int) -> None:
     assert run_script(number) == tallies[number]
@@ -138,17 +139,17 @@ def cut_without_mark(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "number", "says"),
     [
-        (sealed_without_sync, 1, "I1"),
+        soak(sealed_without_sync, 1, "I1"),
         (acked_without_sync, 1, "I1"),
-        (acked_without_sync, 4, "I1"),
+        soak(acked_without_sync, 4, "I1"),
         (names_never_synced, 1, "I1"),
         (dropped_without_mark, 1, "the log begins at"),
         (mark_not_synced, 1, "first segment is missing"),
         (damage_taken_for_torn, 1, "I14"),
-        (copied_in_one_write, 1, "LogCorrupt"),
+        soak(copied_in_one_write, 1, "LogCorrupt"),
         (cut_without_mark, 1, "LogCorrupt"),
         (timers_not_loaded, 4, "I13"),
-        (checkpoint_ahead_of_its_views, 4, "I5"),
+        soak(checkpoint_ahead_of_its_views, 4, "I5"),
     ],
 )
 def test_a_planted_bug_is_found(

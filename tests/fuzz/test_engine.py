@@ -38,7 +38,7 @@ def guarded(data: bytes) -> None:
 GUARDED = Target("guarded", guarded, lambda: [b"...."], largest=64)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_coverage_guidance_finds_a_bug_that_random_inputs_miss() -> None:
     """Keeping inputs that reach new branches reveals the prefix one byte at a time."""
     assert runs_until_found(

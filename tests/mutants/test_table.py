@@ -64,7 +64,7 @@ def test_only_a_failed_test_catches_a_mutant() -> None:
     assert {verdict_of(code) for code in others} == {Verdict.BROKEN}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_trial_catches_its_mutant_without_changing_the_checkout(
     tmp_path: Path,
 ) -> None:

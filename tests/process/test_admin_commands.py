@@ -12,7 +12,7 @@ from tests.process.conftest import StartNode
 from tests.process.harness import chronos
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_dead_letter_and_group_commands(start_node: StartNode) -> None:
     """Dead letters can be listed, redriven and purged, and the group can be reset and deleted."""
     node = await start_node("--max-attempts", "1")

@@ -21,7 +21,7 @@ from tests.process.harness import free_port
 JUDGED = {"I1", "I2", "I3", "I4", "I5", "I6", "I7", "I8", "I9", "I10", "I11", "I13", "I14", "I16"}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_guarantees_hold_after_a_kill_under_load(tmp_path: Path) -> None:
     """The history has no violations, and all replicas catch up and match."""
     plan = Plan(4, seed=3, rate=300, every_s=4, replacements=0, healed_ms=60_000)
@@ -31,14 +31,14 @@ def test_guarantees_hold_after_a_kill_under_load(tmp_path: Path) -> None:
     assert {name for name, what in result.judged.items() if sum(what.values())} >= JUDGED
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_failover_keeps_acknowledged_events(tmp_path: Path) -> None:
     run = failover(tmp_path, kills=1, seed=1)
     assert len(run.outages_s) == 1
     assert len(run.acked) > 10
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_many_partitions_start_together(tmp_path: Path) -> None:
     """Every partition accepts requests, and leadership can be transferred."""
     figures = trio.run(scale, tmp_path, 8, 0.5, 1, 4)
@@ -46,7 +46,7 @@ def test_many_partitions_start_together(tmp_path: Path) -> None:
     assert len(figures.moves_s) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_group_rebalances_after_each_change(tmp_path: Path) -> None:
     """After each join, leave, kill and restart, every partition delivers to one member."""
     run = Run(clients=3, members=2, rounds=1)

@@ -28,7 +28,7 @@ async def _until(holds: Callable[[], Awaitable[bool]], within_s: float = 60) -> 
             await trio.sleep(0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_corrupt_records_are_repaired_from_other_replicas(tmp_path: Path) -> None:
     """A former leader with a corrupt log restarts, and every event is delivered once."""
     cluster, tally = Cluster(tmp_path, ("--http", "off")), Ledger()
@@ -58,7 +58,7 @@ async def test_corrupt_records_are_repaired_from_other_replicas(tmp_path: Path) 
         assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_node_with_a_full_disk_gives_up_leadership(tmp_path: Path) -> None:
     """Publishing continues, and the node rejoins the ISR without a restart once it has space."""
     with small_disk(tmp_path / "n2", 24 * MIB) as disk:

@@ -11,7 +11,7 @@ from tests.process.faults import available, main, run_faults
 from tests.process.faults_kinds import FAULTS
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["pause", "power"])
 def test_guarantees_hold_under_a_fault(tmp_path: Path, name: str) -> None:
     """Every event is stored once, settled, and never delivered early."""

@@ -13,7 +13,7 @@ from tests.process.mixed_load import Plan, mixed_load
 JUDGED = {"I1", "I2", "I3", "I4", "I5", "I6", "I7", "I8", "I9", "I12", "I13", "I14", "I16"}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_guarantees_hold_under_mixed_load(tmp_path: Path) -> None:
     """Over at least two restarts there are no violations, and memory and disk stay bounded."""
     result, verdict = mixed_load(tmp_path, Plan(6, seed=5, rate=300), lambda _world, _at_s: None)

@@ -19,6 +19,7 @@ from tests.process.harness import (
     now_ms,
     publish,
 )
+from tests.support.soak import soak
 
 #: The allowed lateness: generous, but still low enough to detect a missed timer.
 PUNCTUAL_MS = 500
@@ -71,14 +72,15 @@ def tally_due(tally: Ledger) -> int:
 
 
 @pytest.mark.slow
-async def test_pending_events_survive_twenty_restarts(start_node: StartNode) -> None:
+@pytest.mark.parametrize("restarts", [2, soak(20)])
+async def test_pending_events_survive_restarts(start_node: StartNode, restarts: int) -> None:
     """After alternating clean stops and kills, pending events fire once and on time."""
     node, tally = await start_node("--checkpoint-interval", "100ms"), Ledger()
     first_ms = now_ms()
     async with client(node) as db:
         for n in range(240):
             await publish(db, tally, events(1, first_ms + n * 500, f"half-second-{n}"))
-    for life in range(20):
+    for life in range(restarts):
         if life % 2:
             await node.kill()
         else:
@@ -101,7 +103,7 @@ async def test_pending_events_survive_twenty_restarts(start_node: StartNode) -> 
     assert found.fired >= len(delivered)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_deleted_views_are_rebuilt(start_node: StartNode) -> None:
     """Deduplication, cursors and timers are the same after the LevelDB directory is deleted."""
     node, tally = await start_node(), Ledger()

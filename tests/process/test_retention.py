@@ -46,7 +46,7 @@ async def check(node: NodeProcess) -> None:
             assert (stored.state, stored.payload) == ("pending", found[f"far-{n}"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_kill_9_while_old_segments_are_carried_and_deleted(start_node: StartNode) -> None:
     """No pending event is lost, and the log shrinks to little more than the pending events."""
     node = await start_node("--segment-bytes", "1MB")

@@ -9,7 +9,7 @@ import pytest
 from tests.process.torture import torture
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_guarantees_hold_over_ten_kills(tmp_path: Path) -> None:
     """No event is lost, early or altered when a loaded node is killed at random times."""
     result = torture(tmp_path, cycles=10, seed=7, after_each=lambda: None)

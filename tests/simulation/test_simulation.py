@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.simulation.run import run
+from tests.support.soak import soak_after
 from tests.tidy.repository import ROOT
 
 SEEDS = range(12)
@@ -18,14 +19,14 @@ TROUBLE_S = 20
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", soak_after(2, SEEDS))
 def test_a_standalone_run_has_no_violations(seed: int) -> None:
     """Debug a failure with `python -m tests.simulate --trouble 20 --verbose --seed N`."""
     assert run(seed, trouble_s=TROUBLE_S).violations == ()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", CLUSTER_SEEDS)
+@pytest.mark.parametrize("seed", soak_after(1, CLUSTER_SEEDS))
 def test_a_cluster_run_has_no_violations(seed: int) -> None:
     """Debug with `python -m tests.simulate --nodes 3 --trouble 10 --verbose --seed N`."""
     assert run(seed, trouble_s=10, nodes=3).violations == ()

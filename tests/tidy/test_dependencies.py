@@ -53,6 +53,7 @@ def rows() -> dict[str, list[str]]:
     return {cells[0].strip("|` "): cells for cells in lines}
 
 
+@cache
 def imported(path: str) -> set[str]:
     """Return the top-level modules that a file imports."""
     names: set[str] = set()

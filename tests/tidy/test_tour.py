@@ -8,6 +8,7 @@ from typing import Final
 
 import pytest
 
+from tests.support.soak import soak_after
 from tests.tidy.doc_runner import DocRunner, steps
 from tests.tidy.repository import read
 
@@ -35,7 +36,7 @@ def normalized(text: str) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TOURS)
+@pytest.mark.parametrize("name", soak_after(1, TOURS))
 def test_examples_print_the_documented_output(name: str, tmp_path: Path) -> None:
     runner = DocRunner(tmp_path)
     try:

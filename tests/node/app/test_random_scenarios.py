@@ -16,6 +16,7 @@ from chronosdb.wire.errors import ChronosError
 from tests.support.checking_client import CheckingClient
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.raw_client import event
+from tests.support.soak import soak_after
 
 SEEDS = 40
 STEPS = 60
@@ -83,7 +84,7 @@ ACTIONS = [publish] * 6 + [consume] * 8 + [crash, restart, set_clock, rejoin]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", soak_after(4, range(SEEDS)))
 async def test_random_scenarios_keep_the_guarantees(clock: MockClock, seed: int) -> None:
     rng = Random(seed)
     async with broker(

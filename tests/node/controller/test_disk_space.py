@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
 import trio
 
 from chronosdb.node.controller.disk_space import DiskSpaceMonitor
 from chronosdb.testing.memory_disk import MemoryDisk
 
 
-@pytest.mark.usefixtures("autojump_clock")
-async def test_a_full_disk_yields_leadership_with_hysteresis() -> None:
+async def test_a_full_disk_yields_leadership_with_hysteresis(clock):  # noqa: ARG001
     disk, said = MemoryDisk(10_000), list[bool]()
     disk.mkdir("/d")
     async with trio.open_nursery() as nursery:
@@ -27,8 +25,7 @@ async def test_a_full_disk_yields_leadership_with_hysteresis() -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.usefixtures("autojump_clock")
-async def test_no_disk_counts_as_full_without_a_reserve() -> None:
+async def test_no_disk_counts_as_full_without_a_reserve(clock):  # noqa: ARG001
     disk, said = MemoryDisk(0), list[bool]()
     disk.mkdir("/d")
     with trio.move_on_after(5):

@@ -16,6 +16,7 @@ from tests.support.cluster_consumer import attached, publish
 from tests.support.in_cluster import Node, cluster
 from tests.support.raw_client import event
 from tests.support.schedule_owner import SECOND_MS, spec
+from tests.support.soak import soak
 
 
 async def test_a_new_leader_survives_topic_deletion_during_schedule_recall(
@@ -102,7 +103,7 @@ async def test_a_delayed_deletion_spares_the_recreated_topic(
         nodes.hosts.heal()
 
 
-@pytest.mark.parametrize(("before", "after"), [("ordered", "shared"), ("shared", "ordered")])
+@pytest.mark.parametrize(("before", "after"), [("ordered", "shared"), soak("shared", "ordered")])
 async def test_a_group_recreated_with_the_other_mode_evicts_its_old_members(
     clock: MockClock, before: str, after: str
 ) -> None:

@@ -9,6 +9,7 @@ from trio.testing import MockClock
 from tests.support.cluster_consumer import attached, publish
 from tests.support.in_cluster import Node, cluster
 from tests.support.raw_client import event
+from tests.support.soak import soak_after
 from tests.support.stopped_tasks import Process
 
 
@@ -28,7 +29,7 @@ def processes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Process]:
 
 
 # The order in which its tasks resume depends on the seed.
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", soak_after(1, [1, 2, 3]))
 async def test_a_resumed_leader_does_not_redeliver_events_acked_meanwhile(
     clock: MockClock, processes: dict[str, Process], seed: int
 ) -> None:

@@ -47,8 +47,7 @@ async def grow(nodes: Cluster, db: Client) -> None:
             await trio.sleep(0.1)
 
 
-@pytest.mark.usefixtures("clock")
-async def test_an_existing_consumer_becomes_one_member_on_all_nodes() -> None:
+async def test_an_existing_consumer_becomes_one_member_on_all_nodes(clock):  # noqa: ARG001
     schedule_by(0)
     async with trio.open_nursery() as nursery:
         nodes = Cluster(nursery, ("n1", "n2", "n3"), 0, {"idle_timeout_ms": 24 * 3_600_000})
@@ -69,8 +68,7 @@ async def test_an_existing_consumer_becomes_one_member_on_all_nodes() -> None:
         await nodes.stop()
 
 
-@pytest.mark.usefixtures("clock")
-async def test_creating_an_existing_standalone_topic_still_succeeds() -> None:
+async def test_creating_an_existing_standalone_topic_still_succeeds(clock):  # noqa: ARG001
     """Applications create their topics at every start, usually without a replication factor."""
     async with trio.open_nursery() as nursery:
         nodes = Cluster(nursery, ("n1",), 0, {})

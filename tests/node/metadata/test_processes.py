@@ -10,7 +10,7 @@ import pytest
 from tests.node.metadata.processes import NAMES, Processes, torture
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_kill_9_loses_nothing_acknowledged(tmp_path: Path) -> None:
     outages_s = torture(tmp_path, kills=2, seed=5)
     assert max(outages_s) < 10

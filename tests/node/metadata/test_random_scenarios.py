@@ -10,6 +10,7 @@ from chronosdb.raft import AdmitNode, CreateTopic, Options
 from chronosdb.testing.random_source import Random
 from chronosdb.wire.errors import ChronosError
 from tests.node.metadata.cluster import Machine, World, world
+from tests.support.soak import soak_after
 
 LIFE_S = 45
 
@@ -85,7 +86,7 @@ class Life:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", soak_after(1, range(2)))
 async def test_acknowledged_commands_are_never_lost(autojump_clock: MockClock, seed: int) -> None:
     options = Options(compact_entries=25)
     async with world(autojump_clock, "a", "b", "c", seed=seed, options=options) as cluster:

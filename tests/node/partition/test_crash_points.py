@@ -13,6 +13,7 @@ from chronosdb.wire.errors import Overloaded
 from tests.support.checking_client import CheckingClient
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.raw_client import event
+from tests.support.soak import soak
 
 
 async def scenario(node: Broker, checker: CheckingClient) -> None:
@@ -36,7 +37,7 @@ async def scenario(node: Broker, checker: CheckingClient) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("torn", [False, True], ids=["clean", "torn"])
+@pytest.mark.parametrize("torn", [soak(False), True], ids=["clean", "torn"])
 async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(clock, torn):
     for n in count(1):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:
@@ -52,7 +53,7 @@ async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(clock, torn):
     assert n > 40
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 async def test_an_error_at_any_disk_call_breaks_no_guarantee(clock, code):
     """One call fails, and the node either continues or exits. A failed write writes half."""

@@ -14,6 +14,7 @@ from chronosdb.wire.batch import NOW
 from tests.node.partition.support import HOUR_MS, change, restart
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import RawClient, event
+from tests.support.soak import soak_after
 
 EVER = (-(2**63) + 1, 2**62 + 1)
 
@@ -69,6 +70,7 @@ async def test_a_key_filter_matches_only_the_exact_key(clock):
         assert [i for _, i in await rows(client, key=b"abc")] == []
 
 
+@pytest.mark.usefixtures("steady")
 async def test_a_cancelled_event_never_fires_and_stays_cancelled(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
@@ -112,6 +114,7 @@ async def test_an_event_cancelled_at_the_instant_it_is_due_does_not_fire(clock):
         assert await client.drain(HOUR_MS // 2) == []
 
 
+@pytest.mark.usefixtures("steady")
 async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(clock):
     async with topic_broker(clock) as (node, client):
         await client.subscribe()
@@ -220,7 +223,7 @@ async def test_get_shows_the_new_due_time_of_a_moved_event_after_it_fired(clock)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", soak_after(1, range(6)))
 async def test_pending_equals_published_minus_fired_and_cancelled(clock, seed):
     """Check guarantee I13."""
     random = Random(seed)

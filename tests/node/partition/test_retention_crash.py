@@ -21,6 +21,7 @@ from tests.support.checking_client import node_may_die
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.partition_log import FIRST, open_log
 from tests.support.raw_client import RawClient, event
+from tests.support.soak import soak
 from tests.support.timers import timers_between
 
 TOPIC = {"dedup_window_ms": HOUR_MS, "retention_ms": 2 * HOUR_MS}
@@ -121,7 +122,7 @@ def expect(snapshot: Snapshot) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("torn", [False, True], ids=["clean", "torn"])
+@pytest.mark.parametrize("torn", [soak(False), True], ids=["clean", "torn"])
 async def test_a_power_cut_at_any_disk_call_of_a_pass_loses_nothing(clock, torn):
     starts = set()
     for n in count(1):

@@ -20,7 +20,7 @@ LEAPS = 73
 FAR = 1000
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("seed", [0])
 async def test_a_year_with_a_thousand_events_pending(clock, seed):

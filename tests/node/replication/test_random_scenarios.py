@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.node.replication.scenarios import run
+from tests.support.soak import soak_after
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 2])
+@pytest.mark.parametrize("seed", soak_after(1, [0, 2]))
 def test_nothing_that_was_acknowledged_is_lost(seed: int) -> None:
     life = run(seed, chaos_s=8)
     assert len(life.acked) > 10

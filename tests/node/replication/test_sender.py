@@ -13,9 +13,10 @@ from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.frames import Channel
 from chronosdb.node.replication.sender import Sender
 from tests.node.replication.cluster import FIRST, publish, world
+from tests.support.soak import soak
 
 
-@pytest.mark.parametrize(("events", "nbytes", "times"), [(200, 10_000, 3), (1, 5_000_000, 20)])
+@pytest.mark.parametrize(("events", "nbytes", "times"), [(200, 10_000, 3), soak(1, 5_000_000, 20)])
 async def test_a_failing_follower_is_retried_with_backoff(
     events: int, nbytes: int, times: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -55,7 +56,7 @@ async def test_sending_resumes_when_other_traffic_has_drained(autojump_clock: Mo
             assert await publish(leader, "one") == Placement(0)
 
 
-@pytest.mark.parametrize(("events", "nbytes"), [(20, 500_000), (2, 4_000_000)])
+@pytest.mark.parametrize(("events", "nbytes"), [soak(20, 500_000), (2, 4_000_000)])
 async def test_a_follower_on_a_slow_link_catches_up(
     autojump_clock: MockClock, events: int, nbytes: int
 ) -> None:

@@ -31,7 +31,7 @@ TIMES = {
 POLICIES = [("skip", "first"), ("shift", "last"), ("skip", "both")]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize(("first", "last"), MONTHS)
 async def test_a_month_of_occurrences_matches_the_wall_clock_reference(

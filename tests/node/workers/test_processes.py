@@ -167,7 +167,7 @@ async def kill_and_go_on(two: Workers, db: Client, victim: str, first: int) -> N
     assert {name for name in NAMES if after[name] != before[name]} == {victim}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_killed_worker_restarts_without_affecting_the_other(two: Workers) -> None:
     async with connect(two.address, timeout=30) as db:
         await db.create_topic(TOPIC, partitions=PARTITIONS)
@@ -215,7 +215,7 @@ async def test_workers_start_on_the_ipv6_wildcard_address(tmp_path: Path) -> Non
         await workers.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_worker_is_not_removed_but_drained(two: Workers) -> None:
     """A removed worker's name would be rejected forever, breaking every later start."""
     async with connect(two.address) as db:
