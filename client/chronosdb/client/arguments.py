@@ -71,7 +71,10 @@ def check_settings(settings: Mapping[str, object], retention: object = None) -> 
 
 
 def check_reset(names: Iterable[str]) -> list[str]:
-    """Validate one or more topic setting names to reset, mapping "retention" to "retention_ms"."""
+    """Validate the names of the topic settings to reset to their defaults; return them as a list.
+
+    The alias "retention" is replaced with "retention_ms".
+    """
     checked = [check_name("setting", n) for n in ([names] if isinstance(names, str) else names)]
     return ["retention_ms" if name == "retention" else name for name in checked]
 
@@ -86,7 +89,10 @@ def check_acks(acks: object) -> int | None:
 
 
 def check_safety(replication: object, min_insync: object, acks: object) -> dict[str, int]:
-    """Validate `replication`, `min_insync` and `acks`; return those given as topic settings."""
+    """Validate a topic's durability settings: replication factor, in-sync minimum and acks.
+
+    Return a dict of the settings that are not None.
+    """
     counts = {"replication": replication, "min_insync": min_insync}
     settings = {
         name: check_count(name, value, 1, MAX_REPLICATION)
@@ -147,7 +153,9 @@ def check_rate(rate: object) -> float:
 
 
 def span_ms(what: str, seconds: object, limit_ms: int) -> int:
-    """Convert `seconds` to milliseconds, rounding up; reject a result outside 0 to `limit_ms`.
+    """Validate a duration in seconds, and return it in milliseconds, rounded up.
+
+    The duration must be between 0 and `limit_ms`.
 
     Raises:
         TypeError: `seconds` is not a number.
@@ -163,7 +171,9 @@ def span_ms(what: str, seconds: object, limit_ms: int) -> int:
 def due_time(
     at: dt.datetime | int | None, after: float | None, now_ms: Callable[[], int]
 ) -> tuple[int | None, bool]:
-    """Return an event's due time in epoch ms (None for now), and True unless `at` was given.
+    """Return an event's due time as a pair (epoch ms, is_relative).
+
+    A time of None means "due now". The flag is False only if an absolute time (`at`) was given.
 
     Raises:
         TypeError: both `at` and `after` are given, or one is naive or has the wrong type.

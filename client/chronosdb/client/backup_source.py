@@ -38,7 +38,10 @@ class BackupSource:
                 while len(image) < page.total:
                     image += _nonempty((await self._metadata_page(page.version, len(image))).data)
                 return page.cluster_id, bytes(image)
-        raise Overloaded("concurrent backups keep replacing the metadata snapshot; try again later")
+        raise Overloaded(
+            "cannot read the cluster metadata because concurrent backups keep replacing"
+            " the metadata snapshot; try again later"
+        )
 
     async def describe(self, log: m.LogName) -> m.LogRange:
         """Return where the committed records of a partition's log start and end.

@@ -12,7 +12,9 @@ _ITEM_BYTES: Final = {"q": 8, "H": 2}
 def checked_column(
     name: str, raw: memoryview, count: int, kind: Literal["q", "H"] = "q"
 ) -> memoryview[int]:
-    """Interpret the bytes `raw` as an array of `count` integers, int64 ("q") or uint16 ("H").
+    """Check the length of an integer array in a response, and return a typed view of it.
+
+    The array must have `count` items. Their type is int64 ("q") or uint16 ("H").
 
     Raises:
         ProtocolError: the column has the wrong length.

@@ -57,9 +57,9 @@ class PendingFilter:
 async def list_pending(
     cluster: Cluster, selection: PendingFilter, partitions: int
 ) -> AsyncIterator[StoredEvent]:
-    """Yield the matching pending events in (schedule_ts, offset, partition) order.
+    """Yield the matching unfired events, sorted by due time, then offset, then partition.
 
-    One page per partition is held in memory. Each page reflects the time at which it was read.
+    Events are fetched one page per partition at a time, so the result is not a snapshot.
     """
     indices = selection.partitions(partitions)
     cursors = [_Cursor(cluster, selection, index, len(indices)) for index in indices]

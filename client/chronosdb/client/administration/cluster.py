@@ -93,9 +93,10 @@ class ClusterAdmin:
         )
 
     async def rebalance(self, *, cancel: bool = False) -> int:
-        """Balance replicas and leaders across nodes and racks; return how many moves remain.
+        """Start spreading replicas and leaders evenly across nodes and racks.
 
-        With `cancel`, stop a rebalance in progress.
+        Return the number of moves between nodes that are still to be done. With `cancel`, stop a
+        rebalance in progress instead.
         """
         return (await self._cluster.call(lambda r: m.Rebalance(r, bool(cancel)), m.Moves)).left
 

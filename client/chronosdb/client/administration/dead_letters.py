@@ -146,7 +146,7 @@ class Pages:
 
 
 class Letters:
-    """An iterator that flattens pages of dead letters and stops after `limit` dead letters."""
+    """An async iterator that yields dead letters one at a time, up to an optional limit."""
 
     def __init__(self, pages: Pages, limit: int | None) -> None:
         self._pages = pages
@@ -223,10 +223,10 @@ def _default_failure_info(place: _Place, name: str, due_ms: int) -> FailureInfo:
 
 
 def _new_id(place: _Place, message_id: bytes) -> bytes:
-    """Derive a repeatable id for a republished dead letter, so that retries are deduplicated.
+    """Derive a deterministic id for a republished dead letter, so that retries are deduplicated.
 
-    The id depends on when the consumer group that tracks redrives was created or last reset. Create
-    that group first, or the ids would change midway through the redrive.
+    An internal consumer group tracks which dead letters were republished. The id is a hash that
+    includes the time of that group's creation or last reset, so the group must already exist.
     """
     whole = (
         place.topic,
@@ -242,9 +242,10 @@ def _new_id(place: _Place, message_id: bytes) -> bytes:
 def settle_letters(
     where: Partition, runs: Iterable[Run], outcome: str
 ) -> Callable[[int], m.Message]:
-    """Build a request that marks ranges of dead letters (`runs`) as redriven or purged.
+    """Build a request that marks dead letters as handled: either republished or discarded.
 
-    With no ranges, the request only creates the consumer group that tracks handled dead letters.
+    The node tracks handled dead letters in an internal consumer group. A request that lists no dead
+    letters only creates that group.
     """
     column = encode_runs(runs)
     return lambda request: m.SettleDeadLetters(request, *where, column, outcome)

@@ -68,7 +68,10 @@ def main() -> NoReturn:
 
 
 def run(argv: Sequence[str], **overrides: Any) -> int:
-    """Run `chronos` and return the exit code. Tests replace `App` fields through `overrides`."""
+    """Run the `chronos` command line and return the exit code.
+
+    Tests pass `overrides` to replace defaults, such as the function that connects to a node.
+    """
     try:
         _invoke(argv, overrides)
         sys.stdout.flush()

@@ -122,7 +122,10 @@ def bench(
 
 @dataclass(slots=True)
 class Bench:
-    """A benchmark of consecutive rounds on a single-partition topic with one consumer."""
+    """A benchmark that publishes events and consumes them, repeated for several rounds.
+
+    It uses one partition and one consumer.
+    """
 
     db: Client
     topic: str

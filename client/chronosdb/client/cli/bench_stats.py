@@ -27,7 +27,7 @@ class Spread(NamedTuple):
 
 @dataclass(slots=True)
 class Round:
-    """The measurements of one round: `events` consecutive offsets starting at `first_offset`."""
+    """The measurements of one benchmark round, which publishes and consumes a set of events."""
 
     events: int
     first_offset: int
@@ -55,7 +55,10 @@ class Round:
         return sum(count for ms, count in self.lateness_ms.items() if ms < 0)
 
     def received(self, offset: int, lateness_ms: int) -> None:
-        """Record a delivery's lateness. Repeats and other rounds' events count as redeliveries."""
+        """Record that an event was received, and how long after its due time it was sent.
+
+        An event seen before, or from another benchmark round, is only counted as a redelivery.
+        """
         index = offset - self.first_offset
         if not 0 <= index < self.events or self._seen[index]:
             self.repeated += 1

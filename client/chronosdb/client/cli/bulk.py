@@ -101,11 +101,10 @@ class BulkPublisher:
         return event if event.message_id else event.named(self._ids.take(1)[0])
 
     async def _send(self, batch: Sequence[NumberedEvent], *, again: bool = False) -> None:
-        """Publish `batch`, bisecting it after a rejection to isolate the rejected lines.
+        """Publish a batch of input lines. If it is rejected, split it to find the bad lines.
 
-        If the error lists conflicting message ids, their lines are skipped without bisecting.
-        `again` means that an earlier attempt may have stored part of the batch, so events reported
-        as duplicates are left out of the duplicate count.
+        `again` is True if an earlier attempt may have stored part of the batch. Duplicates are then
+        expected, and are not counted in the statistics.
         """
         if not batch:
             return

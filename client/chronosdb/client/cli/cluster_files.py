@@ -36,7 +36,10 @@ class PlannedNode:
 
     @property
     def http(self) -> str:
-        """The node's loopback HTTP address. Its port follows from the peer port, to be unique."""
+        """The node's HTTP address on 127.0.0.1.
+
+        The port is at a fixed distance from the peer port, so nodes on one host do not collide.
+        """
         port = _HTTP_PORT + self.peer.port - _PEER_PORT
         return f"127.0.0.1:{port}" if 0 < port < 65_536 else "off"
 

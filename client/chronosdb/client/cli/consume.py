@@ -82,7 +82,8 @@ def consume(
         raise click.UsageError("--follow and --until-idle cannot be combined.")
     if not ack and count is None:
         raise click.UsageError(
-            "--no-ack needs --count, because the number of unacked events is limited."
+            "--no-ack needs --count, because a consumer can hold only a limited number"
+            " of unacked events."
         )
     # Only acks return credits, so --no-ack must request all of them up front.
     allowed = min(_CREDITS, count or _CREDITS) if ack or count is None else count

@@ -34,7 +34,7 @@ class Connect(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class App:
-    """The shared options of one invocation. `timeout_s` is the deadline of each request."""
+    """The options, such as --server and --timeout, shared by all commands of one CLI run."""
 
     server: str = DEFAULT_SERVER
     timeout_s: float = DEFAULT_TIMEOUT_S

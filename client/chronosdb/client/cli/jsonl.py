@@ -44,7 +44,10 @@ class _Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Stored(msgspec.Struct, frozen=True):
-    """An input line holding an event as `--json` prints it. Its location and state are ignored."""
+    """An input line in the format that commands such as `chronos replay --json` print.
+
+    Fields that are not needed to publish the event again, such as its offset, are ignored.
+    """
 
     message_id: str
     schedule_ts: int
@@ -56,7 +59,7 @@ class _Stored(msgspec.Struct, frozen=True):
     meta: _Meta | None = None
 
     def line(self) -> _Line:
-        """Return the input line that republishes this event under the same id."""
+        """Convert this exported event to the input format of `chronos publish`, keeping its id."""
         return _Line(
             payload=self.payload,
             payload_b64=self.payload_b64,
@@ -74,9 +77,9 @@ _decode_stored: Final = msgspec.json.Decoder(_Stored).decode
 
 
 def parse_line(line: bytes, now_ms: Callable[[], int]) -> Event:
-    """Parse an input line, or a stored event as `--json` prints it, into an event.
+    """Parse one line of JSON into an event to publish. Lines printed by --json are accepted too.
 
-    `after` is relative to `now_ms()`; `expires_after` is relative to the due time.
+    The "after" field is a delay from now. The "expires_after" field counts from the due time.
 
     Raises:
         ValueError: the JSON or its fields are invalid, or a value exceeds its limit.

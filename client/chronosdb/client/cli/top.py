@@ -157,7 +157,10 @@ def _as_json(node: NodeStats, topics: Sequence[TopicTrend]) -> dict[str, Any]:
 
 
 def _topic_as_json(topic: TopicTrend) -> dict[str, Any]:
-    """Convert a topic's statistics to JSON. Lateness too high for the histogram is shown as -1."""
+    """Convert a topic's statistics to JSON.
+
+    A delivery delay percentile that exceeds the histogram's highest bound is reported as -1.
+    """
     late = {
         name: -1 if value == float("inf") else value
         for name, value in (

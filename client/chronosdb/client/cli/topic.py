@@ -93,7 +93,7 @@ def create(app: App, /, name: str, partitions: int, settings: _Settings, **safet
     " min_insync, acks=all. Repeatable.",
 )
 @click.option(
-    "--reset", metavar="NAME", multiple=True, help="Return a setting to the node's default."
+    "--reset", metavar="NAME", multiple=True, help="Reset a setting to its default value."
 )
 @pass_app
 def update(app: App, name: str, settings: _Settings, reset: tuple[str, ...]) -> None:

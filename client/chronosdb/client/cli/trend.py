@@ -43,7 +43,7 @@ class Trend:
         self._samples: deque[NodeStats] = deque()
 
     def add(self, node: NodeStats) -> list[TopicTrend]:
-        """Add a sample of node statistics; return each topic's rates and recent lateness."""
+        """Add a sample of node statistics; return each topic's event rates and delivery delays."""
         samples = self._samples
         if samples and _counters_reset(samples[-1], node):
             samples.clear()
@@ -60,9 +60,10 @@ class Trend:
 
 
 def quantile(counts: Sequence[int], bounds: Sequence[float], share: float) -> float | None:
-    """Estimate a histogram's quantile (`share` 0.99 is p99) as the upper bound of its bucket.
+    """Estimate a quantile of a histogram, or return None if the histogram is empty.
 
-    Return None for an empty histogram. The last of `counts` is an unbounded overflow bucket.
+    For p99, pass `share=0.99`. The result is the upper bound of the bucket that holds the quantile,
+    which is infinity for the last bucket.
     """
     wanted = share * sum(counts)
     reached = 0

@@ -23,18 +23,24 @@ class ActivityTracker:
         self._active_s = 0.0
 
     def record(self) -> None:
-        """Note that the application took, acked or waited for events, so it is not stalled."""
+        """Record that the application is still consuming: it took, acked or waited for events."""
         self._active = True
         if self.stalled:
             self.stalled = False
             self.on_return()
 
     def expect(self, until_s: float) -> None:
-        """Do not count the application as idle before event loop time `until_s`."""
+        """Expect the application to be busy until the given event loop time.
+
+        Until then, it is not treated as having stopped consuming.
+        """
         self._active_s = max(self._active_s, until_s)
 
     def update(self, now_s: float, ack_s: float) -> None:
-        """Mark the application as stalled if it has been idle for STALL_TIMEOUTS ack timeouts."""
+        """Recompute whether the application has stopped consuming events.
+
+        It counts as stopped once its idle time reaches the ack timeout times STALL_TIMEOUTS.
+        """
         if self._active:
             self._active = False
             self._active_s = max(self._active_s, now_s)

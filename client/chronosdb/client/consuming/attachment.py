@@ -33,14 +33,20 @@ class SubscriptionOptions:
 
 
 class Source(NamedTuple):
-    """The partition that events came from, and when their consumer group was created or reset."""
+    """The origin of delivered events, which is sent back to the node with their ack.
+
+    It consists of the partition and the time when the consumer group was created or last reset.
+    """
 
     partition: int
     since_ms: int
 
 
 class Attachment:
-    """One subscription on one connection; sends that subscription's acks and other requests."""
+    """The link between a consumer's subscription and one open connection to a node.
+
+    It sends the consumer's subscribe, ack, nack and flow-control requests.
+    """
 
     def __init__(self, connection: Connection, subscription: int, account: NodeCredits) -> None:
         self.connection = connection
@@ -75,7 +81,7 @@ class Attachment:
         )
 
     def grant(self, count: int) -> None:
-        """Let the node send `count` more events."""
+        """Grant flow-control credits, which let the node send `count` more events."""
         if not self._granting:
             self.connection.send_one_way(self._make_credit)
         self._granting += count
@@ -87,7 +93,7 @@ class Attachment:
         )
 
     def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
-        """Ack ranges of delivery positions. The ack is done when all returned futures succeed."""
+        """Queue ack requests for ranges of events, and return one response future per request."""
         replies = []
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
@@ -111,7 +117,10 @@ class Attachment:
     def extend(
         self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int
     ) -> ResponseFuture:
-        """Extend the ack deadline of events that are all on the same delivery attempt."""
+        """Ask the node to extend the ack deadline of several events in one partition.
+
+        The events must all have the same delivery attempt number.
+        """
         return self.connection.send_request(
             lambda request: m.Extend(
                 request, self._subscription, partition, encode_runs(runs), attempt, extend_ms
@@ -123,7 +132,10 @@ class Attachment:
         return m.Credit(self._subscription, granting)
 
     def _queue_ack(self, source: Source) -> tuple[list[Run], ResponseFuture]:
-        """Queue an ack request to which more events can be added until it is sent."""
+        """Queue an empty ack request; return its list of event ranges and its response future.
+
+        The caller can append to the list until the request is sent.
+        """
         queued: list[Run] = []
 
         def make(request: int) -> m.Ack:

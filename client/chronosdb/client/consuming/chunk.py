@@ -59,13 +59,20 @@ class Chunk:
         return self.marks.find(OPEN, start) >= 0
 
     def expire(self, start: int) -> int:
-        """Mark unacked events from index `start` on as having lost their lease; return how many."""
+        """Mark this batch's unacked events as timed out, and return their number.
+
+        Events before index `start` are left unchanged.
+        """
         expired = self.marks.count(OPEN, start)
         self.marks[start:] = self.marks[start:].replace(bytes((OPEN,)), bytes((EXPIRED,)))
         return expired
 
     def leases(self, start: int) -> dict[int, list[Run]]:
-        """Map each attempt number to its ranges of delivery positions, from event `start` on."""
+        """Group this batch's events by delivery attempt number, for extending their ack deadlines.
+
+        Each group is a list of ranges in the partition's delivery order. Events before index
+        `start` are left out.
+        """
         attempts, positions = self.attempts[start:].tolist(), self.positions[start:].tolist()
         return {
             attempt: runs_of(
@@ -83,12 +90,18 @@ class Slice(NamedTuple):
     stop: int
 
     def settle(self) -> int:
-        """Mark these events as acked or nacked; return how many were still awaiting that."""
+        """Mark this slice's events as settled, which means acked or nacked.
+
+        Return the number of events that were still waiting for an ack or nack.
+        """
         marks = self.chunk.marks
         newly = marks.count(OPEN, self.start, self.stop)
         marks[self.start : self.stop] = b"\x01" * (self.stop - self.start)
         return newly
 
     def runs(self) -> list[Run]:
-        """Return these events' positions in the delivery order, as half-open ranges."""
+        """Return the sequence numbers of this slice's events as half-open (start, stop) ranges.
+
+        A sequence number is an event's index in its partition's delivery order.
+        """
         return runs_of(self.chunk.positions[self.start : self.stop].tolist())

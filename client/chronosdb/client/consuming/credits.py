@@ -11,9 +11,10 @@ from chronosdb.wire.errors import ProtocolError
 
 
 class NodeCredits:
-    """One node's flow-control counts: events it may still send, buffered, and being processed.
+    """The flow-control counters that a consumer keeps for one node.
 
-    Invariant: all counts are ≥ 0; the first two are 0 while not subscribed on the node.
+    Invariant: no counter is negative. While the consumer is not subscribed on the node, the node
+    has no credits and no buffered events.
     """
 
     __slots__ = ("buffered", "granted", "held", "slot")
@@ -30,7 +31,10 @@ class NodeCredits:
 
     @property
     def available(self) -> int:
-        """The number of events buffered from this node, plus the number it may still send."""
+        """The number of events that this node can supply without new flow-control credits.
+
+        This counts the node's events in the client's buffer and those that it may still send.
+        """
         return self.granted + self.buffered
 
 
@@ -55,17 +59,17 @@ class Credits:
 
     @property
     def spare(self) -> int:
-        """The number of credits neither granted to a node nor used by an unacked event."""
+        """The number of free flow-control credits, which can still be granted to nodes."""
         return self.capacity - self.granted - self.buffered - self.held
 
     @property
     def scarce(self) -> bool:
-        """Whether too few flow-control credits are available to give each node one."""
+        """Whether there are more nodes than flow-control credits to share among them."""
         return self.capacity - self.held < len(self._accounts)
 
     @property
     def starved(self) -> bool:
-        """Whether a node is out of flow-control credits while unused ones exist elsewhere."""
+        """Whether some node has no flow-control credits and could be given unused ones."""
         if len(self._accounts) < 2 or self.buffered + self.held == self.capacity:
             return False
         return any(not account.available for account in self._accounts)
@@ -78,29 +82,42 @@ class Credits:
         return account
 
     def remove(self, account: NodeCredits) -> None:
-        """Stop tracking a node. Its events still being processed keep using their credits."""
+        """Remove a node from flow control, and free its credits.
+
+        Events that the application is still processing keep their credits.
+        """
         self.detach(account)
         self._accounts.remove(account)
         self._renumber()
 
     def rotate(self) -> None:
-        """Change which nodes get the extra credits when credits cannot be split evenly."""
+        """Rotate which nodes get the remainder when flow-control credits are divided up."""
         self._rotation += 1
 
     def share(self, account: NodeCredits) -> int:
-        """Return a node's even share of the credits not used by events being processed."""
+        """Return a node's fair share of the flow-control credits.
+
+        Events that the application is processing hold one credit each. The remaining credits are
+        split evenly between the nodes.
+        """
         count = len(self._accounts)
         return (self.capacity - self.held + (account.slot - self._rotation) % count) // count
 
     def attach(self, account: NodeCredits) -> int:
-        """Allocate and return the flow-control credits to grant a node when subscribing on it."""
+        """Reserve a node's initial flow-control credits, and return their number.
+
+        Called when the consumer subscribes on that node. Each credit lets the node send one event.
+        """
         assert account.granted == account.buffered == 0, "the account is already attached"
         account.granted = min(self.share(account), self.spare)
         self.granted += account.granted
         return account.granted
 
     def detach(self, account: NodeCredits) -> None:
-        """Free a node's unused credits and those of its buffered events after unsubscribing."""
+        """Free a node's flow-control credits after the consumer has unsubscribed from that node.
+
+        Only events that the application is still processing keep their credits.
+        """
         self.granted -= account.granted
         self.buffered -= account.buffered
         account.granted = account.buffered = 0
@@ -136,10 +153,11 @@ class Credits:
         self.held -= count
 
     def next_grant(self, account: NodeCredits) -> int:
-        """Allocate and return the credits to grant a node now, possibly 0.
+        """Reserve the flow-control credits to send to a node now; return their number, possibly 0.
 
-        Small grants are postponed so that the node can deliver in batches. They are not postponed
-        if the client's buffer is empty or the node has run out of credits.
+        While only a few credits are free, return 0 so that the node later delivers a larger batch.
+        There is no such delay if the client's buffer holds no events, or if the node has neither
+        credits nor buffered events.
         """
         if not (spare := self.spare):
             return 0
@@ -154,7 +172,7 @@ class Credits:
         return due
 
     def excess(self, account: NodeCredits) -> int:
-        """Return how many credits to recall from a node because other nodes need them."""
+        """Return how many unused flow-control credits a node should give back for other nodes."""
         deficit = sum(max(0, self.share(other) - other.available) for other in self._accounts)
         if deficit <= self.spare:
             return 0
@@ -169,7 +187,7 @@ class Credits:
         if count > account.granted:
             raise ProtocolError(
                 f"flow control violated: the node returned {count} credits;"
-                f" it had {account.granted}"
+                f" it had {account.granted} credits to return"
             )
         account.granted -= count
         self.granted -= count

@@ -24,7 +24,10 @@ class Settler(Protocol):
     async def nack(
         self, slices: Sequence[Slice], delay_ms: int | None, reason: str
     ) -> list[LeaseLost]:
-        """Request redelivery of events; return LeaseLost errors for any no longer leased."""
+        """Ask for events to be redelivered.
+
+        Return LeaseLost errors for events that this consumer no longer holds.
+        """
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
         """Request redelivery without waiting for the response."""

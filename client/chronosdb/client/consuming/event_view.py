@@ -16,11 +16,11 @@ class Columns(Protocol):
 
     @property
     def batch(self) -> ReadBatch:
-        """The received events' ids, payloads and other published fields, in wire encoding."""
+        """The encoded batch that holds the events' ids, payloads, keys and headers."""
 
     @property
     def partition(self) -> int:
-        """The partition of all events in the frame."""
+        """The partition that all events of this batch came from."""
 
     @property
     def offsets(self) -> memoryview:
@@ -28,7 +28,7 @@ class Columns(Protocol):
 
     @property
     def published(self) -> memoryview:
-        """The events' publish times in epoch ms (i64)."""
+        """The publish time of each event in epoch ms, as an int64 array."""
 
 
 C = TypeVar("C", bound=Columns)

@@ -45,7 +45,7 @@ class Inbox:
         self.credits.detach(account)
 
     def end(self, failure: ChronosError | None) -> None:
-        """Close the inbox. Later calls have no effect."""
+        """End the subscription's event queue and drop the buffered events. Idempotent."""
         if self.ended:
             return
         self.ended = True
@@ -55,10 +55,10 @@ class Inbox:
         self._notify()
 
     def receive(self, chunk: Chunk) -> None:
-        """Buffer received deliveries.
+        """Add a batch of events received from a node to the buffer.
 
         Raises:
-            ProtocolError: the node exceeded its credits.
+            ProtocolError: the node sent more events than flow control allowed.
         """
         self.credits.receive(chunk.attachment.account, chunk.batch.count)
         self._chunks.append(chunk)
@@ -114,17 +114,17 @@ class Inbox:
         self.leases.extend(chunk, until_s)
 
     async def wait_for_lease_check(self) -> None:
-        """Wait until it is time to check unacked events for leases to renew or expire."""
+        """Sleep until the next periodic check of the ack deadlines of received events."""
         while (check_interval_s := self.leases.check_interval_s) is None:
             await self._changed.wait()
         with anyio.move_on_after(check_interval_s):
             await self._shortened.wait()
 
     def expire(self, now_s: float) -> None:
-        """Drop buffered events whose ack deadline has passed; the node will redeliver them.
+        """Drop buffered events whose ack deadline has passed. The node will redeliver them.
 
-        Overdue events that the application already took still count against its limit of unacked
-        events until it asks for another event. A hung application is thus not sent more.
+        Events that the application is processing can time out too. Their flow-control credits are
+        freed only when the application waits for a new event, so a hung application gets no more.
         """
         if self._chunks:  # With an empty buffer, the application may just be waiting.
             self.activity.update(now_s, self._chunks[0].lease_s)

@@ -32,7 +32,10 @@ class _Lease:
 
 @dataclass(slots=True)
 class Renewal:
-    """A request to extend the ack deadline of events with the same partition and attempt number."""
+    """A lease renewal: a request to extend the ack deadline of several delivered events.
+
+    The events all have the same partition and the same delivery attempt number.
+    """
 
     attachment: Attachment
     partition: int
@@ -66,7 +69,7 @@ class Leases:
         self.stale = False
 
     def check(self, chunk: Chunk) -> None:
-        """Stop tracking a received batch if none of its events still awaits an ack or nack."""
+        """Check whether a batch still awaits any ack or nack; if not, forget its ack deadline."""
         if not chunk.is_open():
             self._by_chunk.pop(chunk, None)
 
@@ -76,7 +79,10 @@ class Leases:
             lease.until_s = max(lease.until_s, until_s)
 
     def due(self, now_s: float) -> list[Renewal]:
-        """Return the lease renewals to send now so that buffered events do not time out."""
+        """Return the requests to extend ack deadlines that are due to be sent now.
+
+        They keep events from timing out while they wait in the client's buffer.
+        """
         due: dict[tuple[Attachment, int, int, float], Renewal] = {}
         for chunk, lease in self._by_chunk.items():
             renew_at_s = lease.since_s + chunk.lease_s / CHECKS_PER_LEASE

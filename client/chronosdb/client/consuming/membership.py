@@ -120,11 +120,17 @@ class Membership:
                 await _confirmed(reply)
 
     async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Retry `attempt` until the deadline, refreshing leaders between attempts."""
+        """Call `attempt` until it succeeds or the request timeout passes.
+
+        The topic's partition leaders are looked up again between attempts.
+        """
         return await self._cluster.retry.run(attempt, self._pause)
 
     def attached(self, number: int) -> Attachment | None:
-        """Return the confirmed subscription on the leader of partition `number`, or None."""
+        """Return this consumer's subscription on the node that leads the given partition.
+
+        Return None if that node has not confirmed a subscription.
+        """
         address = ""
         if self._cluster.clustered:
             address = self._cluster.leaders.of(Partition(self._options.topic, number))
@@ -134,10 +140,10 @@ class Membership:
         )
 
     async def attachment(self, number: int) -> Attachment:
-        """Wait for a confirmed subscription on the leader of partition `number`.
+        """Wait until this consumer is subscribed on a partition's leader; return the subscription.
 
         Raises:
-            ChronosError: the membership has ended.
+            ChronosError: the consumer has failed or left its group.
         """
         while (attachment := self.attached(number)) is None:
             self._inbox.check()
@@ -147,7 +153,10 @@ class Membership:
         return attachment
 
     async def settled(self, number: int, attachment: Attachment, reply: ResponseFuture) -> None:
-        """Wait for a partition's leader to confirm an ack; fail if the leader changes first."""
+        """Wait until the leader of partition `number` has confirmed an ack request.
+
+        Raise NotLeader if another node becomes the leader first.
+        """
         if not self._cluster.clustered:
             await reply.wait(m.Done)
             return
@@ -155,7 +164,10 @@ class Membership:
         await self._cluster.response(partition, attachment.connection, reply, m.Done)
 
     def require_live(self, attachment: Attachment) -> Attachment:
-        """Return the given subscription if it is still connected; otherwise raise LeaseLost."""
+        """Check that the subscription that delivered an event is still connected, and return it.
+
+        Otherwise raise LeaseLost, because the event will be redelivered.
+        """
         alive = any(
             subscription.attachment is attachment for subscription in self._subscriptions.values()
         )
@@ -166,7 +178,7 @@ class Membership:
         return attachment
 
     def return_credits(self) -> None:
-        """Grant freed flow-control credits to the nodes, so that they can send more events."""
+        """Let the nodes send more events, now that acks or nacks have made room for them."""
         for subscription in self._subscriptions.values():
             subscription.return_credits()
         if self._inbox.credits.starved:
@@ -280,7 +292,10 @@ class Membership:
     # ---- helpers -----------------------------------------------------------------------------
 
     def _waits_s(self, *, stable: bool) -> Iterator[float]:
-        """Return the delays between leader lookups: longer once subscribed on every leader."""
+        """Return the seconds to wait between successive lookups of the partition leaders.
+
+        The waits are longer once the consumer is subscribed on every leader (`stable`).
+        """
         retry = self._cluster.retry
         return (
             Backoff(FIRST_REFRESH_S, REFRESH_S).delays_s(retry.unit) if stable else retry.delays_s()

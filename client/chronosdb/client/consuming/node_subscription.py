@@ -18,9 +18,9 @@ from chronosdb.wire.errors import ChronosError, NotFound
 
 
 class NodeSubscription:
-    """A consumer's subscription on one node, which puts received events in a shared buffer.
+    """A consumer's subscription on one node. It adds received events to the consumer's buffer.
 
-    Its buffered events are dropped when the connection is lost, because they will be redelivered.
+    If the connection is lost, this node's events are dropped from the buffer and later redelivered.
     """
 
     def __init__(
@@ -53,7 +53,10 @@ class NodeSubscription:
         self._changed = changed
 
     async def keep(self) -> None:
-        """Stay subscribed until cancelled, or raise the first non-retryable error."""
+        """Keep the subscription on this node alive, subscribing again after each lost connection.
+
+        This runs until it is cancelled or a non-retryable error is raised.
+        """
         with self.scope:
             while True:
                 attachment = await self._attach()
@@ -86,7 +89,7 @@ class NodeSubscription:
             self.attachment.grant(count)
 
     async def recall(self) -> None:
-        """Take back this node's surplus flow-control credits if other nodes need them."""
+        """Ask this node to give back unused flow-control credits if other nodes need them."""
         attachment, excess = self.attachment, self._inbox.credits.excess(self.account)
         if attachment is None or not self.confirmed or self.recalling or not excess:
             return

@@ -1,4 +1,7 @@
-"""Column-at-a-time decoding, four times faster than decoding each event separately."""
+"""Decoding of a received batch of events.
+
+A field is decoded for all events at once, which is four times faster than event by event.
+"""
 
 from __future__ import annotations
 

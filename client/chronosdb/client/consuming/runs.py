@@ -1,4 +1,7 @@
-"""Compact sets of event positions, stored as "runs": half-open (start, stop) ranges."""
+"""Compact storage of sets of integers, used to list the events in an ack.
+
+Each run of consecutive integers is stored as one half-open (start, stop) range.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ Run: TypeAlias = tuple[int, int]
 
 
 def runs_of(positions: Sequence[int]) -> list[Run]:
-    """Compress integer `positions`, in any order, into half-open (start, stop) ranges."""
+    """Compress integers into half-open ranges: [1, 2, 3, 7] becomes [(1, 4), (7, 8)].
+
+    The input need not be sorted.
+    """
     if not positions:
         return []
     first = positions[0]

@@ -77,7 +77,10 @@ class Subscription:
     async def nack(
         self, slices: Sequence[Slice], delay_ms: int | None, reason: str
     ) -> list[LeaseLost]:
-        """Request redelivery of events; return LeaseLost errors for any no longer leased."""
+        """Ask for events to be redelivered.
+
+        Return LeaseLost errors for events that this consumer no longer holds.
+        """
         self._settle(slices)
         lost: list[LeaseLost] = []
         for group in _nack_groups(slices):
@@ -175,7 +178,7 @@ class _Batches:
 
 
 def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
-    """Split events to nack into groups, to limit the number of nack requests in flight."""
+    """Split the events to be nacked into smaller lists, to limit the requests in flight."""
     group: list[Slice] = []
     size = 0
     for chunk, start, stop in slices:
@@ -190,8 +193,13 @@ def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
 
 
 async def _wait_for_lease_response(reply: ResponseFuture) -> None:
-    """Wait for a nack or extend response, converting NotLeader to LeaseLost."""
+    """Wait for the response to a nack or to an extension of an ack deadline.
+
+    Raise LeaseLost if the node no longer leads the partition.
+    """
     try:
         await reply.wait(m.Done)
     except NotLeader as error:
-        raise LeaseLost(f"the lease ended with a leader change: {error.message}") from None
+        raise LeaseLost(
+            f"this consumer no longer holds the event after a leader change ({error.message})"
+        ) from None

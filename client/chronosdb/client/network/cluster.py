@@ -81,7 +81,9 @@ class Cluster:
         )
 
     async def call_upgraded(self, level: int, make_request: RequestFactory, expected: type[R]) -> R:
-        """Send a request to a node whose version is new enough: feature level `level` or higher.
+        """Send a request to any node that runs a ChronosDB version new enough to handle it.
+
+        `level` is the lowest feature level (data format version) that the node must support.
 
         Raises:
             Conflict: every reachable node is older.
@@ -112,8 +114,10 @@ class Cluster:
     async def delete(self, make_request: RequestFactory) -> None:
         """Send a request that deletes an object, such as a topic, to any node, with retries.
 
+        NotFound on a retry counts as success if an earlier attempt may have deleted the object.
+
         Raises:
-            NotFound: the object does not exist, and no earlier attempt can have deleted it.
+            NotFound: the object did not exist.
             ChronosError: see `Retry.run`.
         """
         maybe_deleted = False
@@ -132,7 +136,10 @@ class Cluster:
         await self._on_any_node(once)
 
     async def _on_any_node(self, once: Callable[[Connection], Awaitable[R]]) -> R:
-        """Run a request on any node, with retries. If they all fail, avoid that node next time."""
+        """Send a request to any node, with retries.
+
+        If the retries run out, later requests avoid the node that was tried last.
+        """
         tried: Connection | None = None
 
         async def attempt() -> R:
@@ -168,7 +175,7 @@ class Cluster:
         def unless_abandoned(make_request: RequestFactory, request: int) -> m.Message:
             # Drop abandoned requests, which would otherwise pile up on a slow connection.
             if abandoned:
-                raise ConnectionLost("the request was abandoned by its caller")
+                raise ConnectionLost("the request was not sent because its caller stopped waiting")
             return make_request(request)
 
         async def finish_oldest() -> int:
@@ -224,11 +231,14 @@ class Cluster:
         self._refresher.update(reply)
 
     async def refresh(self, topic: str) -> None:
-        """Try to refresh a topic's leaders; see `MetadataRefresher.refresh`."""
+        """Try to fetch a topic's current partition leaders into the cache."""
         await self._refresher.refresh(topic)
 
     async def pause(self, partition: Partition, error: ChronosError, delay_s: float) -> None:
-        """Back off after `error`, and refresh the leaders if they may have changed."""
+        """Wait before retrying a failed request.
+
+        If the error suggests that the partition's leader changed, also look up the leader again.
+        """
         if not self.clustered:
             await anyio.sleep(delay_s)
             return
@@ -239,7 +249,10 @@ class Cluster:
             await self.refresh(partition.topic)
 
     async def exists_elsewhere(self, partition: Partition, error: NotFound) -> bool:
-        """Return whether a partition exists although a node with stale metadata said NotFound."""
+        """Return whether a partition exists even though one node answered NotFound.
+
+        That node's metadata may be stale, so the topic's leaders are fetched again.
+        """
         if not self.clustered or error.details:
             return False
         await self.refresh(partition.topic)
@@ -297,7 +310,10 @@ class Cluster:
         first: SentRequest | None,
         expected: type[R],
     ) -> R:
-        """Retry a request until the leader responds. `first` is an attempt already sent, if any."""
+        """Complete a request to a partition's leader, retrying as needed; return the response.
+
+        If the caller has already sent the request once, it passes that attempt as `first`.
+        """
         attempts = iter((first,))
 
         async def attempt() -> R:

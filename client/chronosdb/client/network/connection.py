@@ -125,9 +125,9 @@ class Connection:
         return reply
 
     def send_one_way(self, make: Callable[[], m.Message]) -> None:
-        """Queue a one-way message, built just before it is written.
+        """Queue a message that gets no response. Do nothing if the connection is lost.
 
-        Does nothing once the connection is lost.
+        The callback `make` builds the message just before it is sent.
         """
         if self._loss is None:
             self._outbox.push(lambda: self._encode(make()))
@@ -142,7 +142,10 @@ class Connection:
         self._sinks.pop(subscription, None)
 
     def bind_replay(self, stream: int, sink: ReplaySink) -> None:
-        """Pass a replay's messages to the callback `sink`; on disconnect, pass it a ReplayEnd."""
+        """Register a callback for the messages of one replay (a stream of stored events).
+
+        If the connection is lost, the callback receives a ReplayEnd message.
+        """
         assert stream not in self._replays, "the stream id is already in use"
         self._replays[stream] = sink
 
@@ -151,7 +154,7 @@ class Connection:
         self._replays.pop(stream, None)
 
     def loss(self) -> ConnectionLost:
-        """Return the error that ended the connection, which must already be lost."""
+        """Return the error that ended the connection. Call this only after the connection ended."""
         assert self._loss is not None, "the connection is open"
         return self._loss
 

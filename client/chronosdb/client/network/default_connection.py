@@ -20,7 +20,10 @@ STABLE_S: Final = 5.0
 
 
 class DefaultConnection:
-    """A connection to any node that reconnects automatically and calls `on_connect` each time."""
+    """A self-reconnecting connection, used for requests that any node can handle.
+
+    The `on_connect` callback receives each new connection.
+    """
 
     def __init__(
         self,

@@ -76,9 +76,9 @@ class Dialer:
             raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s") from None
 
     async def _race(self, address: Address, hosts: list[str]) -> Connection:
-        """Try a host's IP addresses concurrently; keep the first to complete the handshake.
+        """Connect to a host's IP addresses concurrently, and return the first working connection.
 
-        A TCP connection alone proves too little, because a hung node still accepts connections.
+        A connection must complete the protocol handshake, because a hung node still accepts TCP.
         """
         connected: list[tuple[ByteStream, Connection]] = []
         failures: list[ChronosError] = []
@@ -146,7 +146,7 @@ def _accepted(message: object) -> m.Welcome:
         case m.Welcome() if message.max_frame_bytes < MIN_FRAME_BYTES:
             raise ProtocolError(
                 f"the node limits frames to {message.max_frame_bytes} bytes; this client needs"
-                f" {MIN_FRAME_BYTES}"
+                f" a limit of at least {MIN_FRAME_BYTES} bytes"
             )
         case m.Welcome():
             return message

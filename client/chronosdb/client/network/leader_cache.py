@@ -22,7 +22,10 @@ class Partition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Topic:
-    """Leader addresses by partition; "" for a standalone node or a leaderless partition."""
+    """A topic's cache entry: the address of each partition's leader, and the metadata version.
+
+    An address is empty if the partition has no leader or the node is not part of a cluster.
+    """
 
     leaders: Sequence[str]
     version: int
@@ -49,7 +52,10 @@ class LeaderCache:
         return () if known is None else known.leaders
 
     def update(self, reply: m.TopicReply) -> bool:
-        """Cache a topic description unless it is outdated; return whether leaders changed."""
+        """Cache the partition leaders from a node's response, and return whether they changed.
+
+        A response that is older than the cached entry is ignored.
+        """
         topic, version = reply.topic, reply.version
         known = self._known(topic.name)
         if known is not None and version < known.version:
@@ -67,7 +73,10 @@ class LeaderCache:
         self._topics.pop(topic, None)
 
     def reset_versions(self) -> None:
-        """Forget cached metadata versions: a cluster restored from backup may report lower ones."""
+        """Reset the cached metadata versions to 0, so that the next update is always accepted.
+
+        This is needed because versions can go backwards when a cluster is restored from a backup.
+        """
         self._topics = {name: _Topic(entry.leaders, 0) for name, entry in self._topics.items()}
 
     def _known(self, name: str) -> _Topic | None:

@@ -57,7 +57,10 @@ class MetadataRefresher:
             await self._start(topic, None).done.wait()
 
     def notify(self, topic: str, connection: Connection | None = None) -> None:
-        """Refresh a cached topic's leaders in the background, trying `connection` first."""
+        """Start a background lookup of a topic's partition leaders, because they may have changed.
+
+        The node on `connection` is asked first. Topics that are not cached are ignored.
+        """
         if self._leaders.all(topic) and not self._nodes.closed:
             self._start(topic, connection)
 
@@ -89,7 +92,7 @@ class MetadataRefresher:
         del self._refreshes[topic]
 
     async def _query_nodes(self, topic: str, notifier: Connection | None, state: _Refresh) -> bool:
-        """Request a topic's leaders from one node after another; return whether any gave them."""
+        """Ask one node after another for a topic's partition leaders; return True on success."""
         with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
             await self._nodes.any()
         candidates = self._candidates(topic, notifier)
@@ -112,7 +115,10 @@ class MetadataRefresher:
         return await self._others_describe(topic, state)
 
     async def _others_describe(self, topic: str, state: _Refresh) -> bool:
-        """Request a topic's leaders from nodes not yet connected; return whether any gave them."""
+        """Look up a topic's leaders on the nodes to which the client has no connection yet.
+
+        Return True on success.
+        """
         for address in self._nodes.others():
             with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
                 connection = await self._nodes.node(address)
@@ -123,10 +129,10 @@ class MetadataRefresher:
         return False
 
     def _candidates(self, topic: str, notifier: Connection | None) -> Sequence[Connection]:
-        """Return the open connections in the order in which to ask them for a topic's leaders.
+        """Return the open connections, sorted by which node to ask first for a topic's leaders.
 
-        A node that announced a leader change is first, then the most recently active. The node
-        asked last time is last: it may be cut off from the cluster and keep giving stale answers.
+        A node that announced a leader change comes first. The others follow, most recently heard
+        from first. The node used for the previous lookup goes to the end, in case it is stale.
         """
         last = self._last_queried.get(topic)
         found = sorted(

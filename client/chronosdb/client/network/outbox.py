@@ -40,9 +40,10 @@ class Outbox:
             self._filled.set()
 
     async def take(self, limit: int) -> bytes:
-        """Wait until a frame is queued, then remove and return up to about `limit` bytes.
+        """Wait for queued frames, then remove and return up to about `limit` bytes of them.
 
-        Only the connection's writer task calls this, after sending the previous result.
+        Only the connection's writer task calls this. Each call signals that the frames taken
+        earlier have been sent.
         """
         if not self._frames:
             if self._idle is not None:
@@ -54,7 +55,10 @@ class Outbox:
         return self.take_nowait(limit)
 
     def take_nowait(self, limit: int | None = None) -> bytes:
-        """Remove and return queued frames without waiting: all, or up to about `limit` bytes."""
+        """Remove queued frames and return their bytes, without waiting for new frames.
+
+        If `limit` is given, stop once that many bytes have been taken.
+        """
         taken: list[bytes] = []
         size = 0
         while self._frames and (limit is None or size < limit):

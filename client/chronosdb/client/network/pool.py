@@ -1,6 +1,7 @@
-"""The client's connections: a default one, plus one per additional node as needed.
+"""The client's pool of connections to nodes.
 
-A client of a standalone node (empty `Welcome.address`) uses only the default connection.
+One default connection goes to any reachable node. In a cluster, connections to other nodes are
+opened on demand.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class ConnectionPool:
         self.closed = False
 
     async def run(self) -> None:
-        """Keep a connection to any node until cancelled."""
+        """Keep the pool's default connection open, reconnecting as needed, until cancelled."""
         await self._default.run()
 
     async def close(self) -> None:
@@ -100,11 +101,14 @@ class ConnectionPool:
         return await self._other() or self.some or await self._default.connection()
 
     def avoid(self, connection: Connection) -> None:
-        """Prefer other nodes from now on: this connection's node may be cut off from the rest."""
+        """Mark this connection's node as failing, so that requests prefer other nodes."""
         self._avoided = connection.welcome.address
 
     async def _other(self) -> Connection | None:
-        """If a failing node is being avoided, return a connection to another node; else None."""
+        """Return a connection to a node other than the one marked as failing by `avoid`.
+
+        Return None if no node is marked, or if no other node is reachable.
+        """
         if not self._avoided:
             return None
         for connection in self.open():
@@ -133,7 +137,7 @@ class ConnectionPool:
         return entry.reach()
 
     async def node(self, address: str) -> Connection:
-        """Return a connection to the node at `address`, or to any node if it is "".
+        """Return a connection to the node at `address`. An empty address means any node.
 
         Raises:
             ChronosError: the node is unreachable.

@@ -45,9 +45,9 @@ class Retry:
         """Call `attempt` until it succeeds, and return its result.
 
         Raises:
-            ChronosError: a non-retryable error, or the last error before the deadline. An error
-                with an unknown outcome takes precedence over later retryable rejections such as
-                Overloaded, which would imply that nothing was stored.
+            ChronosError: a non-retryable error, or the last error before the deadline. If an
+                earlier attempt failed but may have taken effect, its error is raised instead of
+                a later retryable rejection. The caller then knows that data may have been stored.
             Timeout: the deadline passed during an attempt.
         """
         reported: ChronosError | None = None

@@ -1,8 +1,8 @@
 """Automatic batching of concurrent `publish` calls into one request per partition.
 
-Batching pays because a request's overhead equals the cost of about twenty events. A lone publish is
-sent immediately. Events published while a request is in flight are collected until its response
-arrives or a short timeout passes. Only a slow or rejected request gets its own task, for retries.
+If no request is in flight, an event is sent immediately. Otherwise events are collected until the
+response arrives or a short timeout passes. A slow or rejected request is retried in a background
+task. Batching matters because each request costs about as much as twenty events.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ _MAX_WAIT_S: Final = 0.01
 
 
 class Destination(NamedTuple):
-    """The partition, partition count and acks level that all events of a publish request share."""
+    """The target of a publish request: a partition, the topic's partition count and `acks`.
+
+    Only events with the same destination can be batched together.
+    """
 
     partition: Partition
     partitions: int
@@ -102,13 +105,16 @@ class _Frame:
             self.scope.cancel()
 
     def end(self, outcomes: Sequence[Outcome]) -> None:
-        """Give each waiting `publish` call its outcome, or a client-closed error if none exist."""
+        """Finish this batch: store each event's result or error, and wake the waiting publishers.
+
+        If `outcomes` is empty, every event fails with the error "the client is closed".
+        """
         self.outcomes = outcomes or [client_closed() for _ in self.events]
         self.done.set()
 
 
 class _Queue:
-    """The batch being filled for one partition, and the number of batches in flight before it."""
+    """One partition's publish queue: its newest batch and a count of the batches in flight."""
 
     __slots__ = ("frame", "in_flight")
 
@@ -172,7 +178,10 @@ class AutoBatcher:
         reply.then(partial(self._on_response, frame))
 
     def _request(self, frame: _Frame, request: int) -> m.Publish:
-        """Close the frame to new events and encode it, just before it is written."""
+        """Build the publish request for a batch, just before it is sent.
+
+        No more events can be added to the batch afterwards.
+        """
         frame.open = False
         (topic, partition), partitions, acks = frame.to
         frame.columns = columns = columns_of(frame.events, self._ids)
@@ -243,7 +252,7 @@ class AutoBatcher:
         )
 
     async def _store(self, whole: _Frame, events: Sequence[Event]) -> list[PublishResult]:
-        """Publish some events of a rejected batch in a request of their own."""
+        """Publish part of a rejected batch again as a separate request, and return the results."""
         frame = _Frame(whole.to)
         frame.events += events
         frame.cancelled = whole.cancelled

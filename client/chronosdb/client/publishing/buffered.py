@@ -64,7 +64,10 @@ class Sent:
 
 
 class _Queue:
-    """The unsent events of one partition. While there are any, one task is waiting to send them."""
+    """The buffered events of one partition that are waiting to be published.
+
+    A non-empty queue always has one background task that will send its next batch.
+    """
 
     def __init__(self) -> None:
         self.waiting: list[Sent] = []

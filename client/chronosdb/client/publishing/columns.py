@@ -86,7 +86,7 @@ class Columns(NamedTuple):
         return [self._row_bytes + sum(one) for one in zip(*lengths, strict=True)]
 
     def _variable(self, indices: Sequence[int]) -> list[Sequence[bytes]]:
-        """Return the ids, payloads, keys and headers of the events at `indices`."""
+        """Return the selected events' variable-length fields: ids, payloads, keys and headers."""
         columns = (self.ids, self.payloads, self.keys, self.metas)
         return [picked(column, indices) for column in columns if column]
 
@@ -142,7 +142,10 @@ def _named(message_ids: Sequence[str | None], new_ids: IdGenerator) -> Sequence[
 
 
 def picked(column: Sequence[T], indices: Sequence[int]) -> Sequence[T]:
-    """Return the items of `column` at the sorted `indices`. An empty column stays empty."""
+    """Return the items of a list at the given indices, which must be sorted.
+
+    An empty list stands for a field that no event uses, and is returned unchanged.
+    """
     if not column or len(indices) == len(column):
         return column
     return [column[i] for i in indices]

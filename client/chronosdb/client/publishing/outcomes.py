@@ -21,12 +21,12 @@ async def publish_each(
     events: Sequence[Event],
     first: Awaitable[list[PublishResult]] | None = None,
 ) -> list[Outcome]:
-    """Publish `events` together, and return a result or a separate exception for each.
+    """Publish events as one batch, and return a result or an exception for each event.
 
-    If the batch has already been sent, `first` is the awaitable result of that attempt.
+    A node rejects a whole batch if one event is invalid. The batch is then split and published
+    again until only the invalid events fail. Message ids prevent duplicates.
 
-    The node rejects a whole batch if one event is invalid. That event is identified from the error
-    or by bisection, and the rest are republished. Their ids prevent duplicates.
+    If the caller has already sent the batch, it passes the pending result as `first`.
     """
     try:
         return [*await (first or publish(events))]
@@ -45,9 +45,10 @@ async def publish_each(
 
 
 def taken_ids(error: ChronosError, events: Sequence[Event]) -> dict[str | None, Conflict]:
-    """Return a Conflict for each message id that `error` reports as conflicting.
+    """Find the message ids that a publish error reports as already used by different events.
 
-    An id shared by several of `events` is omitted, because the first such event may be valid.
+    Return a Conflict error for each id. An id that occurs more than once in this batch is left out,
+    because its first occurrence may be valid.
     """
     named = error.details.get("message_ids") if isinstance(error, Conflict) else None
     if not isinstance(named, list):

@@ -1,4 +1,4 @@
-"""Batch publishing: routes events to partitions and pipelines the frames."""
+"""Publishing of many events: groups them by partition and pipelines the publish requests."""
 
 from __future__ import annotations
 
@@ -84,10 +84,10 @@ def partition_of(event: Event, partitions: int) -> int:
 
 
 async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Callable[[Event], int]:
-    """Return a function that maps an event to its partition, or to 0 if the topic is unknown.
+    """Return a function that maps an event to its partition number (0 if the topic is unknown).
 
-    The partition count is fetched first: if the mapping changed while events were buffered, events
-    with the same key could be reordered.
+    The topic's partition count is fetched first, so that the mapping does not change later. A
+    change could reorder buffered events that have the same key.
     """
     with suppress(ChronosError):
         await topics.partitions(topic)
@@ -107,7 +107,10 @@ def _requests(
 def publish_request(
     partition: Partition, partitions: int, batch: memoryview, acks: int | None = None
 ) -> RequestFactory:
-    """Build a publish request. `partitions` is the partition count used for routing."""
+    """Return a function that builds a publish request for a batch, given a request id.
+
+    `partitions` is the number of partitions that the client believes the topic has.
+    """
     topic, number = partition
     return lambda request: m.Publish(request, topic, number, batch, acks, partitions)
 

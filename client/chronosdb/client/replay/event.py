@@ -1,4 +1,4 @@
-"""Replayed events and the frames that they are decoded from."""
+"""The events that `Client.replay` returns, and the received batches that hold them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class ReplayChunk:
     __slots__ = ("batch", "by", "fired", "offsets", "partition", "positions", "published", "times")
 
     def __init__(self, message: m.Replayed, by: ReplayBy, partition: int) -> None:
-        """Parse a Replayed message; raise ProtocolError if its per-event arrays differ in size."""
+        """Parse a batch of replayed events; raise ProtocolError if the batch is malformed."""
         self.by = by
         self.partition = partition
         self.batch = ReadBatch(message.batch)

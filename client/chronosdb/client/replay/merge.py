@@ -30,10 +30,12 @@ class Merge:
         self._unknown = list(sources)
 
     def ready(self) -> Source | None:
-        """Return the partition stream whose event is next in order, or None if not yet known.
+        """Return the per-partition stream that holds the next event in time order, without waiting.
+
+        Return None if no event is ready.
 
         Raises:
-            ChronosError: a source failed.
+            ChronosError: a stream failed.
         """
         if self._unknown:
             self._poll()
@@ -42,10 +44,12 @@ class Merge:
         return self._heap[0][-1]
 
     async def next(self) -> Source | None:
-        """Wait for the next event and return its partition's stream; None once all have ended.
+        """Wait until the next event in time order is known; return the stream that holds it.
+
+        There is one stream per partition. Return None once all streams have ended.
 
         Raises:
-            ChronosError: a source failed or could not be opened.
+            ChronosError: a stream failed or could not be opened.
         """
         while (source := self.ready()) is None:
             if not self._unknown:
@@ -58,7 +62,7 @@ class Merge:
         return source
 
     def take(self) -> tuple[ReplayChunk, int]:
-        """Remove the earliest buffered event; return its batch and its index in that batch."""
+        """Remove the earliest buffered event, and return it as (batch, index within the batch)."""
         source = self._heap[0][-1]
         taken = source.take()
         if not source.has_head:

@@ -38,11 +38,11 @@ class ReplayOptions:
         return range(count) if self.key is None else (partition_for(self.key, b"", count),)
 
     def token(self, places: Mapping[int, ReplayPlace]) -> bytes:
-        """Encode these options and the partitions' resume points as a token."""
+        """Build a token for resuming a replay, from its options and each partition's progress."""
         return encode_token(self._token(places))
 
     def places(self, token: bytes | None) -> dict[int, ReplayPlace]:
-        """Return each partition's resume point from `token`.
+        """Decode a resume token into the point at which the replay continues in each partition.
 
         Raises:
             InvalidArgument: the token is malformed or belongs to a replay with other options.
@@ -105,11 +105,14 @@ def replay_options(
 
 
 def check_follow(order: ReplayBy, *, follow: bool) -> bool:
-    """Validate `follow` (keep waiting for new events), which by="scheduled" does not allow."""
+    """Validate the `follow` option, which makes a replay keep waiting for new events.
+
+    The option is rejected for a replay in order of due time (by="scheduled").
+    """
     if follow and order == "scheduled":
         raise InvalidArgument(
-            "by='scheduled' cannot follow new events, which may be due before those already"
-            " returned; use by='published' or by='fired'"
+            "by='scheduled' cannot follow (wait for) new events, because they could arrive"
+            " out of due-time order; turn off follow, or use by='published' or by='fired'"
         )
     return follow
 
