@@ -74,9 +74,10 @@ class LockGroup(Message, frozen=True, array_like=True, tag=203):
 
 
 class GroupLocked(Message, frozen=True, array_like=True, tag=204):
-    """The response to a group lock request, listing the group's members on the responding node.
+    """The response to a request to lock a consumer group against joins.
 
-    If there are members, the lock was granted only if the request was forced.
+    It lists the group's members on the responding node. A non-empty list means that the lock was
+    refused, unless the request set `force`.
     """
 
     members: list[str]
@@ -105,7 +106,10 @@ class ResetCursors(Message, frozen=True, array_like=True, tag=206):
 
 
 class EndGroup(Message, frozen=True, array_like=True, tag=207):
-    """Delete a consumer group, locked against joins, from partitions that the receiver leads."""
+    """A request to delete a consumer group from partitions that the receiving node leads.
+
+    The group must first be locked so that no consumer can join.
+    """
 
     topic: Name
     group: Name

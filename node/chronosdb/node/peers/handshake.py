@@ -138,7 +138,10 @@ class PeerValidator(Protocol):
     """Decides whether an authenticated node may connect."""
 
     def check_peer(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
-        """Return the reason to refuse a peer's connection, or None. Notes its feature level."""
+        """Return the reason to refuse a peer's connection, or None to accept it.
+
+        Also records `level`, the version of cluster features that the peer supports.
+        """
 
 
 class OutboundHandshake:

@@ -66,7 +66,10 @@ class Peers:
         self._watchers.append((on_up, on_down))
 
     def watch_inbound(self, on_connected: Callable[[str], None]) -> None:
-        """Register a callback for when a peer connects to this node, possibly after frame loss."""
+        """Register a callback that runs whenever a peer connects to this node.
+
+        A new connection means that frames sent on the previous one may have been lost.
+        """
         self._inbound_watchers.append(on_connected)
 
     def set_peers(self, members: Mapping[str, PeerInfo]) -> None:

@@ -98,7 +98,10 @@ def _oldest(history: History, request: m.Replay) -> int:
 
 
 def _first(history: History, request: m.Replay) -> int:
-    """Return the offset or delivery position where a replay starts; the end if nothing matches."""
+    """Return the index of a replay's first event, or the committed end if no event matches.
+
+    The index counts in delivery order for a replay by fire time. Otherwise it is an offset.
+    """
     if request.start is not None and request.by == "offset":
         return max(0, request.start)
     oldest, committed = _oldest(history, request), _committed(history, request)

@@ -13,7 +13,7 @@ from chronosdb.node.partition.stored.page import COUNT_BYTES, Page, fitting
 
 
 class Selection(NamedTuple):
-    """A subset of the requested events, in replay order."""
+    """Events read for a replay, with the index of each in the list of requested offsets."""
 
     #: The events' indices in the requested offsets.
     chosen: Int64s

@@ -62,7 +62,7 @@ class Scan(Protocol):
 
 
 class _RangeScan(Scan):
-    """A scan of the log range [at, stop), limited to the times in `span`."""
+    """The base class of scans that read a range of events in log order and filter them by time."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
         self._history = history
@@ -102,7 +102,7 @@ class PublishScan(_RangeScan):
         return NO_ROWS if self._follows and self._at < self._stop else None
 
     def _are_all_wanted(self, reader: EventReader, first: Stored, stop: int) -> bool:
-        """Tell whether all events from record `first` to offset `stop` are in the time range."""
+        """Tell whether a range of events can be replayed without checking each publish time."""
         if stop <= first.stop:
             return True
         last = reader.stored(stop - 1)

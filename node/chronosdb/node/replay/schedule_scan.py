@@ -1,11 +1,12 @@
-"""The replay scan in (schedule_ts, offset) order, over both pending and fired events.
+"""Lists a replay's events in (due time, offset) order, whether pending or already fired.
 
-The log is divided into regions. Each pass over them selects a window: the next batch of (due time,
-offset) pairs after the last one sent. A region with an index file is already sorted, so only the
-relevant pairs are read. Other regions are scanned, unless their range of due times rules them out.
+The log is not in that order, so the scan makes repeated passes over it, region by region. Each pass
+selects the next batch of (due time, offset) pairs. If a region has a sorted index file, only the
+relevant pairs are read. Other regions are read in full, unless their due times are out of range.
 
-PUBLISH, MOVE and CARRY records each assign a due time to an offset, and the last assignment below
-the replay's end wins. Outdated pairs and cancelled events are removed from each selected window.
+Several records can give an event a due time: when it is published, rescheduled, or copied out of an
+expired segment. The last such record within the replay wins. Outdated pairs and cancelled events
+are removed from each batch.
 """
 
 from __future__ import annotations
@@ -135,7 +136,10 @@ class ScheduleScan(Scan):
         return region
 
     def _indexed(self, file: IndexFile) -> _Region:
-        """Find a log region's range of due times from its index file. Does blocking I/O."""
+        """Summarize the part of the log that an index file covers, such as its due time range.
+
+        Does blocking I/O.
+        """
         header = file.header
         region = _Region(header.start_lsn, file)
         region.stop_lsn = header.stop_lsn
@@ -147,7 +151,10 @@ class ScheduleScan(Scan):
         return region
 
     def _rows(self, region: _Region, last: Place) -> Due:
-        """Read a log region's unsent (due time, offset) pairs up to `last`. Does blocking I/O."""
+        """Read the (due time, offset) pairs still to be replayed from one part of the log.
+
+        Pairs that sort after `last` are left out. Does blocking I/O.
+        """
 
         def wanted(due: Due) -> Due:
             return _up_to(_later_than(self._inside(due), self._after), last)
@@ -172,7 +179,10 @@ class ScheduleScan(Scan):
         return joined([records.read_due(record) for record in scan if record.kind == Kind.MOVE])
 
     async def _select(self, regions: list[_Region]) -> Due:
-        """Return the next sorted batch of (due time, offset) pairs, even if rescheduled since."""
+        """Return the next sorted batch of (due time, offset) pairs.
+
+        The batch may include outdated due times of rescheduled events.
+        """
         found: list[Due] = []
         count = 0
         last: Place = (UNBOUNDED, UNBOUNDED)

@@ -49,5 +49,5 @@ class LeaseView(Protocol):
         ...
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
-        """Request an election, because this node can no longer lead a partition in `epoch`."""
+        """Report that this node cannot lead a partition in `epoch`, to trigger an election."""
         ...

@@ -1,8 +1,11 @@
-"""Checks a replica's log before a reassignment to other nodes deletes it (guarantee I18).
+"""Checks that a replica's log is safe to delete after its partition moved to other nodes.
 
-After a rollback or an unclean election, a node that was offline may hold the only copy of some
-committed records. No leader contacts that node again, so it compares the logs itself. The cluster
-has lost its records if another replica has committed a newer epoch at the same LSNs.
+A node that was offline may hold the only copy of some committed records. This can follow an unclean
+election, or the restore of other nodes from old disk snapshots. Such records must not be deleted
+(guarantee I18).
+
+No leader contacts a former replica, so the node itself compares its log with the current replicas.
+They lack its records if they have committed records of a newer epoch at the same LSNs.
 """
 
 from __future__ import annotations
@@ -58,9 +61,10 @@ class DepartureCheck:
         self._view = view
 
     async def preserve(self, identity: PartitionId) -> None:
-        """Quarantine a closed log if it holds committed records that the other replicas lack.
+        """Quarantine a removed replica's log if it has committed records that the others lack.
 
-        If the logs cannot be compared, keep this one for a limited time, without an alert.
+        If the comparison with the other replicas fails, the local log is set aside for a limited
+        time instead. That raises no alert.
         """
         env, directory = self._env, self._data_dir.partition(identity.directory)
         topic = self._view().topics.get(identity.topic)

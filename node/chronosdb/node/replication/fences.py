@@ -1,10 +1,12 @@
 """The fences file, which stores the fencing epoch and status of each replica on this node.
 
-A replica rejects leaders older than its *fencing epoch*. The epoch is stored before the controller
-gets a response, so an old leader cannot commit once enough replicas are fenced.
+A replica rejects leaders whose epoch is below its *fencing epoch*. The controller raises that epoch
+during an election, and the node saves it before responding. An old leader therefore cannot commit
+once enough replicas have responded.
 
-The file lists each replica that the node has *held*, to tell a lost log from a new one. It also
-marks replicas as *incomplete* (lack committed records) or *unverified* (may have been rolled back).
+The file also lists the replicas that this node hosts, so that a lost log is not mistaken for a new
+one. A replica is marked *incomplete* if it lacks committed records. It is marked *unverified* if it
+might, for example because the node was restored from an old disk snapshot.
 """
 
 from __future__ import annotations
@@ -99,7 +101,7 @@ class Fences:
             self._write(parts=self._file.parts | {name})
 
     def mark_unverified(self, names: Collection[str]) -> None:
-        """Note that replicas may have lost records. Durable on return; may raise DiskFull."""
+        """Durably mark the named replicas as possibly missing records. May raise DiskFull."""
         if not self._file.unverified.issuperset(names):
             self._write(unverified=self._file.unverified.union(names))
 

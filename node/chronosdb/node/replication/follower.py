@@ -116,7 +116,9 @@ class Follower:
                 except CorruptRecord as error:
                     # The replica manager repairs the record in the background.
                     logger.warning(
-                        "partition %s: applying is paused until a repair: %s", self._name, error
+                        "partition %s: cannot apply records until the corrupt log is repaired: %s",
+                        self._name,
+                        error,
                     )
                 await trio.sleep(_CORRUPTION_RETRY_S)
                 self._wake.set()
@@ -140,13 +142,16 @@ class Follower:
             await self._drop_segments()
 
     async def _keep_pace(self) -> None:
-        """Write an overdue checkpoint before more records are applied. Appends do not wait."""
+        """Write a checkpoint if checkpoints have fallen too far behind the log.
+
+        This delays applying records. The follower keeps storing new records meanwhile.
+        """
         if self._checkpointer.is_lagging:
             await self.save()
         await trio.lowlevel.checkpoint()
 
     def is_over(self, corruption: LogCorrupt | CorruptRecord) -> bool:
-        """Return whether the leader has deleted a corrupt record, which then needs no repair."""
+        """Return whether a corrupt record can be ignored, as it precedes the leader's log start."""
         return first_corrupt_lsn(corruption) < self._leader_start_lsn
 
     async def save(self) -> None:
@@ -217,7 +222,10 @@ class Follower:
         return Status.OK
 
     def _reset_log(self, plain: PlainPoint) -> Status:
-        """Request a log reset, because the leader has deleted the records needed next."""
+        """Arrange for this follower's log to be emptied and restarted at the leader's log start.
+
+        This is needed when the leader has already deleted the records that the follower lacks.
+        """
         self.end_session()
         self.reset_at = Point(plain.lsn, plain.offset, plain.position, plain.ts_ms)
         return Status.AGAIN
@@ -305,10 +313,10 @@ class Follower:
             self._wake.set()
 
     def _has_all(self, item: AppendItem) -> bool:
-        """Return whether this log holds every committed record.
+        """Return whether this follower is certain to hold every committed record.
 
-        The leader's high watermark is reliable only once a record of its own epoch is committed:
-        after a restart it starts at the last checkpoint.
+        A restarted leader may report a high watermark that is too low. The answer is therefore
+        False until the leader has committed a record in its current epoch.
         """
         epoch_starts = self._opened.epochs.epoch_starts
         if not epoch_starts or epoch_starts[-1].epoch != item.epoch:

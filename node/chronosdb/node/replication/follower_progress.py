@@ -34,7 +34,7 @@ _PAUSE_MAX_S: Final = 1.0
 
 
 class LeaderEpoch(Protocol):
-    """The part of a partition leader that `FollowerProgress` uses."""
+    """The interface through which a follower's progress tracker accesses the partition leader."""
 
     identity: PartitionId
     epoch: int
@@ -47,7 +47,7 @@ class LeaderEpoch(Protocol):
         ...
 
     def counts(self, node: str) -> bool:
-        """Return whether a follower is in the ISR."""
+        """Return whether a follower counts towards the commit quorum, by being in the ISR."""
         ...
 
     @property
@@ -122,7 +122,7 @@ class FollowerProgress:
 
     @property
     def counts(self) -> bool:
-        """Whether the follower is in the ISR."""
+        """Whether the follower counts towards the commit quorum, by being in the ISR."""
         return self._leader.counts(self.node)
 
     @property

@@ -70,7 +70,10 @@ class IsrTracker:
         return [self.assignment.isr, *([self._proposed] if self._proposed else [])]
 
     def begin(self, lsn: int) -> None:
-        """Start a leader epoch, taking the log end `lsn` as the upper bound of earlier commits."""
+        """Initialize the high watermark for a new leader epoch to `lsn`, the end of the log.
+
+        The new leader must assume that any record in its log may have been committed.
+        """
         self.high_watermark = lsn
 
     def assign(self, assignment: Assignment) -> None:

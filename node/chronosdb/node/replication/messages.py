@@ -81,7 +81,10 @@ class BeginResult(Struct, frozen=True, array_like=True):
 
 
 class PlainPoint(Struct, frozen=True, array_like=True):
-    """A location in a log, as sent to peers: LSN, event offset, delivery position and time."""
+    """A location in a log, in the form sent to peers.
+
+    It holds the LSN, the event offset, the number of events fired so far, and a timestamp.
+    """
 
     lsn: _Number
     offset: _Number
@@ -169,7 +172,10 @@ class FenceResponse(Struct, frozen=True, array_like=True):
 
 
 class TransferRequest(Struct, frozen=True, array_like=True):
-    """A request to prepare a partition's leadership transfer, or to check the target node."""
+    """A request to prepare for moving a partition's leadership to another node.
+
+    It is also sent to that node, to ask whether it is ready to lead.
+    """
 
     topic_id: _Number
     partition: _Number

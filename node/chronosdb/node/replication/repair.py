@@ -129,9 +129,10 @@ class Repairer:
     async def _repair(
         self, log: Log, lsn: int, fetch: Callable[[int, int], Awaitable[bytes]], lock: trio.Lock
     ) -> list[bytes] | None:
-        """Replace the record at `lsn`, and others in the same bad sector, with a peer's copies.
+        """Overwrite the corrupt record at `lsn`, and damaged neighbours, with a peer's copies.
 
-        Return the records written, which may be none, or None if the peer lacks a needed record.
+        Return the records written, or an empty list if nothing was corrupt after all. Return None
+        if the peer lacks a needed record.
         """
         records: list[bytes] = []
         next_lsn, stop_lsn = lsn, lsn + 1
@@ -181,7 +182,7 @@ class Repairer:
 
 
 def is_valid_source(response: RecordResponse, mine: Extent, lsn: int, next_lsn: int) -> bool:
-    """Return whether another log's records from `lsn` to `next_lsn` belong in this log too."""
+    """Return whether a peer's records in [lsn, next_lsn) are safe for repairing the local log."""
     theirs = Extent(response.start_lsn, response.end_lsn, response.epoch_starts)
     # The comparison is valid even though neither log need be the leader's.
     equal_lsn = common_prefix_end(theirs, mine)
@@ -193,7 +194,7 @@ def is_valid_source(response: RecordResponse, mine: Extent, lsn: int, next_lsn: 
 def extent_around(log: Log, lsn: int) -> Extent:
     """Reconstruct the epoch history around a corrupt record at `lsn`. Does blocking I/O.
 
-    If the epoch changes within corrupt records, the change is reported at the first of them.
+    An epoch that began somewhere in a corrupt range is taken to begin where that range starts.
 
     Raises:
         CorruptRecord: the preceding record is corrupt too.
@@ -246,7 +247,7 @@ class ReadErrorGrace:
 
 
 async def until_corrupt(follower: Follower) -> CorruptRecord | None:
-    """Run a follower until a checkpoint hits a corrupt record, and return that error."""
+    """Run the follower until it fails with CorruptRecord, and return that exception."""
     try:
         await follower.run()
     except* CorruptRecord as errors:

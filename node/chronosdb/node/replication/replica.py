@@ -81,7 +81,10 @@ class ReplicaContext:
         )
 
     async def wait_for_space(self, log: Log, lock: trio.Lock, refuse: Callable[[], None]) -> None:
-        """Wait until the disk has space to lead again, calling `refuse` to decline meanwhile."""
+        """Wait until the disk has space for a new leader's first record.
+
+        While waiting, periodically call the `refuse` callback to decline leadership.
+        """
         while True:
             refuse()
             await trio.sleep(_SPACE_POLL_S)
@@ -117,7 +120,7 @@ class ReplicaContext:
             await self.threads.run(self.fences.mark_unverified, [name])
 
     async def note_complete(self, name: str) -> None:
-        """Record that a replica has caught up. On a full disk, leave that to a later call."""
+        """Durably mark a replica as holding all committed records. Does nothing on a full disk."""
         if self.fences.trust(name) is not Trust.WITNESS:
             async with self.fences_lock:
                 with suppress(DiskFull):
@@ -237,7 +240,7 @@ class Replica:
 
     @property
     def floor(self) -> int:
-        """The lowest leader epoch that this replica accepts. Invariant: never falls."""
+        """The lowest leader epoch from which this replica accepts requests. It never decreases."""
         known = 0 if self._open is None else self._open.epochs.last
         return max(self._seen, known, self._context.fences.epoch(self._key))
 
@@ -321,10 +324,11 @@ class Replica:
             return response
 
     async def position(self, epoch: int) -> tuple[int, int, Trust] | None:
-        """Return the log's last epoch, durable end LSN and trust level, for an election.
+        """Report how up to date this replica's log is, for the election of `epoch`.
 
-        Waits until this replica has stopped leading older epochs. Returns None if the log is
-        unusable.
+        The result is the last epoch, the end LSN, and whether records may have been lost. It is
+        None if the log is unusable. If this replica still leads an older epoch, the call waits
+        until it has stepped down.
         """
         while self._leadership is not None and self._leadership.epoch < epoch:
             await self._changed.wait()
@@ -347,7 +351,10 @@ class Replica:
 
     @property
     def _used_epoch(self) -> int:
-        """The newest epoch that may already have had a leader. Only later ones may be led."""
+        """The newest epoch that this replica has led or has records of.
+
+        The replica may become leader only in a higher epoch.
+        """
         return max(self._led, 0 if self._open is None else self._open.epochs.last)
 
     def _change(self) -> None:
@@ -582,10 +589,12 @@ class Replica:
             self._follow_from(opened, known_lsn)
 
     async def _check_length(self, log: Log, last_epoch: int) -> None:
-        """Mark the replica incomplete if its log has lost fsynced records; record future fsyncs.
+        """Check whether the log is shorter than at its last fsync, then start tracking fsyncs.
+
+        A shorter log has lost records, so the replica is durably marked as incomplete.
 
         Raises:
-            DiskFull: the mark could not be written; the log is closed.
+            DiskFull: the replica could not be marked. The log has been closed.
         """
         has_lost = self.watermarks.is_ahead_of(last_epoch, log.end_lsn)
         if has_lost and self._context.fences.trust(self._key) is Trust.WITNESS:

@@ -374,7 +374,10 @@ async def _position(want: tuple[Replica, int]) -> tuple[int, int, int, int, Trus
 async def _each_with_timeout(
     work: Callable[[Q], Awaitable[A]], requests: Sequence[Q], late: A
 ) -> list[A]:
-    """Call `work` on all requests concurrently, using `late` as the result after a timeout."""
+    """Run `work` on all requests concurrently, and return the results in order.
+
+    Each call that times out gets the fallback result `late`.
+    """
     results = [late] * len(requests)
 
     async def one(number: int, request: Q) -> None:

@@ -79,7 +79,7 @@ class RetryRow(NamedTuple):
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a SETTLE record: delivery positions that a consumer group is done with."""
+    """The body of a SETTLE record: events that a consumer group is done with, and why."""
 
     group: str
     reason: int
@@ -87,7 +87,7 @@ class Settle(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def pairs(self) -> list[Run]:
-        """The settled delivery positions, as half-open (start, stop) ranges."""
+        """The events that the group is done with, as [start, stop) ranges in delivery order."""
         flat = memoryview(self.runs).cast("q").tolist()
         return list(zip(flat[0::2], flat[1::2], strict=True))
 
@@ -103,12 +103,12 @@ class Retries(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def rows(self) -> list[RetryRow]:
-        """The retries, one per position."""
+        """The scheduled retries as a list, with one entry per event whose delivery failed."""
         return [RetryRow(*row) for row in self.packed.tolist()]
 
     @property
     def packed(self) -> RetryRows:
-        """The retries as one structured array."""
+        """The scheduled retries as a NumPy structured array, with one element per event."""
         rows = np.empty(len(self.positions) // 8, RETRY_ROW)
         columns = (self.positions, self.attempts, self.due, self.failures)
         for name, column in zip(RetryRow._fields, columns, strict=True):
@@ -117,7 +117,7 @@ class Retries(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a GROUP record: a consumer group starts at `start`, or is deleted (ENDED)."""
+    """The body of a GROUP record, which creates, resets or deletes a consumer group."""
 
     group: str
     start: int
@@ -155,7 +155,7 @@ def publish(batch: EventBatch, ts_ms: int, epoch: int) -> Draft:
 
 
 def fire(due: Due, ts_ms: int, epoch: int) -> Draft:
-    """Build a FIRE record that assigns positions to due events in the given order."""
+    """Build a FIRE record, which makes due events deliverable in the given order."""
     return Draft(kind=Kind.FIRE, ts_ms=ts_ms, body=_pack_due(due), positions=due.size, epoch=epoch)
 
 
@@ -170,7 +170,7 @@ def move(due: Due, ts_ms: int, epoch: int) -> Draft:
 
 
 def settle(group: str, reason: SettleReason, runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
-    """Build a SETTLE record, which marks delivery positions as done for a consumer group."""
+    """Build a SETTLE record, which lists events that a consumer group is done with."""
     packed = array("q", chain.from_iterable(runs)).tobytes()
     return _draft(Kind.SETTLE, Settle(group, reason, packed), ts_ms, epoch)
 
@@ -192,7 +192,11 @@ def groups(snapshots: Sequence[GroupSnapshot], ts_ms: int, epoch: int) -> Draft:
 
 
 def group(name: str, start: int, ts_ms: int, epoch: int) -> Draft:
-    """Build a GROUP record that creates or resets a group at `start`, or deletes it (ENDED)."""
+    """Build a GROUP record, which creates, resets or deletes a consumer group.
+
+    `start` is the group's first event, as an index in delivery order. The special value ENDED
+    deletes the group.
+    """
     return _draft(Kind.GROUP, Group(name, start), ts_ms, epoch)
 
 
@@ -219,7 +223,7 @@ def read_cancel(record: Record) -> Int64s:
 
 
 def read_settle(record: Record) -> Settle:
-    """Decode a SETTLE record."""
+    """Decode a SETTLE record, which lists events that a consumer group is done with."""
     return _decode_settle(record.body)
 
 

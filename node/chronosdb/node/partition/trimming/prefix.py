@@ -1,8 +1,10 @@
-"""Finding the events to rewrite at a log's end before its oldest segments are deleted.
+"""Finds the events that must be copied to the end of the log before old segments are deleted.
 
-Pending events are rewritten. So are events whose FIRE record is in a surviving segment, because
-groups and replays can still read them. If they might not fit on disk they are measured first,
-because giving up halfway only makes the log longer.
+Pending events are copied. A fired event is copied if the record of its firing is in a segment that
+stays, because consumers and replays can still read that event.
+
+If disk space may be too short, the total size is checked before anything is copied. A copy that
+stopped halfway would use space and free none.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ _UNLIMITED: Final = CarryBudget()
 
 
 class Prefix:
-    """The log records below `stop_lsn`, which retention is about to delete."""
+    """The oldest part of a log, scanned for events to keep before retention deletes it."""
 
     def __init__(
         self, log: Log, stop_lsn: int, cancelled: PendingSet, budget: CarryBudget = _UNLIMITED
@@ -69,7 +71,9 @@ class Prefix:
         self.cancels = PendingSet()
 
     def loads(self) -> Iterator[Load | None]:
-        """Yield batches of live events to rewrite, and None where the caller may pause. Call once.
+        """Yield batches of the events to copy out of the expired segments. Call only once.
+
+        None is yielded now and then to give the caller a chance to pause.
 
         Raises:
             Conflict: one event exceeds its byte limit. Raised before the first batch.
@@ -91,7 +95,7 @@ class Prefix:
         self._follow_moves()
 
     def _measure(self) -> Iterator[None]:
-        """Check that the events to rewrite fit the byte limits, without writing them."""
+        """Add up the sizes of the events to copy, and raise if a byte limit would be exceeded."""
         total = 0
         for load in self._gather(self._done.between(0, self._log.next_offset)):
             if load is not None:
@@ -99,7 +103,7 @@ class Prefix:
                 if load.nbytes > self._budget.event:
                     raise Conflict(
                         f"an event of {load.nbytes} bytes is too large for segments of this size:"
-                        " restore the larger segment_bytes under which the event was published"
+                        " raise segment_bytes to the value it had when the event was published"
                     )
                 if total > self._budget.total:
                     raise Overloaded(
@@ -149,7 +153,10 @@ class Prefix:
             self._prune_at = max(_MOVES, 2 * len(self._moved))
 
     def _steps(self) -> Iterator[Record | None]:
-        """Yield the records to be deleted, and None as a pause point after every STEP_BYTES."""
+        """Yield the records of the expired segments.
+
+        After every STEP_BYTES bytes, also yield None to give the caller a chance to pause.
+        """
         nbytes = 0
         for record in self._log.scan(self._log.start_lsn, self._stop_lsn):
             yield record
@@ -188,7 +195,7 @@ class Prefix:
 
 
 class _LoadBuilder:
-    """Collects the live events of old segments until they fill one CARRY record."""
+    """Batches the events to copy out of expired segments, one batch per log record."""
 
     def __init__(self, nbytes: int) -> None:
         self._limit = nbytes
@@ -197,7 +204,7 @@ class _LoadBuilder:
         self._nbytes = nbytes
 
     def add(self, run: Run) -> Iterator[Load]:
-        """Add a range of events, and yield a batch whenever there are enough for a CARRY record."""
+        """Add events to the current batch, and yield each batch that fills a log record."""
         while run.size:
             fits = run.fitting(self._events, self._nbytes)
             if not fits and self._runs:
@@ -210,7 +217,7 @@ class _LoadBuilder:
             self._nbytes -= taken.nbytes
 
     def empty(self) -> Load:
-        """Return the collected events as the batch for one CARRY record, and start a new batch."""
+        """Remove all collected events from this builder and return them as one batch."""
         load = Load(self._runs)
         self._runs, self._events, self._nbytes = [], EVENTS_MAX, self._limit
         return load
@@ -226,7 +233,7 @@ def _outside(members: PendingSet, offsets: Int64s) -> Bools:
 
 
 class ObsoleteEntries(NamedTuple):
-    """The cancelled offsets and CARRY index keys to forget when old segments are deleted."""
+    """The cancelled offsets and index entries to forget once old segments are deleted."""
 
     cancels: PendingSet
     carries: Sequence[DeletedCarry]

@@ -1,6 +1,7 @@
-"""Proposals that rewrite the live state of old segments before those are deleted.
+"""Write requests that copy still-needed events and consumer group state out of old segments.
 
-Each is committed alone, so that it captures exactly the state after the preceding record.
+These requests are never batched with other writes. Each copy therefore reflects all earlier records
+in the log.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _OVERHEAD = 128
 
 
 class CarryProposal:
-    """Rewrites old events at the end of the log, with their current state."""
+    """A write request that copies events from expired segments to the end of the log.
+
+    Each copy records the event's current due time and whether it is still pending.
+    """
 
     #: The next pass can retry; nothing is deleted until then.
     sheddable = True
@@ -51,7 +55,10 @@ class CarryProposal:
 
 
 class GroupsProposal:
-    """Writes a snapshot of all groups, and bars groups from starting in segments to be deleted."""
+    """A write request that snapshots all consumer groups before old segments are deleted.
+
+    It also prevents any group from being created or reset to start within those segments.
+    """
 
     sheddable = True
     exclusive = True
@@ -93,5 +100,8 @@ class GroupsProposal:
 
 
 def settled(state: PartitionState) -> int:
-    """Return the lowest delivery position that any consumer group still needs."""
+    """Return how far the slowest consumer group has got, as an index in delivery order.
+
+    Every group is done with all earlier events.
+    """
     return min((group.cursor.low for group in state.groups.values()), default=2**63 - 1)

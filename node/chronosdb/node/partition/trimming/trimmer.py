@@ -1,13 +1,13 @@
-"""Deleting the oldest segments of a partition's log.
+"""Deletes the oldest segments of a partition's log.
 
-The order of steps leaves a complete log after a crash at any point:
+The steps are ordered so that a crash at any point loses nothing:
 
-1. Rewrite the events that are pending or fired after those segments (CARRY).
-2. Write a snapshot of the groups (GROUPS).
-3. Checkpoint the views, so that the next start need not rebuild them.
+1. Copy the events that are still needed to the end of the log (CARRY records).
+2. Append a snapshot of the consumer groups (a GROUPS record).
+3. Checkpoint the partition's state, so that the next start need not rebuild it.
 4. Delete the segments.
 
-An interrupted pass starts over and only wastes disk space.
+An interrupted attempt starts again from step 1. The only cost is disk space.
 """
 
 from __future__ import annotations
@@ -77,9 +77,12 @@ def may_delete(
 ) -> Sequence[SegmentInfo]:
     """Return the oldest segments that exceed the retention limits and are no longer needed.
 
-    A segment is needed if it reaches into the dedup window (from `window_lsn`) or a group's backlog
-    (from `position`). Live events that retention rewrote earlier (`carried_bytes`) do not count
-    towards the size limit. Records below `old_lsn` count as too old whatever their timestamps.
+    Deduplication needs the records from `window_lsn` on. Consumer groups need the events from
+    `position` on, counted in delivery order.
+
+    `carried_bytes` is the size of the pending events copied out of expired segments. It does not
+    count towards the size limit. Records below `old_lsn` count as too old whatever their
+    timestamps.
     """
     total = segments[-1].end.lsn - segments[0].start.lsn - carried_bytes
     for count, segment in enumerate(segments[:-1]):
@@ -161,7 +164,7 @@ class LogTrimmer:
                     )
 
     def pinned_bytes(self, now_ms: int) -> dict[str, int]:
-        """Return, by group, the size of the segments past retention that the group still needs."""
+        """Return how many bytes of expired segments each consumer group keeps from deletion."""
         if self._stopping or not self.limits:
             return {}
         cursors = {name: group.cursor.low for name, group in self._state.groups.items()}
@@ -188,7 +191,10 @@ class LogTrimmer:
         return self._expired(now_ms, settled(self._state))
 
     def _expired(self, now_ms: int, position: int) -> Sequence[SegmentInfo]:
-        """Return the oldest segments past retention that a group at `position` no longer needs."""
+        """Return the oldest segments that retention may delete.
+
+        Consumers are assumed to still need the events from `position` on, in delivery order.
+        """
         segments = self._log.segments()
         if len(segments) == 1:
             return ()
@@ -205,7 +211,7 @@ class LogTrimmer:
         )
 
     def _carried_bytes(self, start_lsn: int) -> int:
-        """Estimate the log bytes taken by still-pending events that retention has rewritten."""
+        """Estimate the size of the pending events that were copied out of expired segments."""
         while self._carried and self._carried[0][0] <= start_lsn:
             self._carried.popleft()
         for _, _, offsets in self._carried:
@@ -250,7 +256,7 @@ class LogTrimmer:
             raise Conflict("the topic's settings have changed during this retention pass")
 
     async def _carry(self, prefix: Prefix) -> int:
-        """Rewrite the live events of old segments at the end of the log; return their number."""
+        """Copy still-needed events from old segments to the log's end; return their number."""
         carried, nbytes = PendingSet(), 0
         had_space = self._committer.has_space()
         steps = prefix.loads()
@@ -260,7 +266,7 @@ class LogTrimmer:
             if isinstance(step, Load):
                 if had_space and not self._committer.has_space():
                     raise Overloaded(
-                        "the disk filled up while rewriting the live events of old segments"
+                        "the disk filled up while copying still-needed events out of old segments"
                     )
                 await self._write(partial(CarryProposal, step))
                 carried.add_many(step.offsets)
@@ -272,15 +278,16 @@ class LogTrimmer:
         return count
 
     def _spare_bytes(self) -> int:
-        """Return how many bytes of disk retention may use to rewrite live events.
+        """Return the disk space available for copying events out of expired segments, in bytes.
 
-        On a full disk this is half of the emergency reserve; the rest lets events still fire.
+        On a full disk, copying may use half of the remaining emergency reserve. The other half is
+        kept so that due events can still fire.
         """
         left = self._log.spendable(emergency=True)
         return max(self._log.spendable(emergency=False), left // 2)
 
     async def _write(self, proposal: Callable[[Outcome], Proposal]) -> None:
-        """Submit a proposal and wait until it is committed."""
+        """Submit a write request and wait until it is committed."""
         future = Future[ChronosError | None]()
         self._committer.submit(proposal(future.set))
         error = await future.get()
@@ -291,7 +298,7 @@ class LogTrimmer:
         """Tell whether there is disk space for a checkpoint.
 
         Raises:
-            Overloaded: there is no space, and recovery still needs the segments to delete.
+            Overloaded: there is no space, and deleting the segments requires a new checkpoint.
         """
         has_space = self._committer.has_space()
         if not has_space and self._state.saved_lsn < cut.lsn:
@@ -299,10 +306,10 @@ class LogTrimmer:
         return has_space
 
     async def _drop_obsolete(self, prefix: Prefix) -> None:
-        """Drop the derived state that only the deleted segments needed.
+        """Forget the cancelled offsets and index entries that belong to deleted segments.
 
-        This must follow the deletion: if a crash kept those segments, a group could still read
-        them. State left behind by a crash or a full disk is harmless.
+        Call this only after the deletion, because consumers need the entries for as long as the
+        segments exist. Entries left behind by a crash or a full disk are harmless.
         """
         # Match the views that a rebuild from the remaining log would give.
         self._state.timers.cancelled.discard_all(prefix.cancels)

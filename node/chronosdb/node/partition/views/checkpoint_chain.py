@@ -23,7 +23,7 @@ _TOTAL: Final = b"written:total"
 
 
 def write(store: KeyValue, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
-    """Write a checkpoint atomically, with a numbered marker key that reveals its later loss."""
+    """Write a checkpoint atomically, and number it so that a lost checkpoint can be detected."""
     total = _total(store)
     rows = [(_link(total + 1), b""), (_TOTAL, (total + 1).to_bytes(8))]
     if total:

@@ -34,7 +34,7 @@ class DedupIndex:
 
     @property
     def unsaved(self) -> int:
-        """The number of ids held in memory until a checkpoint has written them."""
+        """The number of message ids that no finished checkpoint has saved yet."""
         return len(self._fresh) + len(self._writing)
 
     def add(self, offsets: Mapping[bytes, int]) -> None:
@@ -61,7 +61,10 @@ class DedupIndex:
         return self._newest(message_id, raw)
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return the (id, offset) pairs to checkpoint. They stay in memory until it ends."""
+        """Return the unsaved (message id, offset) pairs for a checkpoint to write.
+
+        The pairs stay in memory until `end_checkpoint` is called.
+        """
         assert not self._writing
         self._writing, self._fresh = self._fresh, {}
         self._highest_stored = max(self._highest_stored, self._highest_fresh)
@@ -75,9 +78,9 @@ class DedupIndex:
         self._writing = {}
 
     def obsolete(self, rows: Sequence[tuple[bytes, int]]) -> list[bytes]:
-        """Return the ids to delete among expired (id, offset) pairs.
+        """Return the message ids that are safe to delete, given expired (id, offset) pairs.
 
-        An id is kept if a later event has reused it, in the store or in the running checkpoint.
+        An id is left out if its saved entry now points to a newer event that reused the id.
         """
         stored = self._store.get_many([message_id for message_id, _ in rows])
         return [

@@ -1,9 +1,10 @@
-"""Expiry of message ids whose events have left the dedup window and are no longer pending.
+"""Removes expired message ids from the deduplication index.
 
-Most ids expire when the window passes their record. A pending event keeps its id until it fires or
-is cancelled. The checkpoint thread reads the expired ids from the log and deletes their rows. A
-large backlog is spread over several checkpoints, because new ids accumulate in memory while one
-runs.
+An id expires once its event is older than the dedup window and has fired or been cancelled. The
+checkpoint thread reads the expired ids from the log and deletes them from the key-value store.
+
+Each checkpoint deletes a limited number of ids. This keeps checkpoints short, which matters because
+new ids pile up in memory while a checkpoint runs.
 """
 
 from __future__ import annotations
@@ -75,7 +76,11 @@ class DedupExpiry:
         self._seen = self._log.next_offset
 
     def end(self, offsets: Int64s) -> None:
-        """Note events that are about to be marked fired or cancelled, so their ids can expire."""
+        """Queue message ids for deletion as their events fire or are cancelled.
+
+        This affects only ids that outlived the dedup window because their events were pending. Call
+        it before the events change state.
+        """
         late = offsets[offsets < self.reached.offset]
         mask = self._timers.pending.filter(late)
         late = late if mask is None else late[mask]
@@ -83,7 +88,10 @@ class DedupExpiry:
             self._ended.append(late)
 
     def begin_checkpoint(self, window: Place) -> ExpiredIds:
-        """Return the ids to delete, given that the dedup window starts at `window`."""
+        """Return the expired message ids that the starting checkpoint should delete.
+
+        `window` is the point in the log where the dedup window begins.
+        """
         ended, self._ended = self._ended, []
         # A lengthened window can start before ids that have already expired.
         start, self.reached = self.reached, max(self.reached, self._within_reach(window))
@@ -93,7 +101,10 @@ class DedupExpiry:
         )
 
     def _within_reach(self, window: Place) -> Place:
-        """Return the log boundary up to which this checkpoint expires ids, limiting its work."""
+        """Return the point in the log up to which this checkpoint deletes expired message ids.
+
+        This is the start of the dedup window, or an earlier point if there are too many ids.
+        """
         first = max(self.reached.offset, self._log.segments()[0].start.offset)
         last = first + _BACKLOG + self._log.next_offset - self._seen
         self._seen = self._log.next_offset

@@ -1,9 +1,9 @@
 """Leader epoch history, and finding the common prefix of two logs. No I/O.
 
 Every record carries its leader's epoch, and each epoch has one leader, which appends in order. Two
-logs that share an epoch are therefore equal up to the earlier end of that epoch. Only an undetected
-rollback of a node can issue an epoch twice; a fingerprint of each epoch's first record exposes
-that.
+logs that share an epoch are therefore equal up to the earlier end of that epoch. An epoch number
+can be used twice only if a node was silently restored to older data. Comparing checksums of each
+epoch's first record detects this.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class EpochHistory:
             self.fingerprints.pop(self.epoch_starts.pop().epoch, None)
 
     def begin_at(self, lsn: int, keep: int = _DELETED_EPOCHS) -> None:
-        """Forget the epochs that lie wholly before the new log start, except the newest `keep`."""
+        """Prune the leader epoch history now that the log starts at `lsn`.
+
+        Of the epochs that have no records left, only the newest `keep` are remembered.
+        """
         gone = bisect_right(self.epoch_starts, lsn, key=lambda start: start.lsn) - 1 - keep
         if gone > 0:
             for start in self.epoch_starts[:gone]:
@@ -87,7 +90,10 @@ def fingerprint(record: Record) -> int:
 
 
 def before_fork(leader: Extent, follower: Extent) -> Extent:
-    """Cut the follower's log bounds at the first epoch that began differently on the leader."""
+    """Return the follower's LSN range and epochs, up to the first conflicting epoch.
+
+    An epoch conflicts if both logs contain it, but its first record differs in LSN or checksum.
+    """
     starts = dict(leader.epoch_starts)
     for number, (epoch, lsn) in enumerate(follower.epoch_starts):
         if epoch in starts and _is_whole(leader, starts[epoch]) and _is_whole(follower, lsn):
@@ -98,7 +104,10 @@ def before_fork(leader: Extent, follower: Extent) -> Extent:
 
 
 def _is_whole(log: Extent, lsn: int) -> bool:
-    """Tell whether an epoch first seen at `lsn` began there, and not in a deleted segment."""
+    """Tell whether `lsn` is known to be an epoch's true start.
+
+    If the log itself starts there, the epoch may have begun earlier, in a deleted segment.
+    """
     return lsn > min(log.start_lsn, log.epoch_starts[0][1]) or lsn == 0
 
 

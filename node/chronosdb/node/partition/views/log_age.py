@@ -1,10 +1,11 @@
-"""The age of records whose timestamps cannot be trusted, for retention and the dedup window.
+"""Measures the age of records whose timestamps lie in the future.
 
-Log time never goes back. After a clock was years ahead, every new record carries that future time
-and would never grow old. While log time is ahead, each replica therefore marks how far its log had
-come at each point of its *uptime*: monotonic time, summed over restarts. Uptime never runs faster
-than real time, whatever the wall clock does, so a record is at least as old as the first mark after
-it. Downtime and lost marks only delay expiry.
+Record timestamps never decrease. If the clock was once years ahead, all later records get that
+future timestamp. Retention and deduplication would then never see them as old.
+
+In that case, each replica measures age by *uptime*: monotonic time, summed over restarts. It
+regularly saves a sample of its uptime and its applied LSN. A record is at least as old as the first
+sample taken after it. Downtime and lost samples can delay expiry, but never cause it early.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _MARKS_MAX: Final = 1536
 
 
 class _Mark(NamedTuple):
-    """A point in the log, and the node uptime by which all earlier records had been written."""
+    """A sample for measuring record age: how far the log had been applied at a given uptime."""
 
     uptime_ms: int
     place: Place
@@ -48,7 +49,11 @@ class LogAge:
         self.is_ahead = False
 
     def observe(self, now_ms: int, monotonic_ms: int, log_ms: int, applied: Place | None) -> None:
-        """Advance the uptime. If log timestamps are in the future, also note where the log ends."""
+        """Update the node uptime, which measures record age when timestamps are unreliable.
+
+        While record timestamps lie in the future, also remember how much of the log had been
+        applied at this uptime.
+        """
         if self._marks and self._monotonic_ms is not None:
             self._uptime_ms += monotonic_ms - self._monotonic_ms
         self._now_ms, self._monotonic_ms = now_ms, monotonic_ms
@@ -63,13 +68,16 @@ class LogAge:
             self._thin()
 
     def credible(self, log_ms: int) -> int:
-        """Return the log timestamp `log_ms`, or the wall clock if it is implausibly far ahead."""
+        """Return the timestamp `log_ms` if plausible, or the current time if it is far ahead."""
         if self._now_ms is not None and log_ms > self._now_ms + CREDIBLE_STEP_MS:
             return self._now_ms
         return log_ms
 
     def older_than(self, age_ms: int) -> Place:
-        """Return the log position before which, by uptime, all records are older than `age_ms`."""
+        """Return a point in the log before which all records are older than `age_ms`.
+
+        Age is measured by node uptime, not by record timestamps.
+        """
         count = bisect_right(self._marks, self._uptime_ms - age_ms - 1, key=lambda m: m.uptime_ms)
         return self._marks[count - 1].place if count else Place(0, 0)
 
@@ -78,7 +86,10 @@ class LogAge:
         return msgspec.msgpack.encode((self._uptime_ms, self._marks))
 
     def _thin(self) -> None:
-        """Drop closely spaced (uptime, log position) samples. This can only delay expiry."""
+        """Save memory by dropping (uptime, LSN) samples that lie close together.
+
+        With fewer samples, records may appear younger than they are, but never older.
+        """
         kept = self._marks[:2]
         for mark in self._marks[2:]:
             span_ms = mark.uptime_ms - kept[-2].uptime_ms

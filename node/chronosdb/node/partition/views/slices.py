@@ -70,10 +70,12 @@ class View:
     hidden_lsn: int | None
 
     def first(self, wanted: int, parts_max: float = _PARTS_MAX) -> Portion:
-        """Read about the `wanted` earliest timers from the key-value store.
+        """Read the earliest timers from the key-value store, aiming for a count of `wanted`.
 
-        Unsaved timers count towards `wanted` but are not returned. Each call reads whole 16-second
-        time slices, so it returns at least 1/`parts_max` of what it read, to limit rereading.
+        Timers that are only in memory count towards that number, but are not returned.
+
+        Timers are stored in 16-second buckets, which must be read whole. To avoid reading a large
+        bucket more than about `parts_max` times, a call may return extra timers.
         """
         rows: list[bytes] = []
         count = 0
@@ -172,11 +174,16 @@ class Slices:
         due = joined(rows)
         expected = np.repeat(numbers, [one.size for one in rows])
         if not np.array_equal(np.maximum(due.due_ms, 0) >> _SLICE_BITS, expected):
-            raise ViewsCorrupt("a stored row of timers has a due time outside its key's time range")
+            raise ViewsCorrupt(
+                "the timer index is corrupt: a timer is stored in the wrong time bucket"
+            )
         return [due], next_key
 
     def begin_checkpoint(self, lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
-        """Return unsaved timers due from `since_ms` on, as key-value pairs to write in a thread."""
+        """Return the unsaved timers as key-value pairs for a checkpoint to write.
+
+        Timers due before `since_ms` are left out.
+        """
         assert not self._saving
         self._saving, self._unsaved = self._unsaved, _Runs()
         self._saving_lsn = lsn if self._saving else None
@@ -189,7 +196,7 @@ class Slices:
 
 
 class _Runs:
-    """In-memory timers, sorted on demand."""
+    """In-memory timers, kept as a few sorted arrays (runs, as in merge sort). Sorting is lazy."""
 
     def __init__(self) -> None:
         self._added: list[Due] = []

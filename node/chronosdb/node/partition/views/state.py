@@ -1,9 +1,8 @@
 """A partition as a deterministic state machine over its log.
 
-State changes only through `apply`, both in service and in recovery. All state consists of views
-that can be rebuilt from the log. A checkpoint saves them in one batch with the LSN they have
-applied. Recovery replays the log from there, or from the first record if the checkpoint is
-unusable.
+The state changes only by applying log records, so it can always be rebuilt from the log. A
+checkpoint atomically saves the state and the LSN applied so far. Recovery replays the log from that
+LSN, or from the first record if the checkpoint is unusable.
 """
 
 from __future__ import annotations
@@ -69,7 +68,10 @@ _decode_group: Final = msgspec.msgpack.Decoder(GroupSnapshot).decode
 
 @dataclass(slots=True)
 class GroupState:
-    """A group's durable progress in one partition. A reset replaces the object."""
+    """A consumer group's durable progress in one partition.
+
+    Resetting the group creates a new instance instead of changing this one.
+    """
 
     #: Settled positions. Invariant (I7): never goes back, except by a GROUP record (reset).
     cursor: Cursor
@@ -79,7 +81,7 @@ class GroupState:
     since_ms: int = 0
 
     def settle(self, start: int, stop: int) -> None:
-        """Mark positions `start` … `stop` - 1 as settled, and drop their retries."""
+        """Mark the events in [start, stop), in delivery order, as done, and drop their retries."""
         self.cursor.settle(start, stop)
         self.retries.drop(start, stop)
 
@@ -155,9 +157,10 @@ class PartitionState:
         value: Stored | Fired | None = None,
         ids: Mapping[bytes, int] | None = None,
     ) -> None:
-        """Apply the next log record.
+        """Apply the next log record to the partition's state.
 
-        To avoid decoding it again, pass its decoded `value` and its events' offsets by id.
+        The optional arguments avoid repeated decoding. `value` is the decoded record. `ids` maps
+        its message ids to event offsets.
         """
         assert self.applied_lsn <= record.lsn, (self.applied_lsn, record.lsn)
         if record.epoch > self.epoch:
@@ -176,9 +179,10 @@ class PartitionState:
         self._applied_offset = record.offset + record.offsets
 
     def _apply_to_groups(self, record: Record) -> None:
-        """Apply a consumer group record.
+        """Apply a log record that changes the state of consumer groups.
 
-        An unknown group was created in a deleted segment; a later GROUPS record restores it.
+        Acks and retries for an unknown group are skipped. They occur if retention has deleted the
+        record that created the group. A snapshot later in the log restores that group.
         """
         match record.kind:
             case Kind.SETTLE:
@@ -197,7 +201,7 @@ class PartitionState:
                 self.rewritten_lsn = record.next_lsn
 
     def _restore_groups(self, written: Iterable[GroupSnapshot]) -> None:
-        """Restore unknown groups from a snapshot. Known groups already match it."""
+        """Add the consumer groups that are in a snapshot but missing from the current state."""
         for one in written:
             if one.retries.group not in self.groups:
                 self.groups[one.retries.group] = GroupState.of(one)
@@ -225,7 +229,11 @@ class PartitionState:
             self.groups[body.group] = GroupState(Cursor(body.start), since_ms=ts_ms)
 
     def _apply_carry(self, carry: Carry) -> None:
-        """Index events that retention rewrote. During a rebuild, also restore the pending ones."""
+        """Apply a CARRY record, which holds events copied out of expired segments.
+
+        The events' new location is indexed. When the state is being rebuilt from the log, pending
+        events also get their timers and message ids back.
+        """
         self.carried.add(carry)
         offsets = carry.offsets[carry.pending]
         known = self.timers.pending.filter(offsets)
@@ -240,8 +248,8 @@ class PartitionState:
     def recover(self, committed_lsn: int | None = None, save_every: int = _SAVE_EVERY) -> int:
         """Load the last checkpoint, replay the log, and return the number of records applied.
 
-        A replica stops at `committed_lsn`, because later records may be truncated. A checkpoint
-        every `save_every` bytes bounds the ids and timers in memory.
+        If `committed_lsn` is given, the replay stops there, because uncommitted records may yet be
+        truncated. To limit memory use, a checkpoint is written after every `save_every` bytes.
         """
         try:
             loaded = self._load()
@@ -277,7 +285,7 @@ class PartitionState:
 
     @property
     def dedup_expired_lsn(self) -> int:
-        """The LSN up to which checkpoints have expired message ids, counting one in progress."""
+        """The LSN up to which expired message ids have been deleted or are being deleted."""
         return self._dedup_expiry.reached.lsn
 
     def observe_time(self, now_ms: int, monotonic_ms: int) -> None:
@@ -295,10 +303,11 @@ class PartitionState:
         return max(Place(first.lsn, first.offset), self.age.older_than(window_ms))
 
     def slide_window(self, log_ms: int, window_ms: int) -> None:
-        """Advance the dedup window, so that older ids can be reused unless they are pending.
+        """Move the dedup window so that it ends at time `log_ms`.
 
-        This deletes no ids, because the clock may step back and bring them into the window again.
-        Only checkpoints delete ids, going by the time of the last applied record.
+        Message ids from before the window can be reused, unless their events are still pending. The
+        ids are not deleted here, because the clock may still step back. A later checkpoint deletes
+        them.
         """
         self._window_ms = window_ms
         self.dedup.floor = self.window_at(log_ms, window_ms).offset
@@ -364,7 +373,7 @@ class PartitionState:
             self.timers.publish(np.frombuffer(value.batch.due, np.int64), value.start)
 
     def _load(self) -> bool:
-        """Read the last checkpoint; False when there is none that fits this log."""
+        """Load the last checkpoint. Return False if it is missing or does not match this log."""
         meta = saved_meta(self._store)
         if meta is None or meta.version != _VIEWS_VERSION or meta.log_id != self._log_id:
             return False

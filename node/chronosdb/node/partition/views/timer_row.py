@@ -1,7 +1,8 @@
-"""The stored encoding of timers: two columns of deltas, each in the narrowest integer type.
+"""The compact encoding in which timers are saved to the key-value store.
 
-A timer typically takes 6 bytes instead of 16. LevelDB compaction rewrites each row about ten times,
-so this size dominates the cost of a pending event.
+A batch of timers is two arrays: due times and event offsets. Each array holds differences from its
+minimum, in the narrowest integer type that fits. A timer then typically takes 6 bytes instead of
+16. Size matters because LevelDB compaction rewrites each value about ten times.
 """
 
 from __future__ import annotations

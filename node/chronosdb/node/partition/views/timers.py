@@ -90,7 +90,7 @@ class Timers:
         self._incoming.append(Due(due_ms, np.arange(first_offset, stop, dtype=np.int64)))
 
     def restore(self, due: Due, published_due_ms: Int64s) -> None:
-        """Restore the timers of pending events that retention rewrote at the end of the log."""
+        """Recreate the timers of pending events that were copied out of expired segments."""
         self.pending.add_many(due.offsets)
         self._incoming.append(due)
         moved = due.where(due.due_ms != published_due_ms)
@@ -107,10 +107,10 @@ class Timers:
         self.cancelled.add_many(offsets)
 
     def move(self, due: Due) -> None:
-        """Reschedule pending events.
+        """Reschedule pending events, skipping offsets that are not pending.
 
-        Offsets that are not pending are skipped. In a rebuild, retention may have deleted their
-        PUBLISH record; their rewritten copy later in the log has the new due time.
+        Unknown offsets occur while rebuilding state from a log whose oldest segments were deleted.
+        Skipping them is safe: a later copy of each such event has the new due time.
         """
         mask = self.pending.filter(due.offsets)
         if mask is not None:
@@ -128,7 +128,10 @@ class Timers:
         return None if raw is None else int.from_bytes(raw, "little", signed=True)
 
     def place(self) -> None:
-        """Add new and rescheduled timers, if still pending, to the due-time index and the wheel."""
+        """Move buffered new timers into the due-time index and the timing wheel.
+
+        Outdated timers are skipped. If the wheel grows too large, its latest timers are evicted.
+        """
         for due in self._incoming:
             valid = self.valid(due)
             if valid.size:
@@ -181,7 +184,10 @@ class Timers:
         return self._horizon_ms if wakeup_ms is None else wakeup_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
-        """Count the timers due between consecutive `edges_ms`, for fully loaded intervals only."""
+        """Count the timers due in each histogram bucket, given the bucket boundaries.
+
+        Buckets whose timers are not all in memory yet are omitted.
+        """
         horizon_ms = self._horizon_ms
         return self.wheel.count_due(
             [edge for edge in edges_ms if horizon_ms is None or edge <= horizon_ms]
@@ -194,9 +200,10 @@ class Timers:
         return due if mask is None else due.where(mask)
 
     def view(self, start_ms: int, end_ms: int) -> View:
-        """Return a reader of the timers due in [start_ms, end_ms), including outdated ones.
+        """Return a reader of the timers due in [start_ms, end_ms).
 
-        Pass its results to `valid` to drop fired, cancelled and rescheduled timers.
+        The reader may also return timers of events that have since fired, been cancelled or been
+        rescheduled. The `valid` method filters those out.
         """
         return self._slices.view(start_ms, end_ms)
 
@@ -204,8 +211,9 @@ class Timers:
     def audit(self) -> Iterator[tuple[PendingSet, list[Due]]]:
         """Start a check that every pending event has a timer.
 
-        Yields the set of offsets still to verify, and the timers not yet saved to disk. An offset
-        leaves the set when its timer is passed to `confirm`, or when it is rescheduled.
+        Yields the set of offsets still to verify, and the timers not yet saved to disk. The caller
+        passes each timer it finds to `confirm`, which removes the offset from the set. Rescheduling
+        an event also removes its offset.
         """
         self._unconfirmed = self.pending.copy()
         try:
@@ -219,7 +227,10 @@ class Timers:
         return self._slices.read_rows(key, max_rows, max_timers)
 
     def confirm(self, due: Due) -> None:
-        """Tell the running audit that these timers exist. Ignores any that cannot fire."""
+        """Mark these timers as found, during a check that every pending event has a timer.
+
+        Outdated timers, which would never fire, do not count.
+        """
         unfired_ms = self._unfired_ms()
         if unfired_ms is not None:
             due = due.where(due.due_ms >= unfired_ms)
@@ -231,7 +242,7 @@ class Timers:
         return self._horizon_ms is not None and len(self.wheel) < self._low_mark
 
     def missing(self) -> View:
-        """Return a reader of the later timers, which are not loaded into the wheel yet.
+        """Return a reader of the timers that are not yet loaded into the timing wheel.
 
         No checkpoint may run while the reader is in use.
         """
@@ -243,9 +254,10 @@ class Timers:
         return view.first(max(1, min(_STEP, self._memory.share // 4))).parts(_STEP)
 
     def load_portion(self, portion: Portion) -> None:
-        """Load stored timers into the wheel, with the in-memory timers of the same time range.
+        """Add a batch of timers read from disk to the timing wheel.
 
-        Does nothing if that range no longer starts where the wheel's loaded range ends.
+        Unsaved timers from the batch's time range are added too. The batch is ignored unless it
+        starts exactly where the already loaded time range ends.
         """
         start_ms = portion.start_ms
         if self._horizon_ms != start_ms:
@@ -295,11 +307,14 @@ class Timers:
         self._saving_ended = {}
 
     def stale_rows(self) -> tuple[bytes, bytes]:
-        """Return the store's key range that holds no pending timer, and so can be deleted."""
+        """Return the range of keys to delete because all timers stored under them are obsolete."""
         return stale_rows(self._unfired_ms())
 
     def ended_rows(self, offset: int) -> tuple[bytes, bytes]:
-        """Return the key range of saved due times for rescheduled events below `offset`."""
+        """Return the key range that stores the final due times of rescheduled events.
+
+        The range covers events below `offset` that are no longer pending.
+        """
         return _ENDED, _ENDED + offset.to_bytes(8, "big")
 
     def _stored(self, key: bytes) -> bytes:
@@ -336,9 +351,10 @@ class Timers:
         return self._horizon_ms is not None and self._horizon_ms <= now_ms
 
     def _keep_share(self, now_ms: int) -> None:
-        """Discard and reload a wheel that exceeds its memory limit after the clock stepped back.
+        """Keep the timing wheel within its memory limit after the clock has stepped back.
 
-        The wheel's time never goes back, so it considers those timers due and cannot evict them.
+        Such a wheel is ahead of the clock and cannot evict timers that it considers due. An
+        oversized wheel is therefore replaced with an empty one, to be refilled later.
         """
         if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
             self.wheel = Wheel(now_ms)

@@ -1,6 +1,7 @@
-"""Proposals that cancel or reschedule pending events.
+"""Write requests that cancel or reschedule pending events.
 
-The committer decides both changes and firing, so they cannot race: the first in the log wins.
+A single task handles these requests and also fires events, so the two cannot race. Whichever is
+written to the log first wins.
 """
 
 from __future__ import annotations
@@ -63,10 +64,10 @@ class ChangeProposal:
         self._outcome(error)
 
     def _offset(self, staging: Staging) -> int | None:
-        """Find the event's offset, even if its id has just expired.
+        """Look up the offset of the event to change by its message id; None if not found.
 
-        An event older than the dedup window frees its id when it fires or is cancelled. A late or
-        retried request should still get that result instead of "not_found".
+        Expired ids that are still stored are searched too. A late or retried request then learns
+        that the event has fired or was cancelled, instead of getting "not_found".
         """
         known = staging.find([self._message_id])
         if known is not None and known[0] is not None:

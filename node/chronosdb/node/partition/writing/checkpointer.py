@@ -1,7 +1,7 @@
 """The checkpointer: saves the state derived from a partition's log, in a worker thread.
 
-The snapshot is taken between two write groups, and publishing continues while it is written. A lost
-checkpoint loses no data: the next start replays the log's tail.
+The snapshot is taken between two group commits, and publishing continues while it is written. A
+lost checkpoint loses no data: the next start replays the log's tail.
 
 Ids and timers stay in memory until they are saved. When checkpoints fall too far behind
 (`is_lagging`), a leader refuses publishes and a follower pauses applying.
@@ -78,7 +78,7 @@ class Checkpointer:
         )
 
     def observe_time(self) -> None:
-        """Pass the current wall-clock and monotonic time to the partition state."""
+        """Read the clocks to update the record ages that retention and deduplication use."""
         self._state.observe_time(self._env.clock.credible_ms(), self._env.clock.monotonic_ms())
 
     def changed(self) -> None:
@@ -114,9 +114,10 @@ class Checkpointer:
                 await self.save()
 
     async def save(self) -> None:
-        """Write a checkpoint now. Raises CorruptRecord if expired ids cannot be read from the log.
+        """Write a checkpoint now. Once started, the write cannot be cancelled.
 
-        The write is shielded from cancellation, because a snapshot cannot be undone.
+        Raises:
+            CorruptRecord: the log could not be read to find the expired message ids.
         """
         async with self.saving:
             if self._corruption is not None:

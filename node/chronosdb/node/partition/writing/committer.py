@@ -87,7 +87,7 @@ class _Group:
 
 @dataclass(slots=True)
 class _Decisions:
-    """The accepted and refused requests of a group commit; redone if any needs a disk read."""
+    """The write requests of a group commit, split into accepted, refused and awaiting a read."""
 
     staging: Staging
     accepted: list[Proposal] = field(default_factory=list)
@@ -163,7 +163,7 @@ class Committer:
         return self._log.last_ts_ms
 
     def submit(self, proposal: Proposal) -> None:
-        """Queue a proposal. Its `committed` or `refused` method receives the outcome.
+        """Queue a write request. The outcome is reported later through the request's callbacks.
 
         Raises:
             Overloaded: the queue is full, or the partition is stopping. Nothing was stored.
@@ -220,7 +220,7 @@ class Committer:
         self._wake.set()
 
     def pause(self, paused: bool) -> None:
-        """Pause or resume writing. While paused, proposals queue and followers can catch up."""
+        """Pause or resume writing. While paused, requests queue up and followers can catch up."""
         self._paused = paused
         self._wake.set()
 
@@ -230,7 +230,7 @@ class Committer:
         return self._writing
 
     def depose(self, error: ChronosError) -> None:
-        """Stop writing, fail all waiting proposals with `error`, and make `run` return.
+        """Stop the write loop after a loss of leadership, failing queued requests with `error`.
 
         The next leader decides whether uncommitted records survive.
         """
@@ -277,7 +277,7 @@ class Committer:
         await self._drop_segments()
 
     def _admit(self, proposals: Sequence[Proposal]) -> Sequence[Proposal]:
-        """Refuse the publishes among `proposals` while checkpoints lag, and return the rest."""
+        """Return the write requests that may proceed, refusing publishes if checkpoints lag."""
         if not self._checkpointer.is_lagging:
             return proposals
         self._checkpointer.changed()  # A new leader inherits the lag before it has written anything.
@@ -296,7 +296,7 @@ class Committer:
         return admitted
 
     def _refuse_all(self, error: ChronosError) -> None:
-        """Fail every waiting proposal and segment deletion with `error`."""
+        """Fail all queued requests, both writes and segment deletions, with `error`."""
         deferred = [] if self._deferred is None else self._deferred.take_all()
         for proposal in [*deferred, *self._queue.take_all()]:
             proposal.refused(_copy_error(error))
@@ -361,7 +361,9 @@ class Committer:
     async def _replicate(
         self, replication: Replication, proposals: Sequence[Proposal]
     ) -> Sequence[Proposal]:
-        """Wait until the log is committed, and return the proposals that still need a response.
+        """Wait until a quorum has the appended records; return the unanswered write requests.
+
+        Requests with acks=leader are answered first, without waiting.
 
         Raises:
             Deposed: leadership was lost, so the outcome is unknown.
@@ -381,8 +383,8 @@ class Committer:
     def _decide(self, proposals: Sequence[Proposal]) -> _Decisions:
         """Validate write requests and build their log records, using one clock reading for all.
 
-        Safe to repeat: the only side effect is that retention may raise the earliest position at
-        which a consumer group can start.
+        Nothing is written, so the call is safe to repeat. Its only side effect comes from retention
+        requests, which stop consumer groups from starting in segments about to be deleted.
         """
         state, now_ms = self._state, self._env.clock.now_ms()
         next_offset = self._log.next_offset

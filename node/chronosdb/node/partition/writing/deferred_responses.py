@@ -11,7 +11,7 @@ from chronosdb.node.runtime.clock import Signal
 
 
 class DeferredResponses:
-    """A partition's queue of deferred responses. It does not block later write groups."""
+    """Responses to acks=all publishes that wait for all in-sync replicas, while writes go on."""
 
     def __init__(self, replication: Replication) -> None:
         self._replication = replication
@@ -20,12 +20,12 @@ class DeferredResponses:
         self._added = Signal()
 
     def add(self, lsn: int, proposal: Proposal) -> None:
-        """Respond to `proposal` once all in-sync replicas have reached `lsn`."""
+        """Hold back a write request's response until all in-sync replicas have reached `lsn`."""
         self._waiting.append((lsn, proposal))
         self._added.set()
 
     def take_all(self) -> list[Proposal]:
-        """Remove and return the proposals that still await a response."""
+        """Remove and return the write requests that still await a response."""
         taken = [proposal for _, proposal in self._waiting]
         self._waiting.clear()
         return taken

@@ -29,10 +29,10 @@ class Loader:
             self._wake.set()
 
     async def run(self) -> None:
-        """Refill the wheel whenever it is low, until cancelled.
+        """Load more timers from disk whenever the timing wheel runs low, until cancelled.
 
         Raises:
-            ViewsCorrupt: the store cannot be read.
+            ViewsCorrupt: the timers in the key-value store cannot be read.
         """
         while True:
             while self._timers.has_capacity:

@@ -1,4 +1,4 @@
-"""The queue of proposals that wait for the committer."""
+"""The queue of write requests that wait for a partition's next group commit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _GROUP_PROPOSALS: Final = 4096
 
 
 class ProposalQueue:
-    """A partition's FIFO queue of proposals, with a byte limit on publishes."""
+    """A partition's FIFO queue of write requests, with a byte limit on publishes."""
 
     def __init__(self, queue_bytes: int, group_bytes: int, *, one_by_one: bool) -> None:
         """Queue up to `queue_bytes` of publishes, and form group commits of about `group_bytes`."""
@@ -28,7 +28,10 @@ class ProposalQueue:
         return bool(self._queue)
 
     def add(self, proposal: Proposal) -> None:
-        """Queue a write request. A full queue refuses publishes (Overloaded), but never acks."""
+        """Queue a write request. If the queue is full, a publish raises Overloaded.
+
+        Consumer acknowledgements are always accepted.
+        """
         if proposal.sheddable:
             if self._nbytes > self._queue_bytes:
                 raise Overloaded(f"the write queue is full ({self._nbytes} bytes); slow down")
@@ -50,12 +53,12 @@ class ProposalQueue:
         return group
 
     def put_back(self, proposals: Sequence[Proposal]) -> None:
-        """Return taken proposals to the front of the queue."""
+        """Put dequeued write requests back at the front of the queue, in the same order."""
         self._queue.extendleft(reversed(proposals))
         self._nbytes += sum(proposal.nbytes for proposal in proposals if proposal.sheddable)
 
     def take_all(self) -> list[Proposal]:
-        """Remove and return all queued proposals."""
+        """Remove and return all queued write requests."""
         taken = list(self._queue)
         self._queue.clear()
         self._nbytes = 0

@@ -36,7 +36,10 @@ PublishOutcome = Callable[["Placement | ChronosError"], None]
 
 
 class Placement(NamedTuple):
-    """The result of a publish. Event i is at `first_offset` + i, unless `offsets` is set."""
+    """The offsets assigned to the events of a published batch.
+
+    They are normally consecutive from `first_offset`. Otherwise, `offsets` lists each one.
+    """
 
     first_offset: int
     offsets: Sequence[int] | None = None
@@ -120,7 +123,10 @@ class PublishProposal:
         return (batch.select(new) if new else batch), [ids[i] for i in new]
 
     def _conflicts(self, ids: list[bytes], known: list[int | None], first: int) -> list[str]:
-        """List the ids reused with different content, from index `first` on, for one error."""
+        """List the message ids that were reused with different content, for an error message.
+
+        The search starts at index `first` of the batch. A long list is cut short.
+        """
         names: list[str] = []
         bytes_left = _NAMED_BYTES
         for i in range(first, len(ids)):
@@ -184,7 +190,10 @@ class SettleProposal:
         return not self._decided and self._joined < _JOINED_RUNS
 
     def add(self, runs: Iterable[Run], outcome: Outcome) -> None:
-        """Add ranges of delivery positions, possibly none; call `outcome` when the write ends."""
+        """Add more acknowledged ranges of events to this queued write request.
+
+        The `outcome` callback is called when the write succeeds or fails.
+        """
         assert not self._decided
         for start, stop in runs:
             self._runs.add(start, stop)
@@ -208,7 +217,7 @@ class SettleProposal:
 
 @dataclass(frozen=True, slots=True)
 class WriteProposal:
-    """A generic write request: appends the record built by its `draft` callback, if any."""
+    """A write request whose log record is built by a callback, which may return None to skip it."""
 
     draft: Callable[[Staging], Draft | None]
     outcome: Outcome
@@ -230,7 +239,7 @@ class WriteProposal:
 def retry(
     group: str, state: GroupState, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
 ) -> WriteProposal:
-    """Propose a RETRY record for failed deliveries, so that attempt counts survive restarts."""
+    """Build a write request that saves failed deliveries, so attempt counts survive restarts."""
 
     def draft(staging: Staging) -> Draft | None:
         if not staging.is_current(group, state):
@@ -241,7 +250,10 @@ def retry(
 
 
 def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
-    """Propose creating a group at position `start`, unless it already exists."""
+    """Build a write request that creates a consumer group, unless it already exists.
+
+    `start` is the group's first event, as an index in delivery order.
+    """
 
     def draft(staging: Staging) -> Draft | None:
         return None if staging.has_group(group) else _group_draft(staging, group, start)
@@ -250,7 +262,10 @@ def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
 
 
 def reset_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
-    """Propose resetting a group to `start`: the only way to move its cursor back (guarantee I7)."""
+    """Build a write request that moves a consumer group's cursor to `start`.
+
+    This is the only way to move a cursor backwards (guarantee I7).
+    """
 
     def draft(staging: Staging) -> Draft | None:
         return _group_draft(staging, group, start)
@@ -259,7 +274,7 @@ def reset_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
 
 
 def end_group(group: str, outcome: Outcome) -> WriteProposal:
-    """Propose deleting a group, if it exists."""
+    """Build a write request that deletes a consumer group, if it exists."""
 
     def draft(staging: Staging) -> Draft | None:
         return _group_draft(staging, group, records.ENDED) if staging.has_group(group) else None
@@ -268,7 +283,7 @@ def end_group(group: str, outcome: Outcome) -> WriteProposal:
 
 
 def begin_epoch(node_id: str, epoch: int, outcome: Outcome) -> WriteProposal:
-    """Propose the EPOCH record that starts a leader epoch."""
+    """Build a write request for the record that starts a leader epoch."""
 
     def draft(staging: Staging) -> Draft:
         staging.epoch = epoch

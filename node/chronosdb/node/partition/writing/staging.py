@@ -1,7 +1,8 @@
-"""The uncommitted changes of one group commit, and the interface of write requests (proposals).
+"""The interface of write requests, and the changes they stage during one group commit.
 
-A proposal's `decide` method builds its record, and sees the changes of earlier proposals in the
-same commit. Afterwards, either its `committed` or its `refused` method is called, exactly once.
+The writer calls each request's `decide` method to build a log record. That method sees the changes
+staged by earlier requests. The request is then told its outcome exactly once: `committed` is called
+on success, and `refused` on failure.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class Staging:
         return self.published[i][0] if i >= 0 else None
 
     def remaining(self, expired: Due) -> Due:
-        """Filter due timers, dropping events that this commit cancels or reschedules."""
+        """Return the due timers whose events this commit neither cancels nor reschedules."""
         if not self.withdrawn:
             return expired
         keep = [offset not in self.withdrawn for offset in expired.offsets.tolist()]
@@ -147,12 +148,12 @@ class Proposal(Protocol):
 
     @property
     def nbytes(self) -> int:
-        """The approximate number of bytes that the proposal adds to the log."""
+        """The approximate number of bytes that this write request adds to the log."""
         ...
 
     @property
     def sheddable(self) -> bool:
-        """Whether the proposal may be refused when the disk or the queue is full."""
+        """Whether this write request may be refused when the disk or the queue is full."""
         ...
 
     @property
@@ -166,18 +167,18 @@ class Proposal(Protocol):
         ...
 
     def decide(self, staging: Staging) -> Draft | None:
-        """Return the record to append, or None if nothing needs writing.
+        """Validate this request and return its log record, or None if nothing needs writing.
 
         Raises:
-            ChronosError: the proposal is refused.
-            ReadNeeded: it cannot be decided yet; `staging` is unchanged.
+            ChronosError: the request is refused.
+            ReadNeeded: events must be read from disk first. No change was staged.
         """
         ...
 
     def committed(self) -> None:
-        """Report success: the proposal's record is durable."""
+        """Tell the submitter that this write request succeeded and its record is durable."""
         ...
 
     def refused(self, error: ChronosError) -> None:
-        """Report that the proposal failed with `error`."""
+        """Tell the submitter that this write request failed with `error`."""
         ...
