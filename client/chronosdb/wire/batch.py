@@ -132,7 +132,7 @@ def _expiry(expires_ms: int | None) -> bytes:
 
 
 def _bodies(*columns: Sequence[bytes]) -> Iterable[bytes]:
-    """Return the body fields of each event in turn, omitting fields that no event uses."""
+    """Interleave per-field columns into event order, skipping columns that no event uses."""
     *others, payloads = columns
     filled = [column for column in others if column and any(column)]
     return chain.from_iterable(zip(*filled, payloads, strict=True)) if filled else payloads
@@ -324,9 +324,10 @@ class EventBatch:
         )
 
     def same_content(self, i: int, other: EventBatch, j: int) -> bool:
-        """Return whether event `i` duplicates event `j` of `other`.
+        """Return whether an event of this batch has the same content as one of another batch.
 
-        Times are ignored if either event was scheduled relative to the time of its publish call.
+        Due and expiry times are ignored if either event was scheduled relative to "now", because
+        publishing it again gives different times.
         """
         if (self.flags[i] ^ other.flags[j]) & EXPIRES:
             return False

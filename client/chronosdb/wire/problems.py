@@ -35,7 +35,7 @@ class ProblemKind(Enum):
 
     @property
     def code(self) -> str:
-        """The kind's name on the wire, in metric labels and on the command line."""
+        """The name of this kind of problem, as used in messages, metric labels and the CLI."""
         return self.name.lower()
 
     def problem(self, message: str, *, node: str = "", topic: str = "") -> Problem:

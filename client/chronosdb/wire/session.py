@@ -99,7 +99,7 @@ class Session:
 
     @property
     def cut(self) -> bool:
-        """Whether an incomplete frame is buffered, so that EOF would truncate a message."""
+        """Whether a message would be cut off if the connection ended now."""
         return self._frames.partial
 
     def _decode_checked(self, body: bytes) -> m.ClientMessage | m.ServerMessage:

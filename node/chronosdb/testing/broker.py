@@ -145,8 +145,8 @@ class Broker:
         when_ms = epoch_ms(when)
         if when_ms < self.now_ms:
             raise ValueError(
-                f"{when} is {self.now_ms - when_ms} ms in the past: time only goes forward;"
-                " step_clock() sets the wall clock back"
+                f"{when} is {self.now_ms - when_ms} ms in the past, and time only goes forward;"
+                " use step_clock() to set the wall clock back"
             )
         await wait_all_tasks_blocked()
         while (next_ms := self._clock.next_ms()) is not None and next_ms < when_ms:

@@ -26,9 +26,9 @@ class WallClock:
 
 @final
 class LeapingClock(Clock):
-    """A virtual clock that tracks the node's deadlines, so that a test can jump to them.
+    """A virtual clock that lets a test jump straight to the next time a task is waiting for.
 
-    Call `wake` after changing the time.
+    After changing the time, call `wake` so that waiting tasks notice.
     """
 
     def __init__(self, wall_ns: WallClock) -> None:
@@ -48,11 +48,14 @@ class LeapingClock(Clock):
             del self._until_ms[signal]
 
     async def watch(self) -> None:
-        """Sleep forever instead of polling for clock jumps, which would slow virtual time."""
+        """Disable the real clock's polling for time jumps, by sleeping forever.
+
+        Polling would make long waits in virtual time slow.
+        """
         await trio.sleep_forever()
 
     def next_ms(self) -> int | None:
-        """Return the node's earliest future deadline, if any."""
+        """Return the earliest future time that a task is waiting for, in epoch ms, if any."""
         now_ms = self.now_ms()
         return min((ms for ms in self._until_ms.values() if ms > now_ms), default=None)
 

@@ -1,7 +1,8 @@
 """A simulated machine on which a real node can start, stop and lose power.
 
-Only the node's `Environment` is replaced: the clock follows trio's MockClock; disk, views and
-network are in memory; threads run inline; and random numbers are seeded.
+Only the node's access to the outside world is replaced. The clock follows trio's MockClock. The
+disk, the key-value store and the network are in memory. Worker-thread jobs run on the event loop.
+Random numbers are seeded.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class MemoryViews:
         self._when_opened: list[tuple[bytes, bytes]] = []
 
     def open(self, _path: str, _write_buffer_bytes: int) -> KeyValue:
-        """Open the store, and remember its contents for `revert`."""
+        """Open the key-value store, and save a snapshot that `revert` can restore."""
         self._when_opened = list(self.store.scan())
         return self.store
 
@@ -44,7 +45,7 @@ class MemoryViews:
         self.store = MemoryKV()
 
     def revert(self) -> None:
-        """Undo all writes since the node opened the store."""
+        """Undo all writes to the key-value store since the node opened it."""
         self.discard()
         self.store.write(self._when_opened)
 
@@ -142,7 +143,7 @@ class Machine:
         self._nursery.start_soon(self._process.run)
 
     async def settled(self) -> None:
-        """Wait until the launched node serves. Re-raises its startup error."""
+        """Wait until the node's startup has succeeded or failed. Re-raise the error if it failed."""
         process = self._process
         assert process is not None, "there is no node"
         await process.settled.wait()
@@ -152,7 +153,7 @@ class Machine:
 
     @property
     def node(self) -> Node | None:
-        """The current node, whether running or failed."""
+        """The node started on this machine, even if it has failed; None if there is none."""
         return None if self._process is None else self._process.node
 
     @property

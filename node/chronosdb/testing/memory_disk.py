@@ -71,7 +71,11 @@ class Inode:
         return bytes(data)
 
     def remap(self, n: int, pos: int) -> None:
-        """Make bad blocks readable if a write covers them whole; raise EIO if only in part."""
+        """Simulate how a disk replaces bad blocks when they are overwritten.
+
+        A bad block that the write covers completely becomes readable. A write to only part of a bad
+        block raises EIO.
+        """
         for edge in (pos, pos + n):
             if edge % BLOCK_BYTES and edge // BLOCK_BYTES in self.bad_blocks:
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -94,10 +98,10 @@ class Inode:
         self.pending.clear()
 
     def crash(self, rng: Random | None) -> None:
-        """Keep the durable content and, with `rng`, a random part of the unsynced changes.
+        """Simulate a power cut for this file: keep only its synced content.
 
-        Size changes are journalled, so a prefix of them survives. Sectors survive in any order and
-        may be torn.
+        With `rng`, a random part of the unsynced changes also survives. Size changes survive in
+        order, up to a random point. Each written sector may be kept, lost or torn.
         """
         if rng is not None:
             kept_sizes = rng.randint(0, len(self.pending))
@@ -352,7 +356,10 @@ class MemoryDisk:
         self._arm(n, OSError(code, os.strerror(code)))
 
     def cut_power_at(self, n: int) -> None:
-        """Make disk calls raise PowerCut, from the n-th next one until `crash` is called."""
+        """Schedule a power cut for the n-th disk call from now.
+
+        That call and all later ones raise PowerCut, until the test calls `crash`.
+        """
         self._arm(n, PowerCut(errno.EIO, "simulated power cut"))
 
     @property
@@ -377,7 +384,10 @@ class MemoryDisk:
         self._inode(path).bad_blocks.add(pos // BLOCK_BYTES)
 
     def flip_bit(self, path: str, pos: int) -> None:
-        """Corrupt reads of the byte at `pos` until it is rewritten. Disk copies stay intact."""
+        """Make reads return a flipped bit at byte offset `pos`, until that byte is rewritten.
+
+        A disk made with `copy` does not inherit the fault.
+        """
         self._inode(path).flipped.add(pos)
 
     def has_media_errors(self, path: str) -> bool:
@@ -398,10 +408,10 @@ class MemoryDisk:
     def survivor(
         self, kept_names: Iterable[int], content: Callable[[Inode], bytes | bytearray]
     ) -> MemoryDisk:
-        """Return a new disk in one of the states that a power cut could leave.
+        """Return a new disk that holds only what survives a simulated power cut.
 
-        `kept_names` are the indices of the unsynced directory changes that survive, and `content`
-        gives each file's surviving bytes.
+        The caller chooses what survives. `kept_names` selects unsynced directory changes by index.
+        The function `content` returns the surviving bytes of each file.
         """
         names = dict(self._durable_names)
         for i in kept_names:
@@ -421,7 +431,7 @@ class MemoryDisk:
 
     @property
     def pending_names(self) -> int:
-        """The number of unsynced directory changes."""
+        """The number of file creations, renames and deletions that are not yet synced."""
         return len(self._pending_names)
 
     def unsynced(self) -> list[Inode]:
@@ -433,7 +443,7 @@ class MemoryDisk:
     # Shared with MemoryFile.
 
     def enter(self, call: str, *details: object) -> None:
-        """Record a disk call, and raise the injected error if it is due."""
+        """Record the start of a disk call. Raise an error if the test set this call up to fail."""
         self.overheard(call, details)
         self.calls.append(call)
         if self._fail_in is None:

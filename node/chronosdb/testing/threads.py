@@ -55,7 +55,7 @@ class InlineThreads(Threads):
             released.set()
 
     def kill(self) -> None:
-        """Allow unfinished worker-thread jobs to be cancelled, as if the process had died."""
+        """Simulate the death of the process: stop shielding running jobs from cancellation."""
         for scope in self._running:
             scope.shield = False
 

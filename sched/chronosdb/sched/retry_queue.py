@@ -13,9 +13,10 @@ if TYPE_CHECKING:
 
 
 class RetryQueue:
-    """Retries, ordered by due time while they wait and by position once they are due.
+    """Failed deliveries that wait for their next attempt.
 
-    A retry that became due stays due, even if the clock steps back.
+    Due retries are taken in the order in which their events fired. A retry that became due stays
+    due, even if the clock steps back.
     """
 
     __slots__ = ("_due", "_waiting")
@@ -32,23 +33,26 @@ class RetryQueue:
         return position in self._waiting or position in self._due
 
     def view(self) -> Mapping[int, Retry]:
-        """Return a snapshot of all retries, by position."""
+        """Return a snapshot of all retries, keyed by the event's sequence number."""
         snapshot = RetryTable(self._waiting)
         snapshot.update(self._due.rows())
         return snapshot
 
     def put(self, position: int, retry: Retry, count: int = 1) -> None:
-        """Queue the same retry for `count` consecutive positions, which must not be queued yet."""
+        """Queue the same retry for `count` consecutive events, which must not be queued yet."""
         assert position not in self
         self._waiting.put(position, position + count, retry)
 
     def drop(self, start: int, stop: int) -> None:
-        """Remove the retries of the delivery positions in `[start, stop)`."""
+        """Remove the retries of the events numbered in `[start, stop)`."""
         self._waiting.drop(start, stop)
         self._due.drop(start, stop)
 
     def set_back(self, by_ms: int, latest_ms: int) -> RetryRows:
-        """Move retries due after `latest_ms` earlier by `by_ms`, and return the changed retries."""
+        """Subtract `by_ms` from the due time of retries, and return those that changed.
+
+        Only retries due after `latest_ms` are affected.
+        """
         changed = RetryTable()
         for table in (self._waiting, self._due):
             rows = table.rows()
@@ -59,11 +63,14 @@ class RetryQueue:
         return changed.rows()
 
     def take(self, limit: int, end: int, now_ms: int) -> list[tuple[int, Retry]]:
-        """Remove and return up to `limit` due retries of positions below `end`, lowest first."""
+        """Remove and return up to `limit` due retries, in the order in which the events fired.
+
+        Only events with a sequence number below `end` are considered.
+        """
         return self._due.pop_first(limit, end) if limit and self.has_due(end, now_ms) else []
 
     def has_due(self, end: int, now_ms: int) -> bool:
-        """Tell whether a retry of a position below `end` is due."""
+        """Tell whether a retry is due for any event with a sequence number below `end`."""
         due_ms = self._waiting.earliest_ms()
         if due_ms is not None and due_ms <= now_ms:
             self._due.update(self._waiting.pop_due(now_ms))

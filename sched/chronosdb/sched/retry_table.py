@@ -1,7 +1,8 @@
-"""A table of scheduled retries by delivery position, packed into rows of 20 bytes.
+"""A compact table of scheduled retries, with one 20-byte row per event.
 
-Rows are sorted by position and stored in pages of a few kilobytes. Pages are immutable: a change
-replaces one, so a copy of the table shares all of them and costs nothing per row.
+Rows are sorted by position: the sequence number that an event gets when it fires. They are stored
+in immutable pages of a few kilobytes. Copying the table is cheap, because the copy shares the
+pages.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Retry:
 
 
 class RetryTable(Mapping[int, Retry]):
-    """A sorted map from position to retry that can also be searched by due time."""
+    """A sorted map from an event's sequence number to its retry, also searchable by due time."""
 
     __slots__ = ("_earliest", "_firsts", "_nbytes", "_pages")
 
@@ -75,7 +76,7 @@ class RetryTable(Mapping[int, Retry]):
         return _rows(b"".join(self._pages))
 
     def has_below(self, end: int) -> bool:
-        """Tell whether any delivery position below `end` has a retry."""
+        """Tell whether the table has a retry for any event with a sequence number below `end`."""
         return bool(self._pages) and self._firsts[0] < end
 
     def earliest_ms(self) -> int | None:
@@ -83,7 +84,7 @@ class RetryTable(Mapping[int, Retry]):
         return int(np.frombuffer(self._earliest, np.int64).min()) if self._pages else None
 
     def put(self, start: int, stop: int, retry: Retry) -> None:
-        """Set the retry of every position in `[start, stop)`."""
+        """Store the same retry for every event numbered in `[start, stop)`."""
         fields = retry.attempt, retry.due_ms, retry.failures
         if stop - start > 1 or not self._insert_in_page(start, *fields):
             packed = b"".join(_ROW.pack(position, *fields) for position in range(start, stop))
@@ -106,12 +107,15 @@ class RetryTable(Mapping[int, Retry]):
             stop = start
 
     def drop(self, start: int, stop: int) -> None:
-        """Remove the retries of the delivery positions in `[start, stop)`."""
+        """Remove the retries of the events numbered in `[start, stop)`."""
         if self.has_below(stop):
             self._replace_range(start, stop, b"")
 
     def pop_first(self, limit: int, end: int) -> list[tuple[int, Retry]]:
-        """Remove and return up to `limit` retries of positions below `end`, lowest first."""
+        """Remove and return up to `limit` retries, in the order in which the events fired.
+
+        Only events with a sequence number below `end` are considered.
+        """
         taken: list[tuple[int, Retry]] = []
         while len(taken) < limit and self.has_below(end):
             rows = _ROW.iter_unpack(self._pages[0][: (limit - len(taken)) * _ROW.size])
@@ -172,7 +176,10 @@ class RetryTable(Mapping[int, Retry]):
             self._replace_pages(first, last + 1, packed)
 
     def _replace_pages(self, start: int, stop: int, packed: bytes) -> None:
-        """Replace a range of pages with encoded retries, splitting or merging to balance sizes."""
+        """Replace a slice of the table's pages (blocks of rows) with the rows in `packed`.
+
+        Too many rows are split over several pages. Too few are merged with the next page.
+        """
         if 0 < len(packed) < _PAGE_ROWS // 4 * _ROW.size and stop < len(self._pages):
             packed += self._pages[stop]
             stop += 1

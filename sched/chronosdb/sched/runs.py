@@ -1,7 +1,7 @@
 """Sets and maps of integers, stored as runs: sorted, disjoint, half-open `(start, stop)` pairs.
 
-Positions are leased and settled in long contiguous ranges, so millions of them usually form a few
-runs. The cost of an operation depends on the runs it touches.
+Events are mostly delivered and acknowledged in order, so millions of sequence numbers usually form
+a few runs. The cost of an operation depends on the number of runs it touches.
 """
 
 from __future__ import annotations
@@ -59,9 +59,10 @@ class _Runs:
         return [(max(left, start), min(right, stop)) for left, right in runs]
 
     def _excise(self, first: int, last: int, start: int, stop: int) -> tuple[bool, bool]:
-        """Remove `[start, stop)` from the stored ranges at indices `first` … `last` - 1.
+        """Remove the integers in `[start, stop)`, given the slice of stored ranges they overlap.
 
-        Return whether a remainder is left before `start`, and whether one is left after `stop`.
+        Return two flags: whether part of the first range remains on the left, and whether part of
+        the last range remains on the right.
         """
         left, right = self._starts[first], self._stops[last - 1]
         starts, stops = array("q"), array("q")
@@ -112,7 +113,7 @@ class RunSet(_Runs):
         return np.column_stack((self._starts, self._stops)).ravel()
 
     def holds(self, items: NDArray[np.int64]) -> NDArray[np.bool_]:
-        """Return which of `items` are in the set."""
+        """Return one boolean per item, true if that integer is in the set."""
         return (self.edges().searchsorted(items, "right") & 1).astype(np.bool_)
 
     def add_many(self, items: NDArray[np.int64]) -> None:

@@ -61,7 +61,10 @@ class Wheel:
     __slots__ = ("_held", "_levels", "_ready", "_time_ms")
 
     def __init__(self, now_ms: int, *, tail_max: int = TAIL_MAX) -> None:
-        """Create an empty wheel at `now_ms`. `tail_max` limits the timers moved in one step."""
+        """Create an empty timing wheel whose time is `now_ms`.
+
+        A slot with more than about `tail_max` timers is subdivided, so that no step moves too many.
+        """
         assert 0 <= now_ms <= TIME_MAX_MS
         # Invariant: never decreases. Timers at the levels are due after it, ready ones are not.
         self._time_ms = now_ms
@@ -75,7 +78,7 @@ class Wheel:
 
     @property
     def time_ms(self) -> int:
-        """The time that the wheel has advanced to. Timers due by then cannot be evicted."""
+        """The time that the wheel has advanced to. Timers due by then are kept until taken."""
         return self._time_ms
 
     @property
@@ -118,9 +121,10 @@ class Wheel:
         return slot[2] if ready_ms is None else min(slot[2], ready_ms)
 
     def cut(self, keep: int) -> int:
-        """Evict the latest timers until about `keep` remain. The wheel must hold more than `keep`.
+        """Evict the timers that are furthest in the future, until about `keep` remain.
 
-        Timers that are already due stay, and so do those of the next occupied millisecond.
+        The wheel must hold more timers than that. Timers that are already due are never evicted.
+        Neither are those with the earliest future due time.
 
         Returns:
             The cutoff time: exactly the timers due before it remain.
@@ -136,7 +140,7 @@ class Wheel:
         return edge_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
-        """Count timers due between consecutive times in `edges_ms`, except those already due."""
+        """Return a histogram of the due times of future timers; `edges_ms` bounds the buckets."""
         assert list(edges_ms) == sorted(edges_ms)
         counts = [0] * (len(edges_ms) + 1)
         for level in self._levels:
@@ -146,7 +150,8 @@ class Wheel:
     def peek(self, start_ms: int, stop_ms: int, limit: int) -> Timers:
         """Return the future timers due in `[start_ms, stop_ms)`, unsorted, without removing them.
 
-        If there are more than `limit`, the result includes at least the `limit` earliest.
+        `limit` is approximate: at least that many of the earliest matches are returned, if they
+        exist.
         """
         found: list[bytes] = []
         span_ms = range(start_ms, stop_ms)
@@ -187,9 +192,9 @@ class Wheel:
                 level.place(due_ms[here], keys[here])
 
     def _turn(self, now_ms: int, wanted: int) -> None:
-        """Turn the wheel until `wanted` timers are ready or its time is at least `now_ms`.
+        """Advance the wheel's time, moving due timers to the ready queue, earliest first.
 
-        Slots are taken in time order, so the ready timers precede all remaining ones.
+        Stop on reaching `now_ms`. Stop sooner once at least `wanted` timers have been moved.
         """
         taken: list[bytearray] = []
         while wanted > 0:
@@ -212,7 +217,10 @@ class Wheel:
             self._ready.push(*unpacked(taken[0] if len(taken) == 1 else b"".join(taken)))
 
     def _open(self, tail: bytearray, ring: Level | None, start_ms: int) -> None:
-        """Advance to the start of a popped slot, and cascade its timers to lower levels."""
+        """Spread the timers of a slot that was just removed over the finer levels of the wheel.
+
+        The wheel's time advances to the start of that slot.
+        """
         self._time_ms = start_ms
         tails = [tail]
         while ring is not None:
@@ -227,7 +235,10 @@ class Wheel:
             self._insert_many(*unpacked(timers))
 
     def _due_at(self, rank: int) -> int | None:
-        """Estimate the due time of the `rank`-th earliest timer; None if there are too few."""
+        """Estimate the due time of a future timer, given its rank (0 is the earliest).
+
+        Return None if there are not that many timers.
+        """
         for level in self._levels:
             if rank < len(level):
                 return level.due_at(rank, self._ring_start_ms(level))
@@ -243,6 +254,6 @@ class Wheel:
         return None
 
     def _ring_start_ms(self, level: Level) -> int:
-        """Return the time at which slot 0 of a level begins."""
+        """Return the time at which the current rotation of one level of the timing wheel began."""
         ring_bits = level.shift + SLOT_BITS
         return self._time_ms >> ring_bits << ring_bits

@@ -88,7 +88,7 @@ def body_bytes(header: bytes, lsn: int, max_bytes: int) -> int:
 
 
 def decode(header: bytes, body: bytes, lsn: int) -> Record:
-    """Decode and validate the record at `lsn`, whose header `body_bytes` has checked.
+    """Decode a record and verify its checksum. Call `body_bytes` first to validate the header.
 
     Raises:
         CorruptRecord: the record is truncated or invalid.

@@ -77,10 +77,13 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
 
 
 def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn: int) -> int:
-    """Return the largest `end` for which `records[first:end]` can go into one disk write.
+    """Choose the records for the next disk write; return the index after the last one.
 
-    The write must fit into `max_bytes`. It also stops before any record whose header says that the
-    log is durable beyond `synced_lsn`: recovery would then mistake a torn write for corruption.
+    The write starts at index `first`. Its size is limited to `max_bytes`.
+
+    Each record's header claims that the log is synced up to some LSN. The write stops before a
+    record whose claim is not yet true on this replica. Otherwise, crash recovery would mistake a
+    torn write for corruption.
     """
     stop = records[first].lsn + max_bytes
     end = first

@@ -1,7 +1,7 @@
-"""A segment's sparse index: the LSN, offset, position and time of one record every few KiB.
+"""A segment's sparse index, which finds records by event offset, firing order or time.
 
-Entries take 32 bytes in four packed arrays. A sealed segment's index is cached in a sidecar file,
-and rebuilt from the records if that file is missing or invalid.
+One record is indexed every few KiB, at 32 bytes per entry. The index of a finished segment is saved
+in a file next to it. If that file is missing or invalid, the index is rebuilt from the records.
 """
 
 from __future__ import annotations
@@ -30,10 +30,9 @@ _COLUMNS_AT = _FIELDS.size + _CRC.size
 
 
 class SparseIndex:
-    """Maps an offset, position or time to a nearby LSN from which to scan.
+    """Finds an LSN from which to scan for a record, by event offset, firing order or time.
 
-    One thread may add while others look up: `_count` grows only after all four arrays hold the new
-    entry, and lookups stay below it.
+    One thread may add entries while others read. Readers see an entry only once it is complete.
     """
 
     __slots__ = ("_base_lsn", "_columns", "_count", "_interval", "_lsns", "_next")
@@ -55,7 +54,7 @@ class SparseIndex:
         return self._count
 
     def add(self, record: Record) -> None:
-        """Index a record, unless it is within the index interval (bytes) of the last one."""
+        """Add a record to the sparse index, unless the previous entry is too few bytes away."""
         if record.lsn < self._next:
             return
         self._lsns.append(record.lsn)
@@ -72,9 +71,9 @@ class SparseIndex:
         return self
 
     def floor(self, column: Column, at_most: int) -> int:
-        """Return the LSN from which to scan for the value `at_most` of the field `column`.
+        """Return the LSN of the last index entry whose value does not exceed `at_most`.
 
-        This is the last indexed record that does not exceed the value, or the segment's start.
+        `column` names the field to compare. If no entry qualifies, return the segment's start.
         """
         i = bisect_right(self._columns[column], at_most, 0, self._count)
         return self._lsns[i - 1] if i else self._base_lsn

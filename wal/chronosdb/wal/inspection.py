@@ -50,7 +50,9 @@ class Inspection:
 def inspect_log(
     disk: Disk, directory: str, log_id: bytes | None, durable_lsn: int, options: LogOptions
 ) -> Inspection:
-    """Inspect the log in `directory`, which the caller knows was durable up to `durable_lsn`.
+    """Check a log's files without changing them, and report its end and any corruption.
+
+    The caller knows that all data below `durable_lsn` was synced.
 
     Raises:
         LogMissing: the directory holds no log.
@@ -187,8 +189,8 @@ def examine(
 ) -> tuple[Point, int, Ending]:
     """Scan a segment up to its first invalid record, adding the valid records to `index`.
 
-    Return the end of the valid records, the durable LSN stored in the last of them, and a
-    description of the bytes that follow.
+    Return three values. The first is where the valid records end. The second is how far the log was
+    synced when the last valid record was written. The third describes the remaining bytes.
     """
     point, proven_lsn = start, 0
     items = reader.walk(start.lsn, stop, chunk)
@@ -210,7 +212,7 @@ def examine(
 
 
 def _classify_tail(lsn: int, items: Iterator[Record | Gap]) -> TailContent:
-    """Classify the data that follows the invalid record at `lsn`."""
+    """Tell whether valid records follow an invalid one, and whether they prove it was synced."""
     found = TailContent.GARBAGE
     for item in items:
         if isinstance(item, Gap):

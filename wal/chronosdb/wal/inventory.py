@@ -55,7 +55,7 @@ class Inventory:
     """Leftover temporary files."""
 
     def end(self, lsn: int) -> int:
-        """Return `lsn`, capped at the log's new end if a truncation is in progress."""
+        """Return the smaller of `lsn` and the LSN at which the log is being truncated, if it is."""
         return lsn if self.cut_lsn is None else min(lsn, self.cut_lsn)
 
 

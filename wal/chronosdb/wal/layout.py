@@ -41,7 +41,10 @@ def sidecar_path(directory: str, base_lsn: int) -> str:
 
 
 def event_index_path(directory: str, start_lsn: int, stop_lsn: int) -> str:
-    """Return the path of the node's event index for an LSN range. The log ignores this file."""
+    """Return the path of the file that indexes the events in an LSN range.
+
+    The node manages that file. The `Log` class ignores it.
+    """
     return join(directory, f"{start_lsn:020d}-{stop_lsn:020d}.events")
 
 
@@ -91,7 +94,10 @@ def cut_mark_lsn(name: str) -> int | None:
 
 
 def reset_lsn(name: str) -> int | None:
-    """Parse the LSN from the name of a segment staged for a log reset; None for other names."""
+    """Parse the LSN from the name of the temporary segment file used to empty a log.
+
+    Return None for any other name.
+    """
     match = _RESET.fullmatch(name)
     return int(match[1]) if match else None
 
@@ -114,7 +120,10 @@ class DataDir:
 
     @property
     def watermarks(self) -> str:
-        """The file that records the progress of a cluster node's logs and metadata."""
+        """The path of the file that records how far a cluster node's logs had been written.
+
+        A log that ends before its recorded watermark has lost data.
+        """
         return join(self.path, "watermarks")
 
     @property
@@ -124,7 +133,7 @@ class DataDir:
 
     @property
     def partitions(self) -> str:
-        """The directory of all partitions."""
+        """The path of the directory that holds the logs of all partitions."""
         return join(self.path, "partitions")
 
     @property

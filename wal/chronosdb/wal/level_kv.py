@@ -64,7 +64,7 @@ class LevelKV:
             return cls(_open(path, write_buffer_bytes, create=True), owner=True, rebuilt=had_files)
         except (plyvel.Error, OSError) as error:
             raise ViewsUnavailable(
-                f"cannot open the views in {path}: {_message(error)}; nothing was changed. Fix "
+                f"cannot open LevelDB in {path}: {_message(error)}; nothing was changed. Fix "
                 "the cause (a full disk, the open file limit, another process) and try again. If "
                 "files are lost, delete that folder: it is rebuilt from the logs"
             ) from error
@@ -141,9 +141,9 @@ class LevelKV:
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
         """Delete a key range in batches.
 
-        Deleted keys leave tombstones, which a scan of earlier keys must skip until it finds a live
-        key. The range's first key is deleted last, so that such scans stop there meanwhile. A large
-        open-ended range (a whole partition) is also compacted, to remove its tombstones.
+        Deleted keys leave tombstones, which slow down scans. The first key is therefore deleted
+        last: a concurrent scan of lower keys stops at that key instead of crossing the tombstones.
+        A large range without an upper bound is also compacted, which removes its tombstones.
         """
         keys = (key for key, _ in self.scan(start, stop))
         if (first := next(keys, None)) is None:

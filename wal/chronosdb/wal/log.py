@@ -160,19 +160,19 @@ class Log(ReadableLog):
     def reserve(self, nbytes: int, *, emergency: bool = False) -> None:
         """Reserve disk space for an append of `nbytes` bytes, record headers included.
 
-        Roll to a new segment if necessary. Leave `disk_reserve_bytes` free on the file system, or
-        only `disk_floor_bytes` in an `emergency`.
+        Start a new segment if necessary. The option `disk_reserve_bytes` says how much disk space
+        must stay free. An emergency write uses the smaller `disk_floor_bytes` instead.
 
         Raises:
             DiskFull: nothing was written, and the log remains usable.
-            TooLarge: the group exceeds the segment size; split it.
+            TooLarge: the append exceeds the segment size; split it.
             LogFailed: a write or fsync failed, now or earlier.
         """
         self.options.check_group(nbytes)
         self._reserve(nbytes, emergency=emergency)
 
     def has_space(self) -> bool:
-        """Return whether free disk space exceeds the emergency reserve."""
+        """Return whether the disk has free space beyond what is kept back for emergency writes."""
         return self.spendable(emergency=False) > 0
 
     def append(self, drafts: Sequence[Draft]) -> list[Record]:
@@ -320,7 +320,7 @@ class Log(ReadableLog):
         return scrub_step(self.disk, path, header, lsn, min(stop_lsn, end_lsn))
 
     def rewrite(self, lsn: int) -> None:
-        """Rewrite a record from the page cache, which may hold data that the device has lost.
+        """Repair a record on disk by writing back the intact copy in the OS page cache.
 
         Rewriting a segment's first record also restores the segment's header.
 
@@ -334,16 +334,18 @@ class Log(ReadableLog):
         self._overwrite(self._segment_at(lsn)[0], lsn, self.raw(lsn, 1), padding=0)
 
     def repair(self, lsn: int, raw: bytes) -> bool:
-        """Durably overwrite corrupt records; return False if the record at `lsn` is intact.
+        """Replace corrupt records durably with intact copies from another replica.
 
-        `raw` holds consecutive records from another replica and must not overlap a valid record. If
-        the log is too corrupt to open for writing, open it read-only, repair it at `end_lsn` and
-        reopen it.
+        `raw` holds the copies, as consecutive encoded records. They must not overlap a valid
+        record. Return False if the record at `lsn` needs no repair.
+
+        A log that is too corrupt to open for writing can still be repaired. Open it read-only,
+        repair it at `end_lsn`, and reopen it.
 
         Raises:
             BadCopy: `raw` does not match the corrupt range; nothing was written.
             PartialRepair: more records are needed to cover a bad sector; nothing was written.
-            UnreadableTail: the records will be written by `close`.
+            UnreadableTail: the log ends in a bad sector, so `close` will do the repair.
             OSError, UnreadableRecord: the segment cannot be read now; nothing was written.
             OutOfRange: `lsn` is outside the log.
             LogFailed: a write or fsync failed, now or earlier.
@@ -427,9 +429,10 @@ class Log(ReadableLog):
         self._synced_lsn = self.end_lsn
 
     def _resume_with(self, segment: SegmentWriter, view: View) -> None:
-        """Finish a truncation or reset whose marker file exists, and resume writing.
+        """Finish truncating or emptying the log, then resume writing.
 
-        Readers switch to `view`, the new list of segments, before any file is removed.
+        The caller must already have recorded the operation in a marker file. Readers switch to
+        `view`, the new list of segments, before any file is removed.
         """
         segment.close()
         self._segment = None

@@ -72,11 +72,14 @@ class LogReader:
 
     @property
     def tail(self) -> Point:
-        """The end of the newest record."""
+        """The end of the log, just after its newest record."""
         return self.view.tail
 
     def advance(self, tail: Point) -> None:
-        """Let readers see the records up to the new log end, `tail`. Index them first."""
+        """Make newly appended records visible to readers, up to the new end of the log.
+
+        The caller must already have added those records to the index.
+        """
         self.view = View(self.view.segments, tail, self.view.cuts)
 
     def add_segment(self, segment: Segment) -> None:
@@ -90,7 +93,10 @@ class LogReader:
         self.view = View(self.view.segments[i:], self.tail, self.view.cuts)
 
     def set_view(self, view: View) -> None:
-        """Give readers a new list of segments, so that files not in it can be removed."""
+        """Switch readers to a new snapshot of the log's segment list.
+
+        Segment files that are not in the new list can then be deleted.
+        """
         self.view = view
 
     def view_up_to(self, lsn: int) -> View:
@@ -107,10 +113,10 @@ class LogReader:
         return View((*view.segments[:i], last), tail, view.cuts + 1)
 
     def close_files(self) -> None:
-        """Discard all cached files and indexes.
+        """Drop the cached open files and indexes. Each file closes when its last read ends.
 
-        The caches are replaced, not cleared, so that a load in progress cannot insert a stale
-        entry: a new file may reuse an old name.
+        New caches are created, so a load that is still running can only add to the old ones. Its
+        result could be stale, because a new file may reuse an old name.
         """
         self._file = lru_cache(self.options.open_files_max)(self._open_file)
         self._sealed_index = lru_cache(self.options.open_files_max)(self._load_index)
@@ -162,9 +168,10 @@ class LogReader:
         return self._find_in_view(lambda view: self._at_time(view, ts_ms))
 
     def repair_region(self, lsn: int, *, end_is_lost: bool) -> RepairRegion:
-        """Return the valid records and corrupt ranges around `lsn`, for checking a repair.
+        """Return the valid records and corrupt ranges around `lsn`, to validate a repair.
 
-        With `end_is_lost`, search the last segment to the end of its file, past the known tail.
+        Set `end_is_lost` if corruption hides where the log really ends. The last segment is then
+        searched to the end of its file.
 
         Raises:
             OutOfRange: `lsn` is outside the log.
@@ -209,9 +216,10 @@ class LogReader:
         return (item for item in items if item.lsn > lsn and not isinstance(item, Gap))
 
     def rebuilt_sidecars(self) -> Iterator[tuple[Point, Point, SparseIndex]]:
-        """Yield, once each, the segment indexes that readers rebuilt, for the writer to save.
+        """Hand over the segment indexes that readers had to rebuild, so the writer can save them.
 
-        Each item is (segment start, segment end, index). Outdated indexes are skipped.
+        Each item is (segment start, segment end, index) and is yielded only once. An index is
+        skipped if the log was truncated or the segment deleted in the meantime.
         """
         view = self.view
         while self._rebuilt:
@@ -226,7 +234,10 @@ class LogReader:
         self.close_files()
 
     def _find_in_view(self, find: Callable[[View], Found]) -> Found:
-        """Run the lookup `find`, retrying it if a concurrent truncation made it fail."""
+        """Run a lookup on the current snapshot of the log's segment list.
+
+        If the lookup fails while the log is being truncated, retry with a new snapshot.
+        """
         while True:
             view = self.view
             try:
@@ -331,8 +342,8 @@ class LogReader:
     ) -> Record:
         """Return the first record for which the predicate `hit` is true.
 
-        The scan starts at the last indexed record whose field `column` does not exceed `at_most`.
-        Every scanned record is verified, so corruption cannot hide the match.
+        `column` names the indexed field that chooses where the scan starts. The start is the last
+        index entry with a value up to `at_most`. A corrupt record on the way raises CorruptRecord.
         """
         i = bisect_right(view.segments, at_most, key=lambda s: int(getattr(s.start, column))) - 1
         index = self._index(view, max(i, 0))
@@ -341,7 +352,7 @@ class LogReader:
             if hit(record):
                 return record
         raise CorruptRecord(
-            lsn, f"the index points here for {column} {at_most}, but a scan did not find it"
+            lsn, f"no record with {column} {at_most} was found where the segment index points"
         )
 
     def _scan(self, view: View, lsn: int, stop: int, chunk: int) -> Iterator[Record]:
@@ -419,7 +430,10 @@ class LogReader:
 
 
 def _checked_start(point: Point | None, segment: Segment) -> Point:
-    """Return a segment's start; raise CorruptRecord if the previous one ended elsewhere."""
+    """Return where a segment starts, checking that the previous segment ended there.
+
+    Raise CorruptRecord if it did not.
+    """
     if point is not None and point != segment.start:
         why = "this segment does not continue the one before it"
         raise CorruptRecord(segment.start.lsn, why)

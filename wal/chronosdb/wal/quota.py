@@ -23,7 +23,10 @@ _MOUNTS: Final = Path("/proc/self/mounts")
 
 @cache
 def quotas_in_use() -> bool:
-    """Return whether any mount has quotas. If none does, avoid quotactl: seccomp may forbid it."""
+    """Return whether any mounted file system has disk quotas.
+
+    Check this before calling quotactl(2), which a seccomp filter may forbid.
+    """
     try:
         return re.search(rb",(usr|grp)j?quota", _MOUNTS.read_bytes()) is not None
     except OSError:

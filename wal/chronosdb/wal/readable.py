@@ -36,7 +36,7 @@ class ReadableLog:
         self._reader.corruption = None
 
     def take_suspect_lsn(self) -> int | None:
-        """Return the LSN at which a read last failed, if one did since the previous call."""
+        """Return and forget the LSN at which a read last found corruption; None if there is none."""
         lsn, self._reader.suspect_lsn = self._reader.suspect_lsn, None
         return lsn
 
@@ -114,7 +114,7 @@ class ReadableLog:
         return self._reader.unchecked(n, lsn)
 
     def point(self, lsn: int) -> Point:
-        """Return the event offset, delivery position and time at the record boundary `lsn`.
+        """Return the log's event counters and timestamp as of the record boundary `lsn`.
 
         Raises:
             OutOfRange: `lsn` is outside the log.

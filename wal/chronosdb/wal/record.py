@@ -1,7 +1,7 @@
-"""The log's value types: Draft, Record and Point.
+"""Types for a record to append (Draft), a stored one (Record) and a record boundary (Point).
 
-Each record begins at the Point where the previous one ends: LSNs, offsets and positions have no
-gaps, and timestamps never decrease.
+Each record begins where the previous one ends. Bytes and events are numbered without gaps, and
+timestamps never decrease.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ _I63 = 1 << 63
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A record to be appended.
+    """A record that has not been appended yet.
 
-    The buffers in `body` are stored contiguously. `offsets` and `positions` count the event offsets
-    and delivery positions that the record adds. The log raises `ts_ms` to the previous record's
-    timestamp if that is later.
+    The buffers in `body` are stored contiguously. `offsets` is the number of events that the record
+    publishes. `positions` is the number that it fires (releases to consumers). If `ts_ms` is before
+    the previous record's timestamp, the log stores that timestamp instead.
 
     Raises:
         ValueError: a number does not fit its field.
@@ -46,7 +46,8 @@ class Draft:
             raise ValueError(f"ts_ms must fit 64 bits, not {self.ts_ms}")
         if not (0 <= self.offsets < _U32 and 0 <= self.positions < _U32 and 0 <= self.epoch < _U32):
             raise ValueError(
-                "a record's offsets, positions and epoch must fit 32 bits and not be negative"
+                "a record's event counts and epoch must fit 32 bits and not be negative; got "
+                f"offsets={self.offsets}, positions={self.positions}, epoch={self.epoch}"
             )
 
     @property
@@ -66,7 +67,7 @@ class Point:
     """Time of the last record before this point; 0 at the start of a log."""
 
     def mismatch(self, record: Record) -> str | None:
-        """Return the reason why `record` cannot begin at this point, or None if it can."""
+        """Explain why `record` cannot come next at this place in the log; None if it can."""
         if record.lsn != self.lsn:
             return f"expected a record with lsn {self.lsn}"
         if record.offset != self.offset:
@@ -84,9 +85,9 @@ class Point:
 class Record:
     """A stored log record.
 
-    `lsn` is its byte position in the log. `synced_lsn` is how far the log was durable when the
-    record was written. `offset` and `position` are the log's next event offset and next delivery
-    position just before this record.
+    `lsn` is the record's byte address in the log. `synced_lsn` is how far the log was durable when
+    the record was written. `offset` counts the events published before this record. `position`
+    counts the events fired (released to consumers) before it.
     """
 
     lsn: int

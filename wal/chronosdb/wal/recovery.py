@@ -12,7 +12,7 @@ from enum import Enum
 
 
 class TailContent(Enum):
-    """The kind of data found from the first invalid record onward."""
+    """What a log file contains after its last good record: nothing, garbage or more records."""
 
     NOTHING = "nothing: the file ends, or only zeros follow"
     GARBAGE = "bytes, but no valid record"

@@ -38,7 +38,7 @@ def replacement_records(raw: bytes, lsn: int) -> list[Record]:
 
 @dataclass(frozen=True, slots=True)
 class RepairRegion:
-    """The valid records and corrupt ranges of a segment around an LSN that needs repair."""
+    """The part of a segment around a corrupt record, used to validate a replacement record."""
 
     start: Point
     """The start of the segment."""
@@ -54,7 +54,9 @@ class RepairRegion:
 
 
 def find_hole(records: Sequence[Record], context: RepairRegion) -> Gap | None:
-    """Return the corrupt range that `records` replace; None if the first needs no repair.
+    """Return the corrupt byte range of the log that the given records would replace.
+
+    Return None if the log already has an intact copy of the first record.
 
     Raises:
         BadCopy: the records overlap a valid record or do not match their neighbours.
@@ -111,7 +113,7 @@ def _check_end(record: Record, hole: Gap, end: Point | None) -> None:
     if end is not None and record.next_lsn == end.lsn and record.end != end:
         raise BadCopy(
             f"cannot repair the log: the replacement at lsn {record.lsn} does not match the "
-            "segment's end"
+            "event counters and time recorded for the segment's end"
         )
 
 
@@ -132,12 +134,12 @@ def _check_capacity(record: Record, hole: Gap) -> None:
 
 
 def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, context: RepairRegion) -> int:
-    """Return the zero bytes of padding that a repair needs to cover bad disk blocks whole.
+    """Return how many zero bytes to append so that a repair overwrites whole bad disk blocks.
 
-    The kernel reads a block before it changes a part of it, and that read would fail.
+    Writing only part of a bad block fails, because the kernel has to read the block first.
 
     Raises:
-        PartialRepair: other records share a bad block with those from `lsn` to `next_lsn`.
+        PartialRepair: a bad block also holds records that the repair does not include.
     """
     base_lsn, is_bad = context.start.lsn, context.sectors.is_bad
     start_lsn = hole.lsn if is_bad(file_position(base_lsn, lsn)) else lsn
@@ -154,9 +156,10 @@ def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, context: RepairRe
 def write_in_place(
     disk: Disk, directory: str, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int
 ) -> bool:
-    """Overwrite records durably; return False if another thread has dropped their segment.
+    """Overwrite records durably; return False if their segment file has been deleted.
 
-    The segment's header is written with its first record, because they share a block.
+    Overwriting the first record also rewrites the segment's header, which is in the same disk
+    block.
     """
     base_lsn = header.start.lsn
     pos = file_position(base_lsn, lsn)

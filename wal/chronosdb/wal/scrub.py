@@ -32,7 +32,8 @@ def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int
     The segment's header is verified with its first record.
 
     Raises:
-        CorruptRecord: the record at `lsn` is corrupt. A later one only ends the step.
+        CorruptRecord: the record at `lsn` is corrupt. If a later record is corrupt, its LSN is
+            returned instead.
         OSError: the file cannot be read now.
     """
     pread = partial(_pread, disk, path, lsn)

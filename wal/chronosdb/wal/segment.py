@@ -30,7 +30,7 @@ assert SEGMENT_HEADER_BYTES == 64
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """A segment's log id and start point."""
+    """The header of a segment file: which log it belongs to, and where in that log it starts."""
 
     log_id: bytes
     start: Point

@@ -33,7 +33,7 @@ _NONZERO = re.compile(rb"[^\0]")
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A range without valid records, from `lsn` to `next_lsn`."""
+    """A byte range of the log that holds no valid record."""
 
     lsn: int
     next_lsn: int
@@ -168,8 +168,9 @@ def _record_at(window: _Window, lsn: int, stop: int) -> Record:
 def candidates(data: bytes, lsn: int, end: int) -> Iterator[int]:
     """Yield the LSNs in a range of up to 64 KiB at which a record may begin.
 
-    A header stores its record's own LSN, so a candidate is a location whose LSN field holds that
-    location. `data` begins where the LSN field of a record at `lsn` would be.
+    Every record header stores its own LSN (byte address). The search therefore looks for headers
+    whose LSN field equals their address. `data` must begin at the LSN field of the first possible
+    header.
     """
     end = min(end, _LSN_MAX)
     if lsn >= end:  # a 20-digit file name can exceed 64 bits

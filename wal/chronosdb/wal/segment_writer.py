@@ -17,7 +17,10 @@ _REWRITE_BYTES = 1 << 20
 
 
 def allocation(need: int, step: int, limit: int, spendable: int) -> int:
-    """Return how many bytes to preallocate: normally `step`, but only `need` if space is low.
+    """Return how many bytes of a segment file to preallocate.
+
+    Space is normally allocated in chunks of `step` bytes. On a nearly full disk, only the needed
+    bytes are allocated.
 
     Raises:
         DiskFull: fewer than `need` bytes are available.
@@ -63,7 +66,7 @@ class SegmentWriter:
         return self._size - self._end
 
     def widen(self, nbytes: int) -> None:
-        """Raise an empty segment's size limit to fit one record of `nbytes`."""
+        """Let an empty segment exceed its normal size, so that one oversized record fits."""
         self._size = max(self._size, self._end + nbytes)
 
     def reserve(self, nbytes: int, spendable: Callable[[], int]) -> None:

@@ -25,7 +25,11 @@ def write_sidecar(
 def read_sidecar(
     disk: Disk, directory: str, base_lsn: int, interval_bytes: int
 ) -> tuple[SparseIndex, int] | None:
-    """Read a segment's index file: (index, durable end LSN), or None if missing or corrupt."""
+    """Read the index file stored next to a segment (its "sidecar").
+
+    Return the index and the LSN up to which the segment was durable. Return None if the file is
+    missing or corrupt.
+    """
     path = layout.sidecar_path(directory, base_lsn)
     try:
         return SparseIndex.decode(disk.read_file(path), base_lsn, interval_bytes)

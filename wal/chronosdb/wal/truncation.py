@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 
 def mark_cut(disk: Disk, directory: str, end_lsn: int) -> None:
-    """Create the marker file for a truncation at `end_lsn`. Durable after a directory sync.
+    """Create a marker file which says that the log is being truncated at `end_lsn`.
+
+    The caller must sync the directory to make the file durable.
 
     Raises:
         DiskFull: nothing changed.
@@ -32,7 +34,10 @@ def mark_cut(disk: Disk, directory: str, end_lsn: int) -> None:
 
 
 def remove_above(disk: Disk, directory: str, files: Inventory) -> None:
-    """Sync the truncation marker file, if any, then remove the files past the log's new end."""
+    """Delete the files that lie beyond the end of a truncated log.
+
+    The marker file that records the truncation, if any, is made durable first.
+    """
     if files.cut_marks:
         disk.fsync_dir(directory)
         for name in files.above:
@@ -51,7 +56,7 @@ def clear_cut_marks(disk: Disk, directory: str, files: Inventory) -> None:
 
 
 def begin_reset(disk: Disk, directory: str, header: SegmentHeader) -> None:
-    """Durably stage an empty segment that replaces the whole log.
+    """Begin emptying the log: durably write its new, empty segment under a temporary name.
 
     Raises:
         DiskFull: nothing changed.
@@ -61,11 +66,11 @@ def begin_reset(disk: Disk, directory: str, header: SegmentHeader) -> None:
 
 
 def finish_reset(disk: Disk, directory: str, log_id: bytes | None) -> None:
-    """Finish an interrupted or pending log reset: swap the old files for the empty segment.
+    """Replace the log's files with the empty segment that `begin_reset` wrote, if there is one.
 
     Raises:
-        LogCorrupt: the staged segment is corrupt; nothing was changed.
-        WrongLog: its id differs from `log_id` (None accepts any); nothing was changed.
+        LogCorrupt: the new segment is corrupt; nothing was changed.
+        WrongLog: `log_id` is given and the new segment has another id; nothing was changed.
     """
     files = take_inventory(disk, directory)
     if files.reset is None:

@@ -135,7 +135,7 @@ class _Verifier:
         self._last(bases[-1])
 
     def _check_header(self, base: int) -> None:
-        """Check a segment's header against the previous segment."""
+        """Check that a segment has a valid header and continues the previous segment."""
         path = layout.segment_path(self._report.directory, base)
         try:
             header = read_header(self._disk, self._report.directory, base)
@@ -174,7 +174,7 @@ class _Verifier:
             self._records(path, (item for item in items if item.lsn < written_end))
 
     def _check_tail(self, path: str, reader: SegmentReader, stop: int) -> int:
-        """Check the log's end for a torn write, and return the LSN up to which to verify."""
+        """Return the LSN at which verification should stop, leaving out a torn final write."""
         start = self._point
         if start is None:
             return stop

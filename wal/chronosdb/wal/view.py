@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A segment's start point and in-memory index."""
+    """One file of a log: where it starts, and its index if that is kept in memory."""
 
     start: Point
     index: SparseIndex | None

@@ -16,7 +16,10 @@ from chronosdb.wire.messages.base import (
 
 
 class LogPoint(Struct, frozen=True, array_like=True):
-    """A record boundary in a log. The fields besides `lsn` reveal if two copies have diverged."""
+    """A boundary between two log records, with the log's counters, time and epoch there.
+
+    Two copies of a log have diverged if these values differ at the same LSN.
+    """
 
     lsn: Count
     offset: Count
@@ -27,7 +30,10 @@ class LogPoint(Struct, frozen=True, array_like=True):
 
 
 class LogName(Struct, frozen=True, array_like=True):
-    """The identity of a partition log. `topic_id` distinguishes topics that reuse a name."""
+    """Identifies the log of one partition.
+
+    `topic_id` tells a recreated topic from a deleted one with the same name.
+    """
 
     topic: Name
     topic_id: Count
@@ -35,9 +41,10 @@ class LogName(Struct, frozen=True, array_like=True):
 
 
 class ReadMetadata(Message, frozen=True, array_like=True, tag=100):
-    """Request a page of a snapshot of the cluster's metadata, from byte offset `skip`.
+    """Request one page of a snapshot of the cluster's metadata.
 
-    `version` names the snapshot to continue reading; None takes a new one.
+    `skip` is the byte offset of the page. `version` identifies the snapshot that earlier pages came
+    from. Pass None to take a new snapshot.
     """
 
     request: RequestId
@@ -84,7 +91,10 @@ class ReadLog(Message, frozen=True, array_like=True, tag=104):
 
 
 class LogPage(Answer, frozen=True, array_like=True, tag=105):
-    """One page of the log records requested by `ReadLog`, whose full size is `total` bytes."""
+    """One page of the log records requested by `ReadLog`.
+
+    `total` is the size of all pages together, in bytes.
+    """
 
     total: Count
     data: memoryview

@@ -13,9 +13,10 @@ from chronosdb.wire.messages.base import Answer, Count, Message, Name, Partition
 class NodeState(Struct, frozen=True, array_like=True):
     """The status of one node.
 
-    `state` is "alive", "fenced", "draining", "lost" (removed by force) or "left". `silent_ms` is
-    the age of its last heartbeat and `ahead_ms` its clock offset from the controller; both are None
-    if unknown. `version` and `copies` (its replica count) are set only if it was `reached`.
+    `state` is "alive", "fenced" (its heartbeats stopped), "draining", "lost" (removed by force) or
+    "left". `silent_ms` is the age of its last heartbeat. `ahead_ms` is how far its clock is ahead
+    of the controller's. Both are None if unknown. `copies` counts its replicas. That count and the
+    version are set only if the node responded.
     """
 
     name: str

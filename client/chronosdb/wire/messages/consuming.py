@@ -54,7 +54,10 @@ class Credit(Message, frozen=True, array_like=True, tag=32):
 
 
 class Recall(Message, frozen=True, array_like=True, tag=53):
-    """Reclaim up to `credits` unused credits, so they can be granted to another node."""
+    """Ask a node to give back unused flow-control credits. Each credit allows one delivery.
+
+    The client can then grant them to another node.
+    """
 
     request: RequestId
     subscription: SubscriptionId
@@ -71,11 +74,13 @@ class Recalled(Answer, frozen=True, array_like=True, tag=54):
 
 
 class Deliver(Message, frozen=True, array_like=True, tag=33):
-    """Due events of one partition, leased to a group member.
+    """Due events of one partition, leased to a member of a consumer group.
 
-    Columns, one entry per event of `batch`: `positions` i64, `offsets` i64, `published` i64 (epoch
-    ms), `attempts` u16. `sent_ms` is the leader's wall clock; the leases expire `lease_ms` later
-    unless extended. `since_ms` is when the group was created or last reset in this partition.
+    Four arrays hold one entry per event: `positions` (i64 sequence numbers, used to acknowledge),
+    `offsets` (i64), `published` (i64 epoch ms) and `attempts` (u16).
+
+    `sent_ms` is the leader's wall clock. The leases expire `lease_ms` later unless extended.
+    `since_ms` is when the group was created or last reset in this partition.
     """
 
     subscription: SubscriptionId
@@ -91,10 +96,12 @@ class Deliver(Message, frozen=True, array_like=True, tag=33):
 
 
 class Ack(Message, frozen=True, array_like=True, tag=34):
-    """Acknowledge deliveries. `runs` holds [start, stop) delivery positions as i64 pairs.
+    """Acknowledge delivered events.
 
-    `since_ms` is the group's creation or reset time as given in the delivery, or 0 if unknown. The
-    node uses it to ignore acks of deliveries from before a group reset.
+    `runs` holds [start, stop) ranges of their sequence numbers, as i64 pairs.
+
+    `since_ms` is when the group was created or last reset. It is copied from the delivery, or 0 if
+    unknown. The node uses it to ignore acks of deliveries from before a group reset.
     """
 
     request: RequestId
@@ -119,7 +126,8 @@ class Nack(Message, frozen=True, array_like=True, tag=35):
 class Extend(Message, frozen=True, array_like=True, tag=36):
     """Move the ack deadline of deliveries to `extend_ms` from now.
 
-    `runs` selects the deliveries: [start, stop) ranges of delivery positions, as i64 pairs.
+    `runs` selects the events by the sequence numbers that they were delivered with. It holds
+    [start, stop) ranges as i64 pairs.
     """
 
     request: RequestId

@@ -17,7 +17,10 @@ REDRIVE_GROUP: Final = "chronos.redrive"
 
 
 class ListDeadLetters(Message, frozen=True, array_like=True, tag=55):
-    """Request up to `limit` dead letters in delivery order, from delivery position `position`."""
+    """Request a page of one partition's dead letters, in delivery order.
+
+    The page starts at the sequence number `position`.
+    """
 
     request: RequestId
     topic: Name
@@ -27,11 +30,13 @@ class ListDeadLetters(Message, frozen=True, array_like=True, tag=55):
 
 
 class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
-    """A page of dead letters. `next` is the position of the next page, or None at the end.
+    """A page of dead letters, possibly empty.
 
-    Columns, one entry per event of `batch`: `positions` i64, `offsets` i64, `published` i64 (epoch
-    ms). `batch` may be empty. `since_ms` is when the redrive group was created or last reset in
-    this partition, or None if it does not exist.
+    `next` is where the next page starts, or None on the last page. Three arrays hold one i64 per
+    event: `positions` (sequence numbers in delivery order), `offsets` and `published` (epoch ms).
+
+    An internal consumer group tracks which dead letters were redriven. `since_ms` is when that
+    group was created or last reset in this partition, or None if it does not exist.
     """
 
     positions: memoryview
@@ -43,7 +48,10 @@ class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
 
 
 class SettleDeadLetters(Message, frozen=True, array_like=True, tag=57):
-    """Mark dead letters as redriven or purged, by ranges of delivery positions (i64 pairs)."""
+    """Mark dead letters as handled: either redriven (published again) or purged.
+
+    `runs` holds [start, stop) ranges of their sequence numbers, as i64 pairs.
+    """
 
     request: RequestId
     topic: Name

@@ -27,11 +27,13 @@ class GroupSummary(Struct, frozen=True, array_like=True):
 class GroupPartition(Struct, frozen=True, array_like=True):
     """A consumer group's progress in one partition.
 
+    An event fires when it comes due, and then gets the next sequence number.
+
     Attributes:
-        position: All events below this delivery position are settled.
-        end: The position after the last fired event.
-        lag: The number of fired events that are not settled.
-        lag_ms: The time since the first unsettled event was due.
+        position: The group has finished with all events below this sequence number.
+        end: The sequence number that the next event to fire will get.
+        lag: The number of fired events that the group has not finished with.
+        lag_ms: The time since the first unfinished event was due.
         since_ms: When the group was created or last reset, in epoch ms.
     """
 
@@ -89,7 +91,7 @@ class GroupInfo(Struct, frozen=True, array_like=True):
 
 
 class GroupMove(Struct, frozen=True, array_like=True):
-    """The effect of a group reset on one partition: old and new position, and the new lag."""
+    """How a reset moves a consumer group's cursor in one partition, and the resulting lag."""
 
     partition: int
     old_position: int

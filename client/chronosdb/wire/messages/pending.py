@@ -31,7 +31,8 @@ PageRows: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)]
 class ListPending(Message, frozen=True, array_like=True, tag=24):
     """Request a page of one partition's pending events.
 
-    The page ends with the event that reaches `page_bytes`; 0 uses the node's default.
+    Events are added until the page has at least `page_bytes` bytes. 0 means the node's default
+    size.
     """
 
     request: RequestId

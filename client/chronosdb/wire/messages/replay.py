@@ -47,8 +47,9 @@ class ReplayPlace(Struct, frozen=True, array_like=True):
     "fired"                next event's position         0           a position
     "scheduled"            previous event's schedule_ts  its offset  a location in the log
 
-    `until` is the committed end of the partition when the replay began, or NO_CUT. `topic`
-    distinguishes topics that reuse a name, and is 0 if unknown.
+    A position is an event's sequence number in firing order. `until` is the committed end of the
+    partition when the replay began, or NO_CUT if no end is fixed. `topic` is an id that tells a
+    recreated topic from a deleted one with the same name. It is 0 if unknown.
     """
 
     until: Millis
@@ -58,11 +59,13 @@ class ReplayPlace(Struct, frozen=True, array_like=True):
 
 
 class Replay(Message, frozen=True, array_like=True, tag=40):
-    """Open a stream of the events in [start, end). None leaves a bound open.
+    """Open a stream of the stored events in [start, end). None leaves a bound open.
 
-    The bounds are epoch ms, or offsets when the sort order `by` is "offset". `place` is a resume
-    point from an earlier stream: the replay continues there (but not before `start`) and keeps that
-    stream's end, if set. `credit` is the number of batch bytes that the client can buffer.
+    The bounds are epoch ms, or offsets when the stream is sorted by offset. `credit` is the number
+    of batch bytes that the client can buffer.
+
+    To resume an earlier stream, set `place` to where it stopped. The lower bound still applies. If
+    the earlier stream had a fixed end, the new one ends there too.
     """
 
     request: RequestId
@@ -79,7 +82,10 @@ class Replay(Message, frozen=True, array_like=True, tag=40):
 
 
 class ReplayOpened(Answer, frozen=True, array_like=True, tag=41):
-    """Confirmation that a replay stream is open. `place` is the resume point at its start."""
+    """Confirmation that a replay stream is open.
+
+    `place` says where the stream starts. A client can resume from there after a disconnect.
+    """
 
     place: ReplayPlace
 
@@ -87,9 +93,10 @@ class ReplayOpened(Answer, frozen=True, array_like=True, tag=41):
 class Replayed(Message, frozen=True, array_like=True, tag=42):
     """A batch of replayed events. Its size in bytes counts against the flow-control credit.
 
-    `offsets` and `published` hold one i64 per event. So do `positions` and `fired` (epoch ms), but
-    only in a replay sorted by "fired". A rescheduled event shows its new due time only in a replay
-    sorted by "scheduled" or "fired".
+    `offsets` and `published` (epoch ms) hold one i64 per event. A replay in firing order also fills
+    `positions` (sequence numbers in that order) and `fired` (epoch ms).
+
+    A rescheduled event shows its new due time only in a replay sorted by "scheduled" or "fired".
     """
 
     stream: StreamId

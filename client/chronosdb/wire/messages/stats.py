@@ -10,13 +10,14 @@ from chronosdb.wire.messages.base import Answer, Message, RequestId
 class TopicStats(Struct, frozen=True, array_like=True):
     """Statistics of a topic, summed over its partitions on one node.
 
-    `published`, `fired`, `delivered` and `settled` count events since the node started.
+    `published`, `fired` (came due), `delivered` and `settled` (finished by a consumer group) count
+    events since the node started.
 
     Attributes:
         overdue_ms: How long the earliest due event has been waiting to fire.
-        lag: Fired but unsettled events of the slowest group.
-        lateness: A histogram of first deliveries over `NodeStats.lateness_bounds_ms`, plus an
-            overflow bucket.
+        lag: The number of fired events that the slowest group has not finished with.
+        lateness: A histogram of how late first deliveries were. The buckets are those of
+            `NodeStats.lateness_bounds_ms`, plus an overflow bucket.
         upcoming: Events due in each of the next minutes. Cancelled and rescheduled events still
             count at their original time.
     """

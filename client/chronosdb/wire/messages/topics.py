@@ -56,10 +56,10 @@ class ListTopics(Message, frozen=True, array_like=True, tag=12):
 
 
 class TopicReply(Answer, frozen=True, array_like=True, tag=13):
-    """A topic, and whether the request `created` it.
+    """A response that describes a topic. `created` is true if the request created the topic.
 
-    In a cluster, `nodes` lists all node addresses, and the response with the higher `version` is
-    newer, even across nodes.
+    In a cluster, `nodes` lists all node addresses. Of two responses, the one with the higher
+    `version` is newer, even if they come from different nodes.
     """
 
     topic: TopicInfo
