@@ -47,10 +47,12 @@ class IsrProposer:
     async def propose(
         self, topic: str, topic_id: int, partition: int, version: int, isr: tuple[str, ...]
     ) -> TopicInfo | None:
-        """Propose a new ISR, conditional on the partition's metadata `version`, and wait.
+        """Submit a partition's new ISR to Raft, and wait for the outcome.
 
-        Return the topic's metadata, or None if the topic was deleted. If the partition's version is
-        unchanged, the proposal was rejected. Otherwise this change or a competing one was applied.
+        The change applies only if the partition's metadata is still at `version`.
+
+        Return the topic's metadata, or None if the topic was deleted. An unchanged version there
+        means that the change was rejected. A new one means that this or another change applied.
         """
         proposal = _Proposal(topic, topic_id, partition, version, isr)
         self._waiting.append(proposal)
@@ -74,7 +76,10 @@ class IsrProposer:
                 await self._submit(batch)
 
     def _open(self) -> list[PartitionChange]:
-        """Return the next batch of ISR changes to submit, and wake callers of finished ones."""
+        """Return the next batch of ISR changes that are still undecided.
+
+        Also wake the callers whose changes have been applied or superseded.
+        """
         undecided, self._waiting = self._waiting, []
         changes: dict[tuple[int, int], PartitionChange] = {}
         for one in undecided:

@@ -1,4 +1,4 @@
-"""A cluster node's registration, heartbeats and node lease."""
+"""Announces a node's start, sends its heartbeats, and tracks its lease to lead partitions."""
 
 from __future__ import annotations
 
@@ -36,10 +36,11 @@ _EAGER_S: Final = 0.05
 async def register_incarnation(
     metadata: Metadata, node: str, address: str, on_chosen: Callable[[int], None] = lambda _: None
 ) -> int:
-    """Register a node's start and client `address`; return its incarnation (its start count).
+    """Record in the cluster metadata that a node has started, and return its incarnation number.
 
-    The partitions that the previous incarnation led get new elections. The `on_chosen` callback
-    receives the new incarnation before it is submitted to Raft.
+    The number grows by one with each start. The `on_chosen` callback receives it before the Raft
+    write. `address` is where clients reach the node. The partitions that the node led before its
+    restart get new elections.
 
     Raises:
         ChronosError: no Raft leader was reached in time.
@@ -105,12 +106,18 @@ class HeartbeatSender:
         self._watchers.append(on_change)
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
-        """Request an election, because this node can no longer lead a partition in `epoch`."""
+        """Note that this node declines to lead a partition in leader epoch `epoch`.
+
+        The next heartbeat asks the controller for a new election.
+        """
         self._refused[topic_id, partition] = epoch
         self._wake.set()
 
     def abstain(self, abstains: bool) -> None:
-        """Set whether this node should lead only the partitions that no other node can."""
+        """Set whether this node asks not to be elected as a partition leader.
+
+        It can still be elected for a partition that has no other candidate.
+        """
         self._abstains = abstains
         self._wake.set()
 
@@ -151,7 +158,10 @@ class HeartbeatSender:
         return sorted({*self._metadata.view.voters, *([leader] if leader else [])})
 
     async def _watch_raft_leader(self) -> None:
-        """Send a heartbeat at once to a new Raft leader, which needs them to act as controller."""
+        """Trigger an immediate heartbeat whenever the Raft leader changes.
+
+        The new leader needs heartbeats from the nodes before it can act as the controller.
+        """
         known = None
         while True:
             changed = self._metadata.changed
@@ -199,7 +209,10 @@ class HeartbeatSender:
         )
 
     def _still_refused(self) -> list[tuple[int, int, int]]:
-        """List the partitions that this node needs new elections for; a subset if too many."""
+        """List the partitions that this node declined to lead and that still await an election.
+
+        If there are too many for one heartbeat, return a random subset.
+        """
         if not self._refused:
             return []
         led = {

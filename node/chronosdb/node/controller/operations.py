@@ -219,9 +219,10 @@ class Operations:
         return reassignment_plan.unfinished(await self._metadata.read())
 
     async def _drain(self, node: str, state: NodeState = NodeState.DRAINING) -> None:
-        """Mark a node as draining or lost, retrying if the controller concurrently fences it.
+        """Set a node's state to draining or lost, so that its replicas move to other nodes.
 
-        Both states count as success: the controller changes lost to draining if the node is alive.
+        Retry until the node is in either state. The controller may change the state concurrently:
+        for example, it changes lost to draining if the node is alive.
         """
         info = await self._node(node)
         while info.state is not state:

@@ -7,7 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ControllerOptions:
-    """Controller settings. All nodes must agree, or a fenced node could still hold its lease."""
+    """Settings for heartbeats, leader leases and reassignments.
+
+    Every node must use the same values. Otherwise the controller could replace a partition leader
+    whose lease is still valid.
+    """
 
     heartbeat_interval_ms: int = 250
     #: How long a node may lead after its last heartbeat that was answered.
@@ -40,7 +44,7 @@ class ControllerOptions:
 
     @property
     def all_read_s(self) -> float:
-        """The seconds within which every live node reports a new measurement of its clock."""
+        """The time in seconds needed to get a fresh clock reading from every live node."""
         return 3 * self.heartbeat_interval_ms / 1000
 
     @property

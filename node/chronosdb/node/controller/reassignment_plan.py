@@ -50,7 +50,11 @@ class _Place:
 
     @property
     def copies(self) -> int:
-        """The desired replica count. Only an explicit topic setting can reduce it."""
+        """The number of replicas that the partition should have.
+
+        This is the topic's replication setting. Without one, it is the cluster default or the
+        number already assigned, whichever is larger.
+        """
         explicit = self.topic.settings.get("replication")
         return explicit or max(len(self.bound_for), self.view.settings.get("replication", 1))
 
@@ -67,7 +71,10 @@ class _Place:
         return Move(self.topic.name, self.partition, target)
 
     def altered(self, replicas: tuple[str, ...], isr: tuple[str, ...]) -> PartitionChange:
-        """Build a metadata change that sets the replicas and ISR; the first replica leads."""
+        """Build a metadata change that sets the partition's replicas and ISR.
+
+        The first replica becomes the leader.
+        """
         name, p, version = self.topic.name, self.partition, self.topic.versions[self.partition]
         return PartitionChange(name, p, version, replicas[0], replicas, isr, anew=True)
 
@@ -182,7 +189,7 @@ def immovable(view: ClusterView, node: str) -> TopicInfo | None:
 
 
 def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionChange]]:
-    """Plan the removal of a permanently lost node, however few replicas remain.
+    """Plan how to move every partition off a node that is permanently lost.
 
     Return two lists: ordinary reassignments, and unclean leader changes for partitions that have
     lost a majority of their ISR. The latter may lose acknowledged records.
@@ -276,7 +283,7 @@ def _with(
 def _prepare_transfer(
     topic: TopicInfo, p: int, eligibility: LeaderEligibility
 ) -> Iterator[PartitionLeadership]:
-    """Yield the possible leadership transfers if a reassignment removes the leader's replica."""
+    """Yield one leadership transfer per eligible successor, if the leader is being moved away."""
     if topic.leaders[p] in {NO_LEADER, *topic.target(p)}:
         return
     for successor in topic.target(p):
@@ -285,7 +292,10 @@ def _prepare_transfer(
 
 
 def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[PartitionLeadership]:
-    """List leadership transfers away from draining or resigning nodes, one per candidate."""
+    """List possible leadership transfers away from nodes that are draining or stepping down.
+
+    A partition gets one entry for each in-sync replica that could take over.
+    """
     return [
         leadership_of(topic, p, wanted=successor)
         for topic in view.topics.values()

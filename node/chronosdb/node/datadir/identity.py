@@ -67,7 +67,9 @@ def read_identity(env: Environment, data_dir: DataDir) -> Identity | None:
 
 
 def pin_level(env: Environment, data_dir: DataDir, identity: Identity, level: int) -> Identity:
-    """Rewrite and return the identity, so releases below feature level `level` refuse to start.
+    """Record a feature level (data format version) in the identity file; return the new identity.
+
+    Releases that do not support this level then refuse to open the data directory.
 
     Raises:
         DiskFull: nothing was changed.

@@ -40,8 +40,8 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
         env.disk.write_file_atomic(marker, b"")
     if env.disk.exists(marker):
         logger.warning(
-            "the views (derived state) in %s were corrupt in the last run; they are rebuilt from"
-            " the logs",
+            "the key-value store in %s was found corrupt before this restart; it is being"
+            " rebuilt from the logs",
             data_dir.views,
         )
         env.discard_views(data_dir.views)
@@ -61,7 +61,10 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
 
 @contextmanager
 def _fail_on_corruption(views: KeyValue) -> Iterator[None]:
-    """Abort the `with` block when the store reports corruption, even if that error is caught."""
+    """Cancel the `with` block and raise ViewsCorrupt if the key-value store reports corruption.
+
+    This happens even if code inside the block catches the store's error.
+    """
     errors: list[ViewsCorrupt] = []
     token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
 

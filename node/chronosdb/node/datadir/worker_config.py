@@ -24,7 +24,10 @@ _LOOPBACK_ANY: Final = Address("127.0.0.1", 0)
 def config_of(
     config: Config, number: int, *, cluster_id: str, listen: Address | None = None
 ) -> Config:
-    """Return one worker's settings. `listen` is its previous address, if it is restarting."""
+    """Derive one worker process's configuration from the shared one.
+
+    For a restarting worker, pass its previous client address as `listen` to keep the same port.
+    """
     first: Nodes = ((worker_name(FIRST_WORKER), peer_address(config.peer_listen, FIRST_WORKER)),)
     # Reuse only the port: the configured host may resolve to several addresses.
     port = (

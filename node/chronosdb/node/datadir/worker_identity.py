@@ -57,10 +57,13 @@ def is_worker(disk: Disk, data_dir: str) -> bool:
 
 
 def load_or_create_workers(env: Environment, config: Config) -> WorkersIdentity:
-    """Load the worker processes' shared identity file; on first use, create it and their secret.
+    """Load the identity file that the worker processes share.
+
+    On first use, create the file and the secret with which the workers authenticate each other.
 
     Raises:
-        ConfigError: the directory was set up without workers, with more, or for another address.
+        ConfigError: the data directory was set up for a single process, for more workers, or for
+            another peer address.
     """
     data_dir = config.data_dir
     if not has_workers_identity(env.disk, data_dir):

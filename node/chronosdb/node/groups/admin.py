@@ -220,7 +220,7 @@ class GroupAdmin:
 
     @asynccontextmanager
     async def _under_lock(self, key: GroupKey, token: str) -> AsyncIterator[None]:
-        """Keep consumers from joining a group on this node while it is being reset or deleted.
+        """Block joins to a consumer group on this node during the group's reset or deletion.
 
         Raises Overloaded if the group lock identified by `token` has expired.
         """

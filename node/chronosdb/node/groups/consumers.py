@@ -119,7 +119,10 @@ class Consumers:
                     self._open_in(key, group, partition)
 
     def _group(self, member: Subscription, opened: Iterable[Partition]) -> _Group:
-        """Get or create the local state of a member's group, and add the `opened` partitions."""
+        """Get or create this node's state for the consumer group that `member` belongs to.
+
+        The partitions in `opened` are added to those that deliver to the group.
+        """
         key = (member.topic, member.group)
         topic_id = self._broker.topic(member.topic).id
         group = self._groups.get(key)
@@ -130,10 +133,10 @@ class Consumers:
         return group
 
     async def open(self, topic: str, group: str, mode: str, start: str | int) -> list[Partition]:
-        """Create a group in every local partition that lacks it, and enable deliveries.
+        """Start serving a consumer group in the topic's partitions that this node leads.
 
-        Returns the partitions that have the group, omitting any that could not commit it in time.
-        Raises the same errors as `join`.
+        The group is created where it is missing. Return the partitions that now serve it, omitting
+        those where creation timed out. Raises the same errors as `join`.
         """
         await self._broker.ensure_open(topic)
         led = self._led_of(topic)
@@ -252,10 +255,12 @@ class Consumers:
             await changed.wait()
 
     def _apply_metadata(self, view: ClusterView) -> list[tuple[GroupKey, str, str | int]]:
-        """Drop the groups of deleted topics and apply new assignments.
+        """Update this node's consumer groups to match the cluster metadata.
 
-        Returns the groups to recreate, as (key, mode, start position): those that were deleted but
-        still have members connected to this node.
+        Groups of deleted topics are dropped, and new partition assignments take effect.
+
+        Return (key, mode, start) for each deleted group that still has members on this node. The
+        caller recreates those groups.
         """
         orphans = []
         for key, group in list(self._groups.items()):
@@ -310,10 +315,10 @@ class Consumers:
             on_created(error)
 
     def _start(self, partition: Partition, group: str, start: str | int) -> str | int:
-        """Return where an existing group starts consuming a partition in which it has no cursor.
+        """Return where an existing consumer group should start in a partition that is new to it.
 
-        "latest" is taken as the group's creation time, so that the group does not miss events
-        published before its members found the partition's leader.
+        "latest" is replaced by the group's creation time, within a lookback limit. Otherwise the
+        group would miss the events published before its members connected to this node.
         """
         if start == "latest":
             with suppress(NotFound):  # The group was deleted and is being recreated.

@@ -1,4 +1,4 @@
-"""One node's part of each group: its attached members and the progress in partitions it leads."""
+"""The consumer group state on this node: connected members, and progress in local partitions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ class LocalGroups:
         self._clock = clock
 
     def parts(self, topic: str) -> GroupParts:
-        """Return the local members and lag of a topic's groups; raise NotFound or Overloaded."""
+        """Return this node's share of the members and lag of each consumer group of a topic.
+
+        Raises NotFound or Overloaded.
+        """
         led = self._broker.led_partitions(topic)
         groups = [
             GroupPart(
@@ -61,7 +64,10 @@ class LocalGroups:
     def moves(
         self, topic: str, name: str, to: str | int, partitions: Collection[int]
     ) -> list[tuple[Partition, GroupMove]]:
-        """Preview a group reset: return the old and new cursor in each locally led partition."""
+        """Return how a reset would move a consumer group's cursors, without changing them.
+
+        Only partitions that this node leads are included.
+        """
         moves = []
         for partition in self._led(topic, partitions):
             at = partition.dispatcher.progress(name)
@@ -86,9 +92,10 @@ class LocalGroups:
         return [move for _, move in moves]
 
     async def end(self, topic: str, name: str, partitions: Collection[int]) -> list[int]:
-        """Durably delete a group from those of `partitions` that this node leads.
+        """Durably delete a consumer group's state in the given partitions.
 
-        Returns their partition numbers. The caller must keep consumers from joining meanwhile.
+        Partitions that another node leads are skipped. Return the numbers of the changed
+        partitions. The caller must keep consumers from joining meanwhile.
         """
         led = self._led(topic, partitions)
         for partition in led:

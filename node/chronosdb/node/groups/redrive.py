@@ -91,7 +91,10 @@ class Redrive:
 
 
 def _open(partition: Partition, position: int) -> list[Run]:
-    """Return the positions of dead letters not yet redriven or purged, from `position` on."""
+    """Return the dead letters that are still open: neither sent again nor purged.
+
+    The result lists ranges of delivery sequence numbers, starting at `position`.
+    """
     end = partition.committer.end_position
     position = max(position, partition.state.first_position)
     if position >= end:
@@ -101,7 +104,7 @@ def _open(partition: Partition, position: int) -> list[Run]:
 
 
 def _first(limit: int, runs: Sequence[Run]) -> list[Run]:
-    """Truncate a list of ranges so that they cover at most `limit` dead-letter positions in all."""
+    """Return the first `limit` integers of a list of half-open ranges, again as ranges."""
     taken: list[Run] = []
     for start, stop in runs:
         if limit <= 0:

@@ -15,7 +15,10 @@ from chronosdb.wire.problems import ProblemKind
 async def unserved_partitions(
     node: str, view: ClusterView, partition_manager: PartitionManager
 ) -> list[tuple[int, int]]:
-    """List (topic id, partition) where the metadata names `node` as leader, but it does not serve."""
+    """List the partitions that `node` should lead according to the metadata, but is not serving.
+
+    Each is given as (topic id, partition number).
+    """
     found, pacer = [], Pacer()
     for topic in view.topics.values():
         for index, leader in enumerate(topic.leaders):

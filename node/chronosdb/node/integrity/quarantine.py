@@ -36,7 +36,7 @@ _REPUBLISHABLE: Final = frozenset({Kind.PUBLISH, Kind.CANCEL, Kind.MOVE})
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """A file in a quarantined log that names its topic and the first LSN that the cluster lost."""
+    """Describes a log that was set aside because the rest of the cluster may lack its records."""
 
     #: Empty if unknown.
     topic: str
@@ -85,7 +85,10 @@ def move_aside(disk: Disk, directory: str, now_ms: int, infix: str = ASIDE) -> s
 
 
 def quarantine(disk: Disk, directory: str, manifest: Manifest) -> str:
-    """Quarantine a closed log, and return its new path. Raises DiskFull: nothing changed."""
+    """Set aside a closed log whose records the cluster has lost, and return its new path.
+
+    On a full disk, raise DiskFull and leave the log in place.
+    """
     write_manifest(disk, directory, manifest)
     aside = move_aside(disk, directory, manifest.created_ms)
     logger.error(
@@ -98,7 +101,10 @@ def quarantine(disk: Disk, directory: str, manifest: Manifest) -> str:
 
 
 def save_as_tail(disk: Disk, directory: str, manifest: Manifest) -> str:
-    """Set a closed log aside for a limited time, and return its new path. May raise DiskFull."""
+    """Keep a closed log as a temporary backup (a "saved tail") instead of deleting it.
+
+    Return the log's new path. May raise DiskFull.
+    """
     write_manifest(disk, directory, manifest)
     saved = move_aside(disk, directory, manifest.created_ms, TAIL)
     logger.warning(

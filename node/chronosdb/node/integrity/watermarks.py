@@ -57,7 +57,10 @@ class Cell:
 
 
 class Watermarks:
-    """The file that records the progress of a node's logs. Missing or corrupt values read as 0."""
+    """A file that records how far each of a node's logs was fsynced and committed.
+
+    Missing or corrupt values read as 0.
+    """
 
     def __init__(self, disk: Disk, path: str) -> None:
         self.path = path
@@ -82,7 +85,10 @@ class Watermarks:
         return {log_id for log_id, _ in self._cells} - {NODE}
 
     def cell(self, log_id: bytes, kind: Mark) -> Cell:
-        """Return the file slot for one watermark of a log, creating it. Event loop only."""
+        """Get or create the file slot that stores one watermark of a log.
+
+        Call this only from the event loop thread.
+        """
         key = log_id, kind
         if key not in self._cells:
             if not self._free:
@@ -127,10 +133,10 @@ class LogWatermarks:
         self._epoch = file.cell(log_id, Mark.SYNCED_EPOCH)
 
     def is_ahead_of(self, last_epoch: int, end_lsn: int) -> bool:
-        """Return whether a log has lost synced records.
+        """Return whether the saved watermarks are ahead of the log, which indicates data loss.
 
-        Epochs are compared as well as lengths: a copy restored from before a truncation can be
-        longer.
+        Both the end LSN and the last leader epoch are compared. An outdated copy of the log can be
+        longer, but still end in an older epoch.
         """
         return end_lsn < self.synced.value or 0 < last_epoch < self._epoch.value
 

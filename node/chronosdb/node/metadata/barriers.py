@@ -29,7 +29,9 @@ class Barriers:
         self._running = trio.Lock()
 
     async def wait(self) -> None:
-        """Wait for an execution of the shared operation that starts after this call.
+        """Run the operation, or share a concurrent caller's execution, and wait for it to end.
+
+        An execution that began before this call does not count.
 
         Raises:
             ChronosError: the operation failed.

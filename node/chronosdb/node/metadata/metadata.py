@@ -95,10 +95,10 @@ class RaftGuard(Protocol):
     """Detects that this node's Raft files were replaced by an older copy."""
 
     def check_raft(self, replica: Replica) -> None:
-        """Check a newly opened Raft replica for signs that its files were rolled back."""
+        """Check at startup whether this node's Raft files were replaced by an older copy."""
 
     def track_raft(self, replica: Replica) -> None:
-        """Record the Raft term and applied index, so that a later start can detect a rollback."""
+        """Save the Raft term and applied index, so that a restart can detect stale Raft files."""
 
 
 class Metadata:
@@ -289,13 +289,18 @@ class Metadata:
                 raise self._cluster.peers.removal_error
 
     async def change(self, command: Command, *, as_leader: bool = False) -> Result:
-        """Commit a client's metadata command, but raise Overloaded if the disk is nearly full."""
+        """Commit a client's change to topics or consumer groups through Raft.
+
+        Raises Overloaded if this node's disk is nearly full.
+        """
         if self._env.disk.free_bytes(self._directory) < _SPARE_BYTES:
             raise Overloaded("no disk space to change topics or groups: free some space")
         return await self.submit(command, as_leader=as_leader)
 
     async def submit(self, command: Command, *, as_leader: bool = False) -> Result:
-        """Commit a metadata command. A follower forwards it, unless `as_leader` is set.
+        """Commit a metadata command through Raft, and return its result.
+
+        A follower forwards the command to the Raft leader. Setting `as_leader` disables forwarding.
 
         Raises:
             ChronosError: the command was rejected, or its outcome was not known in time.
@@ -381,7 +386,10 @@ class Metadata:
         await trio.sleep(_RETRY_MIN_S)
 
     async def _wait_for_window(self) -> None:
-        """Wait while too many requests are outstanding for Raft to deduplicate their retries."""
+        """Delay a new request while the oldest unanswered one is too many requests behind.
+
+        Retries can be deduplicated only within a fixed window of recent requests.
+        """
         while self._unanswered and self._seq - next(iter(self._unanswered)) >= _WINDOW:
             await self._responded.wait()
 

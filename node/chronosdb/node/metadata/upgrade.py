@@ -104,7 +104,10 @@ class Finalizer:
         await self._metadata.propagate()
 
     async def run(self) -> None:
-        """Store the cluster's feature level locally, and finalize the upgrade once it is due."""
+        """Finalize a rolling upgrade in the background, once that is allowed.
+
+        Also record the cluster's feature level (data format version) in the data directory.
+        """
         while True:
             changed = self._metadata.changed
             try:
@@ -186,7 +189,10 @@ class Finalizer:
             raise Overloaded(error.decode(errors="replace"))
 
     async def _serve_pin(self, _peer: str, body: bytes) -> bytes:
-        """Store the feature level that a peer sends; respond with an error text or nothing."""
+        """Handle a peer's request to record a new feature level in this node's data directory.
+
+        Return empty bytes on success, or else an error message.
+        """
         await trio.lowlevel.checkpoint()
         if len(body) != 1 or body[0] > self._supported:
             return f"node {self._identity.node_id} supports only level {self._supported}".encode()

@@ -19,7 +19,10 @@ class LoopLag:
         self.seconds = Histogram(DURATION_S)
 
     async def run(self) -> None:
-        """Measure event loop lag ten times per second until cancelled. Too slow for simulations."""
+        """Measure event loop lag ten times per second until cancelled.
+
+        Do not run this in simulated-time tests: the frequent wakeups slow them down.
+        """
         while True:
             wanted_s = trio.current_time() + _SLEEP_S
             await trio.sleep_until(wanted_s)

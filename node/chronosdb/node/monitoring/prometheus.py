@@ -194,7 +194,7 @@ class _Families(Collector):
 
 
 def page(topics: Sequence[Reading], others: Iterable[MetricFamily]) -> bytes:
-    """Render per-topic and then all other metrics as Prometheus text. Slow with many topics."""
+    """Render the body of the `/metrics` response. This is slow if there are many topics."""
     shown = [*topics[:TOPICS_MAX]]
     if len(topics) > TOPICS_MAX:
         shown.append(combined(topics[TOPICS_MAX:], OTHER_TOPICS))

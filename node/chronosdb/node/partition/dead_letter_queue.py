@@ -19,7 +19,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[DeadLetter]).decode
 
 
 class DeadLetterQueue:
-    """A FIFO queue that compresses all letters except those at its two ends."""
+    """A FIFO queue of dead letters that compresses its middle part to save memory."""
 
     def __init__(self) -> None:
         self._head: list[DeadLetter] = []

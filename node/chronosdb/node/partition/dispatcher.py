@@ -1,8 +1,8 @@
-"""The dispatcher: the task that delivers a partition's fired events to its consumer groups.
+"""The dispatcher: the task that delivers a partition's due events to its consumer groups.
 
-It owns each group's in-memory queue of leases and retries; the committer owns the durable state. It
-wakes when events fire, credit arrives or a lease expires. An event that no member can take stays
-fired and unsettled.
+It tracks each group's in-flight deliveries and retries in memory. Durable state belongs to the
+committer, the task that writes the log. The dispatcher wakes when events become due, a consumer can
+accept more, or an ack deadline passes. An event waits until some consumer can accept it.
 """
 
 from __future__ import annotations
@@ -169,7 +169,10 @@ class Dispatcher:
         self._wake.set()
 
     def open_group(self, name: str, policy: RetryPolicy) -> None:
-        """Start serving a group that has a GROUP record, or update its retry policy."""
+        """Start delivering to a consumer group that already exists in this partition.
+
+        If delivery has already started, only update the group's retry policy.
+        """
         group = self._groups.get(name)
         if group is None:
             saved = self._state.groups[name]
@@ -190,7 +193,10 @@ class Dispatcher:
             group.queue.policy = policy
 
     def renew_group(self, name: str) -> None:
-        """Drop a group's leases and retries after a reset, and keep its members."""
+        """Restart delivery to a consumer group whose cursor was reset.
+
+        The group keeps its members. Its in-flight deliveries and scheduled retries are dropped.
+        """
         old = self._groups.pop(name, None)
         if old is not None:
             old.reader.release()
@@ -198,10 +204,10 @@ class Dispatcher:
             self.set_members(name, old.members, joined=old.joined)
 
     def close_group(self, name: str) -> int | None:
-        """Stop serving a deleted group.
+        """Stop delivering to a deleted consumer group, and return None.
 
-        If a member joined meanwhile, keep serving the group and return its cursor position instead,
-        so that the caller can recreate it there.
+        If a consumer joined during the deletion, keep delivering and return the group's cursor. The
+        caller then recreates the group at that cursor.
         """
         group = self._groups.get(name)
         if group is not None and group.joined:
@@ -236,10 +242,10 @@ class Dispatcher:
         return 0 if group is None else group.queue.in_flight(member.id)
 
     def set_members(self, name: str, members: Sequence[Member], *, joined: bool) -> None:
-        """Set the members that receive a group's deliveries.
+        """Set the consumers that receive a group's events from this partition.
 
-        Former members keep their leases. `joined` says that the group has a member anywhere on this
-        node; it is then served even if the log records its deletion.
+        Removed consumers may still ack the events that they already have. `joined` is True if any
+        member is connected to this node. Such a group stays open even if it is deleted meanwhile.
         """
         group = self._open(name)
         group.members, group.joined = list(members), joined
@@ -259,12 +265,13 @@ class Dispatcher:
     def ack(self, name: str, runs: Iterable[Run], outcome: Outcome, since_ms: int = 0) -> None:
         """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
 
-        `since_ms` is the group's creation or reset time as sent with the deliveries (0: unknown),
-        so that acks from before a reset can be ignored. Acks of an earlier leader's deliveries
-        count.
+        Events that a previous partition leader delivered can be acked too.
+
+        Each delivery carries the time of the group's creation or last reset. The consumer returns
+        that time as `since_ms` (0 if unknown). An ack with an outdated time is ignored.
 
         Raises:
-            Overloaded: the group is not served here yet.
+            Overloaded: this node has not loaded the group yet.
         """
         group = self._open(name)
         if since_ms not in {0, group.saved.since_ms}:
@@ -274,12 +281,18 @@ class Dispatcher:
         self._settle(name, self._acked(group, runs, end), SettleReason.ACKED, outcome)
 
     def purge(self, name: str, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
-        """Mark events as done for a group, even if undelivered. Raises the same errors as `ack`."""
+        """Make a consumer group skip the given events, even if they were never delivered.
+
+        Raises Overloaded if this node has not loaded the group yet.
+        """
         end = self._committer.end_position
         self._settle(name, self._acked(self._open(name), runs, end), reason, outcome)
 
     def wants(self, letter: DeadLetter) -> bool:
-        """Tell whether a dead letter is still needed: it is unacked and its group was not reset."""
+        """Tell whether a failed event should still be published to the dead-letter topic.
+
+        It should not if it was acked meanwhile, or if its consumer group was reset or deleted.
+        """
         group = self._groups.get(letter.group)
         return (
             group is not None
@@ -288,7 +301,10 @@ class Dispatcher:
         )
 
     def charge_letters(self, name: str, since_ms: int, nbytes: int) -> None:
-        """Add `nbytes` (negative: subtract) to the memory counted for a group's dead letters."""
+        """Add `nbytes` to the memory usage of a consumer group's queued dead letters.
+
+        A negative value subtracts. The group gets no new events while its usage is over the limit.
+        """
         group = self._groups.get(name)
         if group is not None and group.saved.since_ms == since_ms:
             group.letter_bytes += nbytes
@@ -296,7 +312,7 @@ class Dispatcher:
                 self.wake()
 
     def dead_lettered(self, letters: Sequence[DeadLetter], outcome: Outcome) -> None:
-        """Settle one group's events after they were published to the dead-letter topic."""
+        """Mark events as done for their consumer group, now that the dead-letter topic has them."""
         runs = [(one.position, one.position + 1) for one in letters if self.wants(one)]
         if runs:
             group = self._groups[letters[0].group]
@@ -321,7 +337,7 @@ class Dispatcher:
 
         Raises:
             LeaseLost: the member no longer holds the lease.
-            Overloaded: the group is not served here yet.
+            Overloaded: this node has not loaded the group yet.
         """
         failures = self._open(name).queue.fail(
             position,
@@ -339,12 +355,12 @@ class Dispatcher:
     def extend(
         self, name: str, member: Member, runs: Sequence[Run], attempt: int, extend_ms: int
     ) -> None:
-        """Extend the leases that a member still holds in the given ranges of delivery positions.
+        """Give a consumer more time to ack the given events, by extending its leases on them.
 
         Raises:
-            LeaseLost: the member holds none of them, or the partition was reassigned. The new owner
-                must not wait beyond the existing leases.
-            Overloaded: the group is not served here yet.
+            LeaseLost: the member holds none of the leases, or the partition now belongs to another
+                member.
+            Overloaded: this node has not loaded the group yet.
         """
         deadline_ms = self._now_ms() + extend_ms
         group = self._open(name)
@@ -400,9 +416,9 @@ class Dispatcher:
         return now_ms
 
     def _skip_deleted(self, name: str) -> None:
-        """Settle a group's positions that retention has already deleted from this replica.
+        """Make a consumer group skip the events that retention has deleted from this replica.
 
-        Replicas trim independently, so the group may have started on a leader with a longer log.
+        Each replica applies retention on its own, so the previous leader may still have had them.
         """
         first = self._state.first_position
         if self._state.groups[name].cursor.low < first:
@@ -422,7 +438,10 @@ class Dispatcher:
         return min((t for t in times if t is not None), default=None)
 
     def _deliver(self, group: _Group, now_ms: int) -> bool:
-        """Send a group's members all they can accept; return True if its work quota ran out."""
+        """Send a consumer group's members as many events as they can accept.
+
+        Return True if sending stopped early to give other groups a turn.
+        """
         end = self._committer.end_position if group.letter_bytes < _LETTER_BYTES_MAX else 0
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
@@ -469,7 +488,7 @@ class Dispatcher:
         return False
 
     def _expired(self, group: _Group, positions: Iterable[int]) -> None:
-        """Mark expired events as done for a group, without sending them or using up its credit."""
+        """Mark expired events as done for a consumer group, without delivering them."""
         runs = self._acked(group, RunSet((p, p + 1) for p in positions), 0)
         self._settle(group.name, runs, SettleReason.EXPIRED, _ignore)
 
@@ -531,7 +550,7 @@ class Dispatcher:
 
 
 def _ignore(_: ChronosError | None) -> None:
-    """Discard the outcome of a proposal."""
+    """Do nothing. This is the completion callback for log writes that nobody waits for."""
 
 
 def _lease_lost(position: int, attempt: int) -> LeaseLost:

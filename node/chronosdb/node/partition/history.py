@@ -1,4 +1,4 @@
-"""The committed part of a partition's log, as replays read it."""
+"""Read access to a partition's committed log records, for clients that replay past events."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class History:
 
     @property
     def end_position(self) -> int:
-        """The delivery position after the last event whose firing is committed."""
+        """The sequence number, in delivery order, that follows the last deliverable event."""
         return self.committer.end_position
 
     @property
@@ -38,7 +38,7 @@ class History:
         return self.state.applied_lsn
 
     def oldest(self) -> Record:
-        """Return the oldest stored record, which has the log's first offset and position."""
+        """Return the oldest record that is still in the log."""
         return self.log.read(self.log.start_lsn)
 
     def since(self, ms: int) -> Record | None:

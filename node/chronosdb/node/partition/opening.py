@@ -42,7 +42,10 @@ class OpenReplica:
 
 @dataclass(slots=True, kw_only=True)
 class OpenPartition:
-    """The arguments for opening a partition. Only `options` and `retention` ever change."""
+    """A factory that holds the settings and resources needed to open one partition.
+
+    Only the `options` and `retention` fields change after creation.
+    """
 
     env: Environment
     identity: PartitionId
@@ -106,7 +109,10 @@ class OpenPartition:
         return OpenReplica(log, state, epochs)
 
     def serve(self, replica: OpenReplica, replication: Replication) -> Partition:
-        """Create a leading partition from a replica that has applied its whole log."""
+        """Turn an open replica into a `Partition` that serves clients as the leader.
+
+        The replica must have applied its whole log.
+        """
         assert replica.state.applied_lsn == replica.log.end_lsn
         # The log may have been replaced since this replica last led.
         self.reads.cache.forget(self.identity.log_id)

@@ -175,7 +175,9 @@ class Partition:
         )
 
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve as leader until stopped or deposed. The epoch's first record must be committed.
+        """Serve as the partition's leader until shutdown or loss of leadership.
+
+        Call this only after the first log record of the new leader epoch is committed.
 
         Raises:
             LogFailed: the disk failed; the partition is unusable until a restart.
@@ -193,7 +195,7 @@ class Partition:
         epoch: int,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Write the EPOCH record, report the task as started, and serve until `stop`.
+        """Record a new leader epoch in the log, then serve as leader until stopped.
 
         Raises:
             LogFailed: the disk failed; the partition is unusable until a restart.
@@ -216,7 +218,10 @@ class Partition:
 
     @property
     def stopping(self) -> bool:
-        """Whether the partition was stopped or deposed. If so, its log may be closed."""
+        """Whether the partition was told to shut down or to step down as leader.
+
+        If so, its log may already be closed.
+        """
         return self._stopping
 
     def reconfigure(self, options: CommitOptions, retention: RetentionLimits) -> None:
@@ -234,9 +239,9 @@ class Partition:
         self.committer.stop()
 
     def depose(self, error: ChronosError) -> None:
-        """Step down as leader: stop writing and delivering, and fail waiting requests with `error`.
+        """Step down as partition leader, and fail all waiting requests with `error`.
 
-        `serve` returns when the log is closed.
+        Writes and deliveries stop. The running `serve` call returns once the log has been closed.
         """
         self._stopping = True
         self.trimmer.stop()
@@ -253,8 +258,8 @@ class Partition:
         """
         if len(batch.blob) > self._max_batch_bytes:
             raise InvalidArgument(
-                f"a batch of {len(batch.blob)} bytes exceeds the {self._max_batch_bytes} that this"
-                " node's segment_bytes allows: publish fewer events at a time"
+                f"a batch of {len(batch.blob)} bytes exceeds the {self._max_batch_bytes} bytes that"
+                " this node's segment_bytes allows: publish fewer events at a time"
             )
 
         def on_outcome(placement: Placement | ChronosError) -> None:
@@ -277,7 +282,10 @@ class Partition:
             self.committer.submit(proposals.create_group(name, position, outcome))
 
     def reset_group(self, name: str, position: int, outcome: Outcome) -> None:
-        """Reset a group to `position`, dropping its leases, retries and attempt counts."""
+        """Move a consumer group's cursor to `position`, a sequence number in delivery order.
+
+        The group's in-flight deliveries, scheduled retries and attempt counts are dropped.
+        """
 
         def reset(error: ChronosError | None) -> None:
             if error is None:
@@ -308,7 +316,11 @@ class Partition:
             self.committer.submit(proposals.create_group(name, position, begun))
 
     def start_position(self, start: str | int) -> int:
-        """Resolve "earliest", "latest" or a fire time in ms to the first matching position."""
+        """Return the delivery sequence number at which a consumer group should start.
+
+        `start` is "earliest", "latest" or a timestamp in ms. A timestamp selects the first event
+        that became deliverable at or after that time.
+        """
         end = self.committer.end_position
         if isinstance(start, str):
             return self.state.first_position if start == "earliest" else end
@@ -342,9 +354,9 @@ class Partition:
     def cancel_many(
         self, offsets: Sequence[int], due_ms: range, outcome: Callable[[int | ChronosError], None]
     ) -> None:
-        """Cancel those of the given events that are still pending and due in the range `due_ms`.
+        """Cancel the events at `offsets`, and pass the number cancelled to a callback.
 
-        `outcome` receives the number cancelled.
+        An event is skipped if it is no longer pending, or if its due time is outside `due_ms`.
 
         Raises:
             Overloaded: the node is stopping.
@@ -375,7 +387,9 @@ def open_log(
     options: CommitOptions,
     timer_memory: TimerMemory | None = None,
 ) -> tuple[Log, PartitionState]:
-    """Open or create the log; return it with a state that is not recovered yet. Does blocking I/O.
+    """Open or create a partition's log. Does blocking I/O.
+
+    Return the log and a new `PartitionState`. The caller must still recover that state.
 
     Raises:
         LogCorrupt: durable bytes are corrupt; nothing was changed.
@@ -395,14 +409,14 @@ def open_log(
 
 
 def max_batch_bytes(log_options: LogOptions, topic: str) -> int:
-    """Return the byte limit of a batch, leaving room in a segment for records written with it."""
+    """Return the maximum size in bytes of one batch of events published to `topic`."""
     limit = min(log_options.max_record_bytes, log_options.segment_bytes // 3)
     # A dead letter adds headers to an event that may already have the maximum size.
     return limit + limit // 4 if topic.endswith(SUFFIX) else limit
 
 
 def options_for(options: CommitOptions, settings: Mapping[str, int]) -> CommitOptions:
-    """Override the node's commit options with a topic's settings."""
+    """Return the node's default write options, overridden by a topic's own settings."""
     return replace(
         options,
         dedup_window_ms=settings.get("dedup_window_ms", options.dedup_window_ms),

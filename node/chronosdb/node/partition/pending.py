@@ -81,7 +81,10 @@ class _Scan:
         self._step = step
 
     async def next(self) -> Due | None:
-        """Return the next batch, which may be empty; None after the last."""
+        """Return the next batch of pending events, or None once the scan is finished.
+
+        A batch holds due times and offsets. It may be empty.
+        """
         if self._next_ms is None or self._next_ms >= self._end_ms:
             return None
         timers = self._partition.state.timers

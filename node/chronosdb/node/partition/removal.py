@@ -84,7 +84,10 @@ def remove_orphans(
 
 
 def has_replica(topic: TopicInfo, partition: int, node_id: str) -> bool:
-    """Tell whether a node is assigned a replica of a partition; True if no node is assigned yet."""
+    """Tell whether the metadata assigns a replica of the partition to the given node.
+
+    Also return True if the partition has not been assigned to any node yet.
+    """
     if partition >= topic.partitions:
         return False
     replicas = topic.replicas[partition]

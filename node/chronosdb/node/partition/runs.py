@@ -1,4 +1,7 @@
-"""The wire encoding of position ranges (runs): half-open pairs of i64."""
+"""Decodes runs: the ranges of delivery sequence numbers by which a client acks events.
+
+On the wire, each range is a half-open (start, stop) pair of 64-bit integers.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from chronosdb.wire.limits import MAX_ACK_RUNS
 
 
 def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
-    """Decode and validate the position ranges of a message.
+    """Decode and validate the (start, stop) ranges by which a client names delivered events.
 
     Raises:
         ProtocolError: the bytes are not pairs, or a range is empty or negative.
@@ -15,11 +18,11 @@ def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
     """
     if len(raw) % 16:
         raise ProtocolError(
-            f"position ranges must be 16-byte pairs of i64, but got {len(raw)} bytes"
+            f"the list of event ranges has {len(raw)} bytes, which is not a multiple of 16"
         )
     if len(raw) > 16 * MAX_ACK_RUNS:
         raise InvalidArgument(
-            f"{len(raw) // 16} position ranges in one message; at most {MAX_ACK_RUNS} are allowed"
+            f"{len(raw) // 16} event ranges in one message; at most {MAX_ACK_RUNS} are allowed"
         )
     flat = raw.cast("q").tolist()
     runs = list(zip(flat[0::2], flat[1::2], strict=True))

@@ -179,7 +179,7 @@ class Connection:
 
     @property
     def _pause_s(self) -> float:
-        """The seconds between pausing deliveries to a silent client and disconnecting it."""
+        """How many seconds before the idle timeout the node stops delivering to a silent client."""
         if self._protocol.state is State.OPENING:
             return 0.0
         return max(0.0, self._options.idle_timeout_s - _PAUSE_AFTER_S)

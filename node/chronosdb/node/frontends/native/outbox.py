@@ -55,9 +55,10 @@ class Outbox:
         self._filled.set()
 
     async def pump(self, on_sent: Callable[[bool], None]) -> None:
-        """Write frames until the outbox is closed and empty.
+        """Write queued frames to the socket until the queue is closed and empty.
 
-        After each write, call `on_sent` with whether the full queue now has room for events again.
+        `on_sent` is called after each write. Its argument is True if the queue was full before the
+        write and now has room.
         """
         while self._frames or not self.closing:
             if not self._frames:

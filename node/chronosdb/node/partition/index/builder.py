@@ -77,7 +77,10 @@ class Builder:
             self._log.disk.unlink(self._temporary)
 
     def _read(self) -> Generator[None, None, tuple[int, Record]]:
-        """Read events until they fill an index file; return the first offset and last record."""
+        """Scan the log for up to one index file's worth of events, yielding between steps.
+
+        Return the event offset at which the scan began, and the last log record read.
+        """
         plan = self._plan
         step: list[Record] = []
         published = 0
@@ -119,7 +122,11 @@ class Builder:
         self._add_rows(page, due, counts, [record.next_lsn for record in published])
 
     def _add_rows(self, page: Page, due: Due, counts: list[int], end_lsns: list[int]) -> None:
-        """Collect index entries for several records, given each one's event count and end LSN."""
+        """Build an index entry for each event in `page`, and keep the entries for writing.
+
+        The events come from several log records. `counts` gives the number of events in each
+        record. `end_lsns` gives the LSN at which each record ends.
+        """
         rows = Rows.of(page)
         named = fields(rows.entries)
         sizes = body_sizes(named)
@@ -175,7 +182,11 @@ class Builder:
         file.fdatasync()
 
     def _to_copy(self, rows: Rows, slots: Int64s) -> NDArray[np.bool_]:
-        """Choose the event bodies to copy into the index: small ones that fire out of log order."""
+        """Return a mask of the events whose bodies should be copied into the index file.
+
+        Copies avoid scattered log reads. They are made for small, delayed events, and only if the
+        order of due times differs much from the order in the log.
+        """
         named = fields(rows.entries)
         jumps = np.count_nonzero(np.diff(slots) != 1)
         if not self._may_copy or jumps * _IN_ORDER <= len(slots):

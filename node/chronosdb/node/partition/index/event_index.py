@@ -98,7 +98,10 @@ class EventIndex:
         return files[i] if i < len(files) and files[i].header.first_offset <= offset else None
 
     def locate(self, offsets: Int64s) -> Iterator[tuple[IndexFile | None, Int64s]]:
-        """Yield each index file with the indices of the `offsets` it holds (None: unindexed)."""
+        """Group event offsets by the index file that covers them.
+
+        Yield (file, array indices into `offsets`) pairs. The file is None for unindexed events.
+        """
         files = self.usable()
         stops = np.array([file.header.stop_offset for file in files], np.int64)
         firsts = np.array([*(file.header.first_offset for file in files), 0])
@@ -148,7 +151,10 @@ class EventIndex:
                 self.log.disk.unlink(path)
 
     def grow(self, events_lsn: int) -> None:
-        """Note that a record with events, which ends at `events_lsn`, has been committed."""
+        """Note that the log now holds committed events up to `events_lsn`.
+
+        Wake the indexer if enough of the log is unindexed.
+        """
         self.events_lsn = events_lsn
         indexed_lsn = self.files[-1].header.stop_lsn if self.files else 0
         if events_lsn - indexed_lsn >= self.file_bytes // _TAIL_FRACTION:
@@ -157,7 +163,8 @@ class EventIndex:
     def plans(self, *, tail: bool) -> Iterator[Plan]:
         """Yield a build plan for each range of the log that has no index file.
 
-        The range at the log's end is skipped until it would fill a file, unless `tail` is true.
+        The newest records are normally skipped until there are enough to fill a file. Setting
+        `tail` lowers that threshold.
         """
         least = self.file_bytes // _TAIL_FRACTION if tail else self.file_bytes
         headers = [file.header for file in self.files]
@@ -175,7 +182,10 @@ class EventIndex:
                 yield self._plan(headers[first:i], at, stop)
 
     def _plan(self, before: list[Header], new_lsn: int, stop_lsn: int) -> Plan:
-        """Plan an index file that also replaces the small files before it, to keep files few."""
+        """Plan an index file for a range of the log.
+
+        Small index files just before that range are merged in, to limit the number of files.
+        """
         start_lsn, events = new_lsn, 0
         for header in reversed(before):
             events += header.events
@@ -188,7 +198,11 @@ class EventIndex:
 
 
 def _held(file: IndexFile, offsets: Int64s, indices: Int64s) -> Int64s:
-    """Narrow `indices` to the events that retention rewrote into this index file's log range."""
+    """Return those of `indices` whose events this index file holds as carried events.
+
+    A carried event was copied forward in the log so that its old segment could be deleted. Each
+    index refers to an element of `offsets`.
+    """
     wanted = offsets[indices]
     near = indices[(wanted >= (file.carried.min() or 0)) & (wanted <= (file.carried.max() or 0))]
     mask = file.carried.filter(offsets[near])

@@ -53,7 +53,7 @@ _Read = Callable[[int, int], bytes]
 
 
 class UnusableIndex(Exception):
-    """An index file is missing, corrupt, or does not match the log. The log has the events."""
+    """An index file is missing, corrupt or outdated, so its events must be read from the log."""
 
 
 class Header(NamedTuple):
@@ -112,7 +112,7 @@ class Header(NamedTuple):
 
 
 def record_crc(log: Log, lsn: int) -> int:
-    """Return the CRC of the header of the record at `lsn`, which covers its body's checksum."""
+    """Return a fingerprint of the log record at `lsn`: the CRC of the record's header."""
     return crc32c(log.unchecked(RECORD_HEADER_BYTES, lsn))
 
 
@@ -123,7 +123,7 @@ class IndexFile:
     """
 
     def __init__(self, log: Log, path: str) -> None:
-        """Read the header and check it against the log."""
+        """Read an index file's header, and check that the file matches the partition's log."""
         self._log = log
         self.path = path
         with self._opened() as file:
@@ -159,7 +159,10 @@ class IndexFile:
         return Rows(entries, bodies)
 
     def timetable(self, after: tuple[int, int], last: tuple[int, int]) -> Due:
-        """Return this file's sorted (due time, offset) pairs in the range (`after`, `last`]."""
+        """Return the (due time, offset) pairs of this file's events within a range, sorted.
+
+        The bounds are such pairs too. `after` is exclusive. `last` is inclusive.
+        """
         with self._opened() as file:
 
             def key(rank: int) -> tuple[int, int]:
@@ -262,13 +265,16 @@ def _exactly(file: File, size: int, position: int) -> bytes:
 
 
 def _cells(file: File, table_at: int, width: int, indices: Int64s) -> bytes:
-    """Read cells of a fixed-width table."""
+    """Read the entries at `indices` from an on-disk array of fixed-width entries."""
     sizes = np.full(len(indices), width)
     return b"".join(_pieces(partial(_exactly, file), table_at + width * indices, sizes).tolist())
 
 
 def _pieces(read: _Read, starts: Int64s, sizes: Int64s) -> Bodies:
-    """Read several byte ranges, merging nearby ones into one read. None may partly overlap."""
+    """Read several byte ranges, merging nearby ones into one read.
+
+    Any two ranges must be either identical or disjoint.
+    """
     stops = starts + sizes
     if starts[1:].tobytes() == stops[:-1].tobytes():
         return as_bodies(split(read(int(stops[-1] - starts[0]), int(starts[0])), sizes.tolist()))

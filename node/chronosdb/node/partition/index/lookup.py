@@ -50,7 +50,10 @@ class _Budget:
 
 
 class Lookup:
-    """Reads one partition's events. Threads may share it; each brings its own `EventReader`."""
+    """Reads one partition's events by offset.
+
+    An instance is thread-safe as long as each thread passes its own `EventReader`.
+    """
 
     def __init__(self, index: EventIndex) -> None:
         self._index = index
@@ -58,9 +61,10 @@ class Lookup:
         self.event_bytes = 256
 
     def read(self, reader: EventReader, offsets: Int64s, nbytes: int) -> list[Page]:
-        """Read events from the start of `offsets` until about `nbytes` bytes have been read.
+        """Read the events at `offsets` in order, stopping after about `nbytes` bytes.
 
-        At least one event is read. Several events never exceed twice `nbytes`.
+        At least one event is read, whatever its size. Otherwise the result is at most twice the
+        requested size.
 
         Raises:
             OutOfRange: the first event is not stored.
@@ -134,7 +138,7 @@ def _log_pages(reader: EventReader, offsets: Int64s, budget: _Budget) -> Iterato
 
 
 def _page_slices(slices: Iterator[Slice]) -> Iterator[list[Slice]]:
-    """Group ranges of events into batches of bounded size. A long range stays alone, uncopied."""
+    """Group ranges of events into lists of bounded total size, without splitting any range."""
     group: list[Slice] = []
     events = pinned = 0
     for piece in slices:

@@ -1,6 +1,6 @@
-"""Events as rows, which can be reordered by the thousand without a loop in Python.
+"""Holds events in NumPy arrays, one row per event, so that they can be reordered quickly.
 
-A row is a fixed-width *entry*, as index files store it, and the event's body as a `bytes` object.
+A row has two parts: a fixed-width index entry, and the event's body as a `bytes` object.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ class Rows(NamedTuple):
 
     @classmethod
     def of(cls, page: Page) -> Rows:
-        """Split a batch into one index entry and body per event. Index-only fields are zero."""
+        """Convert a batch of events to rows, each with an index entry and a body.
+
+        Fields that the batch does not supply, such as the event's offset, are left at zero.
+        """
         batch = page.batch
         id_len = np.frombuffer(batch.id_len, np.uint8)
         longest = int(id_len.max())
@@ -122,7 +125,7 @@ def body_sizes(named: NDArray[Any]) -> Int64s:
 
 
 def split(data: bytes | memoryview, sizes: list[int]) -> list[bytes]:
-    """Cut `data` into consecutive pieces; twice as fast as slicing."""
+    """Cut `data` into consecutive pieces of the given sizes."""
     return list(map(BytesIO(data).read, sizes))
 
 

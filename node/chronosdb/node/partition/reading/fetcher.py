@@ -51,7 +51,7 @@ class Fetcher:
         return len(self._state.index.files)
 
     def close(self) -> None:
-        """Stop adding records to the cache, because the next leader's log may differ."""
+        """Stop caching log records, because this node no longer leads the partition."""
         self._closed = True
 
     def reader(self, *, skip_lost: bool = False) -> EventReader:
@@ -71,9 +71,10 @@ class Fetcher:
     async def pages(
         self, offsets: Int64s, nbytes: int = READ_BYTES, reader: EventReader | None = None
     ) -> list[Page]:
-        """Read about `nbytes` bytes of events from the start of `offsets`; at least one event.
+        """Read the events at `offsets` in order, stopping after about `nbytes` bytes.
 
-        The records read are cached, unless the caller passes its own `reader`.
+        Return them in batches. At least one event is read. The log records that were read are
+        cached, unless the caller passes its own `reader`.
         """
         used = reader or self.reader()
 
@@ -116,7 +117,7 @@ class Fetcher:
                 await trio.lowlevel.checkpoint()
 
     def _keep(self, reader: EventReader) -> None:
-        """Cache the last records of a read: the next read often needs their other events."""
+        """Cache the log records that `reader` read last, since the next read often needs them."""
         if not self._closed:
             for record, nbytes in reader.recent:
                 self.cached.remember(record, nbytes)

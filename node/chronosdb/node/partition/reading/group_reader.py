@@ -1,7 +1,8 @@
-"""The events of one group's next deliveries: found in memory, or read in the background.
+"""Loads the events that one consumer group will receive next.
 
-A group that keeps up is served from the prefetcher and the record cache. For a backlog, positions are
-read ahead in windows that double while the group consumes them. Retries are read when they are due.
+A group without a backlog is served from memory. A backlog is read from disk in the background, in
+chunks that double in size as the group consumes them. An event to retry is read when its retry is
+due.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class GroupReader:
         self.waiting = False
 
     def keeps_up(self, end: int) -> bool:
-        """Tell whether the group has no backlog: delivery has nearly reached position `end`."""
+        """Tell whether the consumer group has little or no backlog.
+
+        `end` is the delivery sequence number that follows the newest deliverable event.
+        """
         return end - self._position < _WINDOW_MIN
 
     def release(self) -> None:
@@ -62,9 +66,10 @@ class GroupReader:
         self._retries.clear()
 
     def find(self, grants: Sequence[Grant], end: int) -> Loaded | None:
-        """Return the leading leased events that are in memory, or None until a disk read ends.
+        """Return the first events of a planned delivery, as many as are in memory.
 
-        `grants` lists the leased delivery positions. Read-ahead stops at position `end`.
+        If none are, return None and read them from disk in the background. `grants` lists the
+        events by position (sequence number in delivery order). Read-ahead stops at position `end`.
 
         Raises:
             WalError: the first event cannot be read.
@@ -95,7 +100,7 @@ class GroupReader:
         return Loaded(due, slices) if slices else None
 
     def _read_ahead(self, end: int) -> None:
-        """Read the next chunk of the backlog once delivery reaches the last buffered one."""
+        """Start reading more of the group's backlog from disk if the buffer is running low."""
         pages, fetcher = self._backlog.pages, self._fetcher
         start = int(pages[-1].keys[-1]) + 1 if pages else self._position
         if self._reading or self._failure or end - start < _WINDOW_MIN:
@@ -126,7 +131,10 @@ class GroupReader:
 
 
 def _buffered(buffer: PageBuffer, grants: Sequence[Grant]) -> Loaded | None:
-    """Return the leading leased events that a buffer holds, and free the batches before them."""
+    """Return the requested events from a read-ahead buffer, up to the first that is missing.
+
+    Return None if there are none. Buffered batches that precede the requested events are freed.
+    """
     while buffer.pages and buffer.pages[0].keys[-1] < grants[0].start:
         buffer.drop_first()
     if not buffer.pages:

@@ -50,7 +50,7 @@ class ReadResources:
 
     @contextmanager
     def reserve(self, wanted: int) -> Iterator[int]:
-        """Reserve memory for the duration of a read; yield the number of bytes it may read."""
+        """Reserve memory for a disk read during the `with` block; yield the bytes reserved."""
         granted = max(_READ_BYTES_MIN, min(wanted, self.share()))
         self.cache.lend(granted)
         try:
@@ -81,9 +81,10 @@ class BufferedPage:
         self._order: Int64s | None = None
 
     def rows(self, keys: Int64s) -> Int64s:
-        """Return the index in this batch of each given delivery position or offset.
+        """Return the index in this batch of the event with each given lookup key.
 
-        Missing ones get consecutive negative numbers, so that adjacent misses form one range.
+        A key that is not in the batch gets a negative index. Adjacent missing keys get consecutive
+        indices, so callers can treat them as one range.
         """
         if self._order is None:
             self._order = self.keys.argsort(kind="stable")

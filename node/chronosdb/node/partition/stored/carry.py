@@ -57,13 +57,13 @@ class Run(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The number of bytes that this range of events takes in a CARRY record."""
+        """The encoded size of this range of events, in bytes."""
         ids, bodies = self.batch.id_ends, self.batch.body_ends
         variable = ids[self.stop] - ids[self.first] + bodies[self.stop] - bodies[self.first]
         return _RUN_BYTES + _EVENT_BYTES * self.size + variable
 
     def fitting(self, events: int, nbytes: int) -> int:
-        """Count how many leading events fit within both an event count and a byte limit."""
+        """Count how many of this range's first events fit within an event and a byte limit."""
         ids, bodies, first = self.batch.id_ends, self.batch.body_ends, self.first
 
         def size_up_to(i: int) -> int:
@@ -89,7 +89,7 @@ class Run(NamedTuple):
 
 
 class Load:
-    """Old events that retention has collected to rewrite at the log's end as one CARRY record."""
+    """A set of events to copy to the end of the log, so that their old segment can be deleted."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
         """Encode the given ranges of events, whose offsets must not overlap."""
@@ -115,7 +115,10 @@ class Load:
         return len(self._head) + 9 * len(self.offsets) + len(self._batch)
 
     def draft(self, due_ms: Int64s, pending: Bools, ts_ms: int, epoch: int) -> Draft:
-        """Build the CARRY record with the events' current due times and pending flags."""
+        """Build the log record that stores these events again at the end of the log.
+
+        It includes each event's current due time, and whether the event is still waiting to fire.
+        """
         body = (self._head, due_ms.astype("<i8").tobytes(), pending.tobytes(), self._batch)
         return Draft(kind=Kind.CARRY, ts_ms=ts_ms, body=body, epoch=epoch)
 
@@ -170,7 +173,7 @@ class Carry:
         i = int(np.searchsorted(self.starts, offset, side="right")) - 1
         if i < 0 or offset >= self.starts[i] + self._counts[i]:
             raise OutOfRange(
-                f"offset {offset} is missing from the CARRY record at lsn {self.start}"
+                f"the event at offset {offset} is missing from the log record at lsn {self.start}"
             )
         return self._run(i)
 

@@ -1,9 +1,12 @@
-"""Maps the offsets of events that retention rewrote to the CARRY records that now hold them.
+"""Finds carried events by offset.
+
+Before deleting an old log segment, retention copies the events that are still needed to the end of
+the log. The copies are stored in CARRY records.
 
 Records applied since the last checkpoint are indexed in memory. Older ones have one row per offset
-range in the key-value store, keyed by the last offset so that a forward seek finds it. Ranges
-overlap only after an abandoned retention pass. Rows of deleted records are ignored. Worker threads
-also read the index.
+range in the key-value store. The key is the range's last offset, so a forward seek finds the row.
+Ranges overlap only if retention was interrupted. Rows of deleted records are ignored. Worker
+threads also read the index.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ _VALUE: Final = struct.Struct("<Q")
 
 
 class Spans(NamedTuple):
-    """The LSN of one CARRY record and the ranges of event offsets that it holds."""
+    """The ranges of event offsets stored in one log record, and that record's LSN."""
 
     lsn: int
     starts: list[int]
@@ -42,7 +45,7 @@ class Spans(NamedTuple):
 
 
 class DeletedCarry(NamedTuple):
-    """The index keys of a deleted CARRY record: its LSN and the last offset of each event range."""
+    """Identifies the index entries to remove after their log record was deleted."""
 
     lsn: int
     lasts: Int64s
@@ -53,7 +56,10 @@ class DeletedCarry(NamedTuple):
 
 
 class CarryIndex:
-    """Locates the events that retention rewrote at the end of one partition's log."""
+    """An index that finds a partition's carried events by offset.
+
+    A carried event was copied to the end of the log so that its old segment could be deleted.
+    """
 
     def __init__(self, store: KeyValue, log: Log) -> None:
         self._store = store
@@ -88,7 +94,10 @@ class CarryIndex:
         return None
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return the key-value pairs to checkpoint. They stay in memory until `end_checkpoint`."""
+        """Return the unsaved index entries as key-value pairs, for a checkpoint to store.
+
+        The entries stay in memory until `end_checkpoint` is called.
+        """
         assert not self._writing
         self._writing, self._fresh = self._fresh, ()
         return (

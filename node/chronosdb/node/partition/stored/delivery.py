@@ -22,7 +22,7 @@ _Piece = tuple[int, Slice]
 
 
 class Loaded(NamedTuple):
-    """The first events of a leased batch: those already in memory, which can be sent now."""
+    """The events of a planned delivery that are already in memory and can be sent now."""
 
     #: The offsets and due times of at least these events.
     due: Due
@@ -30,7 +30,7 @@ class Loaded(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """A delivery frame, its events' due times, and the count of leased events handled so far."""
+    """One frame of events to send to a consumer, with bookkeeping data for the sender."""
 
     frame: Deliver
     #: When its events were due.
@@ -88,7 +88,7 @@ def deliveries(
 
 
 def _rows(pieces: Sequence[_Piece], count: int) -> slice | Int64s:
-    """Return the indices of a frame's events among all leased ones; a `slice` if contiguous."""
+    """Return the array indices that `pieces` cover, as a `slice` if they are contiguous."""
     first, (last, piece) = pieces[0][0], pieces[-1]
     stop = last + piece.stop - piece.start
     if stop - first == count:

@@ -1,4 +1,4 @@
-"""Due: offsets and the times at which they are to fire, as two columns."""
+"""A batch of event offsets and their due times, stored as two parallel arrays."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Due(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of timers."""
+        """The number of (due time, event offset) pairs in this batch."""
         return len(self.offsets)
 
     def where(self, chosen: NDArray[np.bool_] | NDArray[np.intp]) -> Due:
-        """Select timers by a mask or an array of indices."""
+        """Return the (due time, offset) pairs selected by a boolean mask or an index array."""
         return Due(self.due_ms[chosen], self.offsets[chosen])
 
     def ordered(self) -> Due:

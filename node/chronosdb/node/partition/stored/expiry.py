@@ -14,9 +14,10 @@ class ExpiryFilter:
     """
 
     def __init__(self, now_ms: int | None, clock_ms: int = 0) -> None:
-        """Treat events as expired as of `now_ms`, which never goes back; None disables filtering.
+        """Create a filter that drops the events that have expired by `now_ms` (None: drop none).
 
-        `clock_ms` is the wall clock, used instead for events published after it stepped back.
+        That time never decreases, so it can be ahead of a wall clock that was set back. Events
+        published after such a clock change are checked against the wall clock, `clock_ms`.
         """
         self._now_ms = now_ms
         self._clock_ms = clock_ms

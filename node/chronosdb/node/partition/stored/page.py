@@ -24,7 +24,7 @@ class Page(NamedTuple):
     published_ms: Int64s
 
     def published_column(self, start: int, stop: int) -> bytes:
-        """Return the publish times of events `start` … `stop` - 1 as an i64 column."""
+        """Return the publish times of the events in `[start, stop)` as packed 64-bit integers."""
         return self.published_ms[start:stop].tobytes()
 
     def published_at(self, i: int) -> int:
@@ -52,7 +52,10 @@ def size_of(batch: EventBatch, start: int, stop: int) -> int:
 
 
 def fitting(batch: EventBatch, start: int, stop: int, nbytes: int) -> int:
-    """Return the end index of the events from `start` that fit in `nbytes`; at least one event."""
+    """Return the index at which to cut a range of events so that it fits in `nbytes` bytes.
+
+    The first event is always included, even if it is too large.
+    """
     if len(batch.blob) <= nbytes:
         return stop
     fits = bisect_right(range(start + 1, stop + 1), nbytes, key=partial(size_of, batch, start))

@@ -26,7 +26,7 @@ from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 
 
 class Stored(NamedTuple):
-    """A PUBLISH record, decoded."""
+    """A decoded log record that stores one batch of published events."""
 
     batch: EventBatch
     #: The offset of its first event.
@@ -39,11 +39,11 @@ class Stored(NamedTuple):
         return self.start + self.batch.count
 
     def published_column(self, start: int, stop: int) -> bytes:
-        """Return the publish times of events `start` … `stop` - 1 as an i64 column."""
+        """Return the publish times of the events in `[start, stop)` as packed 64-bit integers."""
         return self.published_ms.to_bytes(8, "little", signed=True) * (stop - start)
 
     def published_at(self, _i: int) -> int:
-        """Return the publish time of an event, which is that of the record."""
+        """Return an event's publish time. All events in this log record have the same one."""
         return self.published_ms
 
     def ids(self) -> dict[bytes, int]:
@@ -59,7 +59,7 @@ class Fired(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The delivery position after the record's last event."""
+        """The sequence number, in delivery order, that follows this record's last event."""
         return self.start + self.due.size
 
 
@@ -77,7 +77,7 @@ def count_of(slices: Iterable[Slice]) -> int:
 
 
 def page_of(slices: Sequence[Slice]) -> Page:
-    """Join ranges of events into one batch. A single range that is a whole batch is not copied."""
+    """Concatenate ranges of events into one batch, paired with their publish times."""
     published = b"".join([stored.published_column(start, stop) for stored, start, stop in slices])
     batch = slices[0].stored.batch
     if len(slices) > 1 or count_of(slices) < batch.count:
@@ -138,7 +138,10 @@ class RecordCache:
         self._evict()
 
     def lend(self, nbytes: int) -> None:
-        """Lend `nbytes` of cache memory to read-ahead buffers, or take it back if negative."""
+        """Shrink the cache's capacity by `nbytes`, so that read buffers can use that memory.
+
+        A negative value gives the capacity back.
+        """
         self.lent += nbytes
         self._evict()
 
@@ -159,7 +162,7 @@ class RecordCache:
 
 
 class CachedRecords:
-    """One partition's part of the cache. No method touches the disk."""
+    """Access to one partition's log records in the node-wide cache. Never reads the disk."""
 
     def __init__(self, cache: RecordCache, log_id: bytes) -> None:
         self._cache = cache
@@ -180,7 +183,10 @@ class CachedRecords:
         return found
 
     def fire(self, position: int) -> Fired | None:
-        """Return the FIRE record that holds `position`."""
+        """Return the cached log record that fired an event (made it deliverable), or None.
+
+        `position` is the event's sequence number in delivery order.
+        """
         found = self._cache.find(self._fires, position)
         assert not isinstance(found, Stored)
         return found
@@ -195,7 +201,10 @@ class CachedRecords:
         return list(_slices(self.stored, offsets))
 
     def fired(self, runs: Iterable[Run]) -> Due:
-        """Map ranges of delivery positions to offsets and due times, up to the first cache miss."""
+        """Look up the offsets and due times of fired (deliverable) events in the cache.
+
+        `runs` gives ranges of sequence numbers in delivery order. Stop at the first cache miss.
+        """
         return joined(list(_dues(self.fire, runs)))
 
 
@@ -213,7 +222,11 @@ class EventReader:
         *,
         skip_lost: bool = False,
     ) -> None:
-        """Create a reader. With `skip_lost`, a missing event reads as expired, not as an error."""
+        """Create a reader of the events in a partition's log.
+
+        If `skip_lost` is set, events missing from the log are treated as expired instead of raising
+        an error.
+        """
         self._log = log
         self._carried = carried
         self._cached = cached or CachedRecords(RecordCache(0), b"")
@@ -243,10 +256,10 @@ class EventReader:
         return _slices(self.stored, offsets)
 
     def fired(self, runs: Iterable[Run], enough: float = inf) -> Due:
-        """Map ranges of delivery positions to event offsets and due times.
+        """Look up the offsets and due times of events that have fired (become deliverable).
 
-        Stops once it has `enough` events. An unreadable record raises only if it is the first;
-        otherwise the result ends before it.
+        `runs` gives ranges of sequence numbers in delivery order. Reading stops after `enough`
+        events, or at an unreadable log record. If the first record is unreadable, raise its error.
         """
         parts: list[Due] = []
         try:
@@ -309,7 +322,10 @@ class EventReader:
         return value
 
     def _scan_for(self, kind: Kind, at: int) -> Record | None:
-        """Try a short forward scan from the last record read, which is cheaper than a lookup."""
+        """Look for the wanted log record just after the last one read; return None on a miss.
+
+        For sequential reads, this is cheaper than searching the whole log.
+        """
         last = self._small
         if last is None or last.kind != kind or not self._may_scan:
             return None
@@ -351,7 +367,7 @@ def _dues(find: Callable[[int], Fired | None], runs: Iterable[Run]) -> Iterator[
 
 
 def decode(record: Record) -> Stored | Fired:
-    """Decode a PUBLISH or FIRE record."""
+    """Decode a log record that stores new events (PUBLISH) or marks events as due (FIRE)."""
     if record.kind == Kind.PUBLISH:
         return Stored(records.read_batch(record), record.offset, record.ts_ms)
     assert record.kind == Kind.FIRE, f"a record of kind {record.kind} holds no events"
