@@ -73,7 +73,9 @@ class Topics:
                 await anyio.sleep(next(delays_s))
 
     async def renew(self, name: str, error: NotFound) -> None:
-        """Refetch a topic's partition count if `error` says it changed; else raise `error`.
+        """Refresh a topic's cached partition count after a request failed with `error`.
+
+        If the error was not caused by an outdated count, raise it again instead.
 
         Raises:
             NotFound: the topic does not exist.

@@ -179,7 +179,7 @@ class _Pace:
         self._first: tuple[int, float] | None = None
 
     async def wait(self, time_ms: int) -> None:
-        """Sleep until the event with timestamp `time_ms` should be returned."""
+        """Sleep until the replay, at its chosen speed, reaches the event timestamp `time_ms`."""
         now_s = anyio.current_time()
         first_ms, began_s = self._first = self._first or (time_ms, now_s)
         turn_s = began_s + (time_ms - first_ms) / 1000 / self._speed

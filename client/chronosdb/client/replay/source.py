@@ -37,16 +37,16 @@ class Wakeup:
         self._event.set()
 
     async def wait(self) -> None:
-        """Wait for `set`, or return immediately if it was called since the last wait."""
+        """Wait until `set()` is called. Return at once if it was called since the last wait."""
         await self._event.wait()
         self._event = anyio.Event()
 
 
 class Source:
-    """A buffered, resumable stream of one partition's events.
+    """One partition's stream of events for a replay. It is buffered and can be resumed.
 
-    Invariant: the stream is reopened only when its buffer is empty, so resuming after the last
-    consumed event never fetches an event twice.
+    A broken stream is reopened only after all buffered events have been consumed. It resumes after
+    the last of them, so no event is fetched twice.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class Source:
 
     @property
     def closed(self) -> bool:
-        """Whether the stream is not open on any connection, but may still have events to read."""
+        """Whether the stream needs to be opened: it has no connection and has not ended."""
         return self._connection is None and not self._ended
 
     @property
@@ -132,13 +132,17 @@ class Source:
         return self._last
 
     def follow(self) -> None:
-        """Make a stream that has reached its end continue with newly committed events."""
+        """Switch a finished stream to waiting for new events, like `tail -f`."""
         assert self._ended
         self._ended = False
         self._follows = True
 
     def send_request(self, connection: Connection, *, ahead: bool) -> ResponseFuture:
-        """Ask the node to open this replay stream. Unless `ahead` is set, it sends no events."""
+        """Ask the node to open this replay stream.
+
+        If `ahead` is true, the node starts sending events. Otherwise it only reports the stream's
+        starting point.
+        """
         assert self.closed
         assert not self._chunks
         self._connection, self._stream = connection, self._next_stream()
@@ -162,7 +166,7 @@ class Source:
         )
 
     def opened(self, place: m.ReplayPlace) -> None:
-        """Save the starting point that the node reported, to resume the replay from it later."""
+        """Record that the node has opened the stream at `place`, so that it can resume there."""
         self._place, self._last, self.first = place, None, place
 
     def close(self) -> None:
@@ -174,7 +178,7 @@ class Source:
             connection.send_one_way(lambda: m.ReplayEnd(stream))
 
     def abandon(self) -> None:
-        """Close the stream and discard its buffer after a failed open, so it can be retried."""
+        """Reset the stream after an attempt to open it failed, discarding any buffered events."""
         self.close()
         self._chunks.clear()
         self._ended = False
@@ -243,7 +247,9 @@ async def fix_end_points(cluster: Cluster, sources: Sequence[Source]) -> None:
 
 
 async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool = True) -> None:
-    """Open each closed replay stream whose buffer is empty. With `ahead`, also prefetch events.
+    """Open the given replay streams, except those already open, ended or holding unread events.
+
+    If `ahead` is true, the nodes start sending events immediately.
 
     Raises:
         ChronosError: a stream was rejected or did not open before the deadline.

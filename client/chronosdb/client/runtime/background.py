@@ -25,7 +25,10 @@ async def background_tasks() -> AsyncIterator[TaskGroup]:
 
 @asynccontextmanager
 async def _inline() -> AsyncIterator[TaskGroup]:
-    """Run a task group in the current task, without wrapping the body's error in a group."""
+    """Yield a task group that is owned by the current task and cancelled on exit.
+
+    An exception from the `async with` block is not wrapped in an ExceptionGroup.
+    """
     tasks = anyio.create_task_group()
     await tasks.__aenter__()
     try:
@@ -37,7 +40,11 @@ async def _inline() -> AsyncIterator[TaskGroup]:
 
 @asynccontextmanager
 async def _hosted(owner: asyncio.Task[object]) -> AsyncIterator[TaskGroup]:
-    """Run a task group in a dedicated task, since only the task that enters it can exit it."""
+    """Yield a task group that is owned by a separate asyncio task.
+
+    A task group must be entered and exited by the same task. The separate task does both, so
+    callers may enter this context in one task and exit it in another.
+    """
     begun, over = asyncio.Event(), asyncio.Event()
     groups: list[TaskGroup] = []
 

@@ -51,7 +51,10 @@ class Forwarder:
         fanout.serve(m.Get, self._serve_get)
 
     async def publish(self, request: ForwardPublish, batch: EventBatch) -> PublishResult:
-        """Store a batch of events on the partition's leader. `batch` is `request.batch` decoded."""
+        """Store a batch of events on the partition's leader, forwarding the request if needed.
+
+        `batch` holds the request's events, already decoded.
+        """
         if (partition := await self._local(request)) is not None:
             response = await _publish(partition, batch, request.acks)
         else:
@@ -71,7 +74,10 @@ class Forwarder:
         return await self._router.forward(request, m.GetReply)
 
     async def change(self, request: m.Change) -> Change:
-        """Cancel or reschedule an event on the partition's leader, even one of an older version."""
+        """Cancel or reschedule an event, forwarding the request to the partition's leader.
+
+        This also works if the leader runs an older release of ChronosDB.
+        """
         if (partition := await self._local(request)) is not None:
             submit = partial(partition.change, request.message_id, request.due_ms)
             return await await_callback_in_time(submit)

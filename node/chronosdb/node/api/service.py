@@ -396,9 +396,10 @@ class Session:
     async def submit_subscribe(
         self, request: m.Subscribe, *, client: str = "", done: Done[None]
     ) -> Work:
-        """Register a subscription; return an async function that joins it to its consumer group.
+        """Create a subscription, and return an async function that the caller must run.
 
-        `client` names the client in group descriptions. `done` is called before the first delivery.
+        That function joins the consumer group, and calls `done` before any event is delivered.
+        `client` is the name shown in the group's member list.
         """
         assert self._sink is not None, "a subscription needs a session with a sink"
         number, consumers, sink = request.subscription, self._backend.consumers, self._sink
@@ -431,7 +432,11 @@ class Session:
         *,
         done: Done[None],
     ) -> None:
-        """Queue an acknowledgement of events, given as encoded ranges of delivery positions."""
+        """Queue an acknowledgement of delivered events.
+
+        `runs` identifies the events, as encoded ranges of indexes in the partition's delivery
+        order.
+        """
         member = self._member(subscription)
         dispatcher = self._broker.partition(member.topic, partition).dispatcher
         dispatcher.ack(member.group, decode_runs(runs), done, since_ms)
@@ -458,7 +463,11 @@ class Session:
     async def extend(
         self, subscription: int, partition: int, runs: memoryview, attempt: int, extend_ms: int
     ) -> None:
-        """Extend the ack deadline of events, given as encoded ranges of delivery positions."""
+        """Extend the ack deadline of delivered events.
+
+        `runs` identifies the events, as encoded ranges of indexes in the partition's delivery
+        order.
+        """
         member = self._member(subscription)
         dispatcher = self._broker.partition(member.topic, partition).dispatcher
         dispatcher.extend(member.group, member, decode_runs(runs), attempt, extend_ms)
@@ -471,7 +480,10 @@ class Session:
 
     @operation(Action.CONSUME, _session, m.Recall)
     async def recall_credits(self, subscription: int, credits: int) -> int:  # noqa: A002
-        """Take back up to `credits` unused flow-control credits; return the number taken."""
+        """Reduce the number of events that a subscription may still receive by up to `credits`.
+
+        Return the actual reduction.
+        """
         member = self._subscriptions.get(subscription)
         return 0 if member is None else member.recall(credits)
 
@@ -575,7 +587,10 @@ class Session:
     async def list_dead_letters(
         self, topic: str, partition: int, position: int, limit: int
     ) -> m.DeadLettersPage:
-        """Return a page of the dead letters not yet redriven or purged, starting at `position`."""
+        """Return a page of the dead letters that have not been republished or purged.
+
+        The page starts at `position`, an index in the partition's delivery order.
+        """
         await self._open(topic, partition)
         return await self._redrive.page(NO_REQUEST, topic, partition, position, limit)
 
@@ -583,7 +598,10 @@ class Session:
     async def settle_dead_letters(
         self, topic: str, partition: int, runs: memoryview, outcome: str
     ) -> None:
-        """Mark dead letters as "redriven" (sent again) or "purged". Does not republish them."""
+        """Record that dead letters have been dealt with, so that they are no longer listed.
+
+        `outcome` is "redriven" if the caller has republished them, or "purged" to discard them.
+        """
         await self._open(topic, partition)
         await self._redrive.settle(topic, partition, decode_runs(runs), _SETTLE_REASONS[outcome])
 
@@ -604,7 +622,10 @@ class Session:
 
     @operation(Action.READ, _session, m.ListSchedules)
     async def list_schedules(self, after: str = "") -> m.SchedulesPage:
-        """Return a page of the schedules that the principal may read, after the name `after`."""
+        """Return a page of the schedules that the caller may read.
+
+        To get the next page, pass the last schedule name of this page as `after`.
+        """
         while True:
             page, more = self._backend.schedules.page(after)
             visible = [s for s in page if self._may(Action.READ, Kind.SCHEDULE, s.name)]
@@ -710,12 +731,18 @@ class Session:
 
     @operation(Action.OPERATE, _cluster, m.ReadMetadata)
     async def read_metadata(self, version: int | None = None, skip: int = 0) -> m.MetadataPage:
-        """Return a page of the metadata snapshot `version`, or of a new snapshot if None."""
+        """Return part of a serialized metadata snapshot, starting at byte `skip`.
+
+        If `version` is None, take a new snapshot. Otherwise continue reading that version.
+        """
         return await self._backend.exporter.read_metadata(m.ReadMetadata(NO_REQUEST, version, skip))
 
     @operation(Action.OPERATE, _cluster, m.DescribeLog)
     async def describe_log(self, log: m.LogName) -> m.LogRange:
-        """Return the start and end of a partition's committed log. Opens no unused partition."""
+        """Return the start and end of a partition's committed log.
+
+        If the partition has never been used, this call does not create a log for it.
+        """
         return await self._backend.exporter.describe_log(m.DescribeLog(NO_REQUEST, log))
 
     @operation(Action.OPERATE, _cluster, m.ReadLog)
@@ -727,7 +754,10 @@ class Session:
         return await self._backend.exporter.read_log(request)
 
     async def _open(self, topic: str, index: int | None = None) -> None:
-        """Open a topic's partitions on first use. Errors are left for the next access to raise."""
+        """Open a topic's partitions, or only partition `index`, unless they are already open.
+
+        Errors are ignored here. The caller gets an error when it tries to use the partition.
+        """
         with suppress(ChronosError):
             await self._broker.ensure_open(topic, index)
 

@@ -203,15 +203,19 @@ class ClusterMode:
             task_status.started()
 
     async def register_incarnation(self, address: str) -> None:
-        """Record this node's restart in the metadata, so the partitions it led can fail over."""
+        """Record in the metadata that this node has started a new process (an incarnation).
+
+        The controller can then elect new leaders for the partitions that the old process led.
+        """
         self._incarnation = await self._register(address)
         data_dir = DataDir(self._config.data_dir)
         await self._guard.finish(self._me, data_dir, self._departures.preserve)
 
     async def start_heartbeats(self) -> None:
-        """Start heartbeats to the controller, and wait briefly for the lease to lead partitions.
+        """Start sending heartbeats, and wait briefly for the controller's permission to lead.
 
-        Open the replicas first: the controller may elect any node that sends heartbeats.
+        Call this only after the local replicas are open. The controller may elect any node that
+        sends heartbeats as a partition leader.
         """
         assert self._nursery is not None
         leased = trio.Event()
@@ -274,7 +278,10 @@ class ClusterMode:
             )
 
     async def _register(self, address: str) -> int:
-        """Register with the cluster, with retries; return the number that identifies this start."""
+        """Record in the cluster metadata that this node has started, retrying until it succeeds.
+
+        Return the node's incarnation number, which increases with every start.
+        """
         of_workers = self._cluster.of_workers
         while True:
             try:
@@ -323,11 +330,14 @@ class ClusterMode:
         )
 
     def _is_controller(self) -> bool:
-        """Return whether this node is the Raft leader and holds its node lease."""
+        """Return whether this node is the Raft leader and its heartbeat lease has not expired."""
         return self.metadata.is_leader and self.heartbeats.held
 
     def _heartbeat_status(self) -> list[f.HeartbeatStatus]:
-        """Return each node's heartbeat status, or an empty list unless this is the controller."""
+        """Return each node's heartbeat age and clock offset.
+
+        The list is empty if this node is not the controller.
+        """
         if not self._is_controller():
             return []
         health = self.controller.node_health()

@@ -38,12 +38,12 @@ class NodeMode(Protocol):
 
     @property
     def owners(self) -> Owners:
-        """The assignment of partitions to the members of ordered groups."""
+        """The component that assigns partitions to consumers in groups with ordered delivery."""
         ...
 
     @property
     def scheduler_leadership(self) -> SchedulerLeadership:
-        """The tracker of whether this node publishes the events of recurring schedules."""
+        """The component that tells whether this node should run the recurring schedules."""
         ...
 
     def administration(self) -> Administration:
@@ -51,7 +51,10 @@ class NodeMode(Protocol):
         ...
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Run the core components until cancelled; signal startup once the metadata is loaded."""
+        """Run the metadata store and, in a cluster, the controller and replication.
+
+        Calls `task_status.started()` once the metadata is loaded.
+        """
         ...
 
     async def register_incarnation(self, address: str) -> None:
@@ -63,7 +66,10 @@ class NodeMode(Protocol):
         ...
 
     def may_lead(self) -> bool:
-        """Return whether the node may lead partitions, which in a cluster needs the node lease."""
+        """Return whether this node may currently lead partitions.
+
+        In a cluster, the node needs an unexpired lease from the controller.
+        """
         ...
 
     async def metrics(self) -> Sequence[Metric]:

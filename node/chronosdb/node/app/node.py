@@ -258,7 +258,10 @@ class Node:
         )
 
     def _server(self, identity: Identity, address: str) -> Server:
-        """Build the client server. It advertises `address`, which is empty on a standalone node."""
+        """Build the server that accepts client connections.
+
+        `address` is the address advertised to clients. It is empty on a standalone node.
+        """
         config = self._config
         options = ConnectionOptions(
             config.max_inflight_bytes,

@@ -1,7 +1,8 @@
-"""Creates a backup: chooses an end LSN for each log (a *cut*), then copies the new records.
+"""Creates a backup: chooses where each log's copy will end, then copies the new records.
 
-Retention may delete records before they are copied, after rewriting the events still needed at the
-end of the log. The backup then chooses a later cut, and reuses what it has copied so far.
+The chosen end points are called a *cut*. Retention may delete old records before they are copied.
+It first rewrites any events that are still needed to the end of the log, beyond the cut. In that
+case the backup chooses a later cut, and reuses what it has copied so far.
 """
 
 from __future__ import annotations
@@ -108,7 +109,10 @@ class _Copier:
         self._resumable_bytes = 0
 
     async def reuse(self, base: Manifest, *, quick: bool) -> None:
-        """Reuse an earlier backup's files for each log, up to the log's first damaged file."""
+        """Check the files of an earlier backup, and reuse them in the new backup.
+
+        If a file is damaged, that file and all later files of the same log are not reused.
+        """
         check = self._repository.check_size if quick else self._repository.read
         with self._progress("checking the previous backup", base.size) as advance:
             for log in base.logs:
@@ -123,7 +127,10 @@ class _Copier:
                 self._logs[log.log] = replace(log, chunks=tuple(intact))
 
     async def run(self) -> tuple[Manifest, ClusterView]:
-        """Copy all logs, retrying until they are consistent; return the manifest and metadata."""
+        """Copy a consistent snapshot of all logs; return the backup's manifest and metadata.
+
+        Retries if retention or a topic change invalidates the snapshot.
+        """
         for _ in range(_ROUNDS):
             created_ms = self._clock.now_ms()
             cut = await take_cut(self._source)
@@ -136,11 +143,15 @@ class _Copier:
                 return replace(self._draft, created_ms=created_ms, metadata=blob, logs=logs), view
         raise Overloaded(
             f"no consistent backup after {_ROUNDS} attempts: retention deletes records faster than"
-            " they are copied, or dead-letter topics keep being created"
+            " they are copied, or dead-letter topics keep being created. Retry when the cluster"
+            " is less busy"
         )
 
     async def _copy_cut(self, cut: Cut) -> ClusterView | None:
-        """Copy each log up to its chosen end LSN; return the metadata, or None to retry."""
+        """Copy the log ranges chosen for this backup, and return the matching metadata.
+
+        Return None if a range is no longer available. The caller must then choose new ranges.
+        """
         self._logs = {
             log: _reusable(log, self._logs.get(log), span) for log, span in cut.ranges.items()
         }
@@ -167,14 +178,21 @@ class _Copier:
         return view
 
     async def _start_over(self, log: LogName, advance: Advance) -> None:
-        """Copy a trimmed or diverged log from its start, before retention can trim it again."""
+        """Discard the backup's progress for one log, and copy that log again from its start.
+
+        Copying starts immediately, to give retention little time to delete more records.
+        """
         with suppress(NotFound, Conflict):
             span = await self._source.describe(log)
             self._logs[log] = LogBackup(log, span.start, ())
             await self._copy_log(log, span, advance)
 
     async def _copy_log(self, log: LogName, span: LogRange, advance: Advance) -> None:
-        """Back up the rest of a log's LSN range `span`; raise Conflict if trimmed or diverged."""
+        """Copy the records in the range `span` that the backup does not have yet.
+
+        Raises Conflict if retention has deleted these records, or if the partition's log no longer
+        matches what was copied earlier.
+        """
         end = self._logs[log].end
         while end.lsn < span.end.lsn:
             stop_lsn = min(span.end.lsn, end.lsn + _CHUNK_BYTES)
@@ -188,7 +206,7 @@ class _Copier:
             blob = await self._threads.run(self._repository.write, b"".join(pages))
             await self._append(log, Chunk(blob.sha256, blob.size, end))
         if end != span.end:
-            raise Conflict(f"the log of {_label(log)} has diverged from its backup")
+            raise Conflict(f"the log of {_label(log)} no longer matches the backed-up records")
 
     async def _append(self, log: LogName, chunk: Chunk) -> None:
         self._logs[log] = replace(self._logs[log], chunks=(*self._logs[log].chunks, chunk))
@@ -200,7 +218,10 @@ class _Copier:
 
 
 def _reusable(log: LogName, earlier: LogBackup | None, span: LogRange) -> LogBackup:
-    """Select the files of an earlier backup that hold the start of the LSN range `span`."""
+    """Select the files of an earlier backup that the new backup of this log can reuse.
+
+    `span` is the range of the log that the new backup must cover.
+    """
     known = () if earlier is None else earlier.chunks
     chunks = tuple(chunk for chunk in known if span.start.lsn < chunk.end.lsn <= span.end.lsn)
     if chunks and chunks[0].start_lsn > span.start.lsn:

@@ -35,7 +35,7 @@ _REDRIVE_RETRY_S: Final = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The contents chosen for a backup: a metadata snapshot and the LSN range of every log."""
+    """The consistent snapshot that a backup copies: the metadata and a range of each log."""
 
     view: ClusterView
     ranges: dict[LogName, LogRange]
@@ -48,7 +48,10 @@ async def read_metadata(source: BackupSource) -> ClusterView:
 
 
 async def take_cut(source: BackupSource) -> Cut | None:
-    """Choose consistent LSN ranges to back up; return None if a topic change forces a retry.
+    """Choose the snapshot to back up: the metadata, and a matching range of each log.
+
+    Return None if a concurrent topic change made the snapshot inconsistent. The caller should then
+    retry.
 
     Raises:
         Overloaded: dead letters were redriven continuously until the timeout.
@@ -76,7 +79,11 @@ async def take_cut(source: BackupSource) -> Cut | None:
 
 
 def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView:
-    """Drop topics missing from the newer metadata `later`, with their groups and schedules."""
+    """Return the metadata without the topics that have been deleted since it was read.
+
+    `later` is a newer copy of the metadata. The groups and schedules of deleted topics are left out
+    too.
+    """
     ids = {topic.id for topic in later.topics.values()}
     topics = {name: topic for name, topic in view.topics.items() if topic.id in ids}
     return replace(
@@ -88,7 +95,7 @@ def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView
 
 
 async def _cut_family(source: BackupSource, family: Sequence[TopicInfo]) -> dict[LogName, LogRange]:
-    """Choose the LSN ranges to back up for a topic, and then for its dead-letter topics."""
+    """Choose the log ranges to back up for a family: a topic and its dead-letter topics."""
     deadline_s = trio.current_time() + _REDRIVE_TIMEOUT_S
     while trio.current_time() < deadline_s:
         earlier = await _describe(source, family[1:])

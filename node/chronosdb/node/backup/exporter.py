@@ -50,7 +50,7 @@ class Exporter:
             view = await self._metadata.read() if self._broker.addresses() else self._metadata.view
             self._image = view.version, await self._in_thread(lambda: encode_view(view))
         elif self._image is None or self._image[0] != request.version:
-            raise Conflict(f"metadata image {request.version} has expired; request a new one")
+            raise Conflict(f"metadata snapshot {request.version} has expired; request a new one")
         version, image = self._image
         if request.skip + _PAGE_BYTES >= len(image):
             self._image = None
@@ -75,7 +75,7 @@ class Exporter:
         try:
             end = await self._in_thread(lambda: history.log.point(end_lsn))
         except OutOfRange as error:
-            raise Overloaded(f"the log changed while it was read: {error}") from None
+            raise Overloaded(f"the log changed while it was read ({error}); try again") from None
         return m.LogRange(request.request, log_point(start, 0), log_point(end, epoch), digest)
 
     async def read_log(self, request: m.ReadLog) -> m.LogPage:
@@ -90,7 +90,10 @@ class Exporter:
         def check() -> None:
             if self._broker.topic(name.topic).id != name.topic_id:
                 details = {"topic_id": name.topic_id}
-                raise NotFound(f"topic {name.topic!r} was deleted and re-created", details=details)
+                raise NotFound(
+                    f"topic {name.topic!r} was deleted and re-created during the backup",
+                    details=details,
+                )
 
         await self._broker.lookup(check)
 
@@ -114,7 +117,10 @@ def _redrive_digest(partition: Partition) -> str:
 
 
 def _read_records(log: Log, request: m.ReadLog, end_lsn: int) -> bytes:
-    """Read committed records for a backup; raise Conflict if the log lacks the requested start."""
+    """Read a page of committed log records for a backup.
+
+    Raises Conflict if the log has no committed record matching the requested starting point.
+    """
     lsn = request.start.lsn
     try:
         if lsn < end_lsn and _contains(log, request.start):
@@ -122,8 +128,8 @@ def _read_records(log: Log, request: m.ReadLog, end_lsn: int) -> bytes:
     except OutOfRange:
         pass
     raise Conflict(
-        f"cannot back up further records: the log does not continue at lsn {lsn}: it was trimmed"
-        " or has diverged"
+        f"cannot back up the log from lsn {lsn}: retention has deleted those records, or the log"
+        " no longer matches the earlier backup"
     )
 
 

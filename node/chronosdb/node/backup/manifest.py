@@ -35,7 +35,10 @@ class Chunk(Blob, frozen=True):
 
 
 class LogBackup(msgspec.Struct, frozen=True):
-    """The backup files of one partition's log. The first may include records before its start."""
+    """The backup files of one partition's log.
+
+    The backed-up range begins at `start`. The first file may also contain older records.
+    """
 
     log: LogName
     start: LogPoint
@@ -108,10 +111,13 @@ def decode_manifest(data: bytes, path: str) -> Manifest:
 
 
 def log_point(point: Point, epoch: int) -> LogPoint:
-    """Convert a log location to its backup form, which adds the preceding record's epoch."""
+    """Convert a location in the write-ahead log to the `LogPoint` type that backups use.
+
+    `epoch` is the leader epoch of the record just before that location.
+    """
     return LogPoint(point.lsn, point.offset, point.position, point.ts_ms, epoch)
 
 
 def wal_point(point: LogPoint) -> Point:
-    """Convert a log location from its backup form to the write-ahead log's `Point`."""
+    """Convert a `LogPoint` to the write-ahead log's equivalent type, dropping the epoch."""
     return Point(point.lsn, point.offset, point.position, point.ts_ms)

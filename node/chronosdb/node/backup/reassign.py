@@ -14,10 +14,12 @@ def reassign(
     replicas_of: Callable[[TopicInfo, int], tuple[str, ...]],
     used_epochs: Mapping[tuple[int, int], int],
 ) -> ClusterView:
-    """Give every partition new replicas, all in sync, and a new epoch; unassign all consumers.
+    """Return metadata in which every partition is placed on a new set of nodes.
 
-    Each new epoch also exceeds the one in `used_epochs`, the last epoch in the partition's log,
-    because a log can be ahead of the metadata.
+    All new replicas count as in sync. Consumers lose their partition assignments.
+
+    Each partition gets a leader epoch that it has never used. A log can hold a newer epoch than the
+    metadata, so `used_epochs` gives the last epoch in each log.
     """
 
     def moved(topic: TopicInfo) -> TopicInfo:

@@ -33,7 +33,7 @@ from chronosdb.wal.layout import join
 
 
 class Condition(StrEnum):
-    """How up to date a replica on the surviving node is, according to that node's metadata."""
+    """How up to date a replica is on the node from which a cluster is being recovered."""
 
     LEADER = "leader"
     IN_SYNC = "in_sync"
@@ -89,7 +89,8 @@ def plan_recovery(env: Environment, path: str) -> Iterator[RecoveryPlan]:
         view = read_view(disk, data_dir.raft)
         if bootstrap_record.node_id not in view.nodes:
             raise BackupError(
-                f"{path} has no metadata of its cluster: recover another node, or restore a backup"
+                f"{path} has no metadata of its cluster; run the recovery on another surviving"
+                " node, or restore a backup"
             )
         inspector = _Inspector(disk, data_dir, bootstrap_record.node_id)
         partitions = [
@@ -110,7 +111,10 @@ def plan_recovery(env: Environment, path: str) -> Iterator[RecoveryPlan]:
 
 
 def recover(env: Environment, plan: RecoveryPlan) -> None:
-    """Make the node the only voter and the only replica of everything. Safe to repeat."""
+    """Turn the surviving node into a single-node cluster. Running this again is safe.
+
+    The node becomes the only Raft voter and the only replica of every partition.
+    """
     disk, data_dir, me = env.disk, plan.data_dir, plan.bootstrap_record.node_id
     known = {name: NodeInfo(name, "", 0) for name in plan.removed} | dict(plan.view.nodes)
     nodes = [
@@ -132,7 +136,10 @@ def recover(env: Environment, plan: RecoveryPlan) -> None:
 
 
 def _quarantine_unknown_logs(disk: Disk, plan: RecoveryPlan, now_ms: int) -> None:
-    """Quarantine logs of topics that the metadata has lost, since new topics will reuse the ids."""
+    """Move aside the logs of topics that are too new to be in the recovered metadata.
+
+    Future topics will get the same topic ids, and must not inherit these logs.
+    """
     topics = Fences(disk, _fences_path(plan.data_dir)).topics
     for name in disk.listdir(plan.data_dir.partitions):
         partition = PartitionId.of_directory(name)
@@ -146,7 +153,7 @@ def _fences_path(data_dir: DataDir) -> str:
 
 
 class _Inspector:
-    """Examines the replicas in a data directory."""
+    """Checks how complete each replica is on the node from which a cluster is recovered."""
 
     def __init__(self, disk: Disk, data_dir: DataDir, node_id: str) -> None:
         self._disk = disk

@@ -67,7 +67,10 @@ class Repository:
         return [int(match[1]) for match in matches if match]
 
     def select(self, number: int | None) -> list[int]:
-        """List the given backup number, or all if it is None. Raise BackupError if none exists."""
+        """Return `[number]`, or the numbers of all complete backups if the argument is None.
+
+        Raises BackupError if the requested backup is missing, or if there are no backups.
+        """
         numbers = self.numbers()
         if not numbers:
             raise BackupError(
@@ -83,7 +86,10 @@ class Repository:
         return self._read_manifest(self._manifest_path(self.select(number)[-1]))
 
     def base(self) -> Manifest | None:
-        """Return the newest readable manifest, which may belong to an interrupted backup."""
+        """Return the manifest on which the next incremental backup builds, if there is one.
+
+        This is the newest readable manifest, even if its backup was interrupted.
+        """
         for path in (self._partial, *map(self._manifest_path, reversed(self.numbers()))):
             with suppress(CorruptBackup):
                 return self._read_manifest(path)

@@ -103,7 +103,10 @@ def restore_backup(
 
 
 def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config:
-    """Return the configuration of the node to restore into; with workers, the first worker's."""
+    """Return the configuration to use for writing the restored data.
+
+    If the node has several worker processes, all data is restored into the first worker.
+    """
     if config.workers > 1:
         # The supervisor finds the other workers new, and moves partitions to them.
         first = worker_identity.load_or_create_workers(env, replace(config, workers=1))
@@ -136,7 +139,11 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
 
 
 def _fitted(topic: TopicInfo, config: Config, level: int) -> TopicInfo:
-    """Cap a topic's replication settings at the node count, or drop them for a standalone node."""
+    """Return the topic with its replication settings adapted to the restore's destination.
+
+    In a cluster, these settings are capped at the number of nodes. On a standalone node, they are
+    removed.
+    """
     settings = {"replication": config.replication or DEFAULT_REPLICATION, **topic.settings}
     for key in settings.keys() & _REPLICA_SETTINGS:
         if config.in_cluster:
@@ -195,7 +202,11 @@ def _records(repository: Repository, backup: LogBackup, advance: Advance) -> Ite
 
 @contextmanager
 def _empty_directory(disk: Disk, path: str) -> Iterator[None]:
-    """Lock an empty data directory and mark it as being restored; empty it again on an error."""
+    """Lock an empty data directory for the duration of a restore.
+
+    A marker file shows that the restore is in progress. If the restore fails, the files that it
+    wrote are deleted.
+    """
     disk.mkdir(path)
     _leftovers(disk, path)  # Before the lock as well, because locking writes a file.
     lock = disk.lock(DataDir(path).lock)

@@ -81,7 +81,7 @@ class Broker:
             task_status.started()
 
     def stop(self) -> None:
-        """Begin a graceful stop; `run` returns when every partition has drained its queue."""
+        """Begin a graceful stop. Each partition first finishes the requests that it has queued."""
         self._stopping = True
         self._dead_letters.stop()
         self._partition_manager.stop()
@@ -216,10 +216,10 @@ class Broker:
         reset: Sequence[str],
         check_max_delay: Callable[[str, int], None],
     ) -> TopicInfo:
-        """Change a topic's settings; return once the reachable nodes know them.
+        """Change a topic's settings, and wait until all reachable nodes have the change.
 
-        The `check_max_delay` callback validates a changed `max_delay_ms` setting. Raises the errors
-        of `topic_updates.update_topic`.
+        If the maximum delay changes, `check_max_delay` is called to validate the new value. See
+        `topic_updates.update_topic` for the errors.
         """
 
         def validate(settings: Mapping[str, int]) -> None:
@@ -242,7 +242,9 @@ class Broker:
         return self.topic(name)
 
     async def delete_topic(self, info: TopicInfo) -> None:
-        """Delete a topic with its groups and events, but never a newer topic of the same name.
+        """Delete a topic with its groups and events.
+
+        If the topic has been re-created since `info` was read, the new topic is left alone.
 
         Raises:
             NotFound: the topic is already deleted.
@@ -314,7 +316,11 @@ class Broker:
     async def _create_topic(
         self, command: CreateTopic, replicas: int = 0
     ) -> tuple[TopicInfo, bool]:
-        """Create a topic. `replicas` is the fallback replication factor (0: the node's default)."""
+        """Create a topic; return its metadata and whether it is new.
+
+        If the command sets no replication factor, `replicas` is used. If that is 0, the node's
+        default is used.
+        """
         check_topic(command, self._defaults)
         async with self._changing.exclusive(command.name):
             if self._standalone:

@@ -185,9 +185,10 @@ class DeadLetterPublisher:
         return letters
 
     async def _take_batch(self, lane: _Lane, partitions: int) -> dict[DeadLetter, Row]:
-        """Take the next batch of dead letters bound for this queue's target partition.
+        """Take the next batch from a queue of dead letters.
 
-        Dead letters that belong to another partition move to that partition's queue.
+        Each queue feeds one partition of the dead-letter topic. Events that belong in a different
+        partition are moved to that partition's queue instead of being returned.
 
         Raises:
             ChronosError: the first event cannot be read; it was moved to the back of the queue.

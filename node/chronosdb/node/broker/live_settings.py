@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 class LiveSettings:
     """Applies changes of topic settings to running partitions.
 
-    Calls the `on_retention` callback whenever it gives a partition retention limits.
+    After applying retention limits to a partition, it calls `on_retention`.
     """
 
     def __init__(

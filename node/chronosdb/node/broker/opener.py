@@ -90,9 +90,10 @@ class PartitionOpener:
             )
 
     def used(self, cluster: ClusterView) -> list[tuple[TopicInfo, int]]:
-        """Return the partitions that have a log or derived indexes on disk. Does blocking I/O.
+        """Return the partitions that have any data on this node's disk. Does blocking I/O.
 
-        Indexes without a log mean that the log is lost; opening the partition reports that.
+        A partition counts even if only its indexes remain. Opening such a partition then reports
+        that its log is missing.
         """
         folders = set(self._env.disk.listdir(self._data_dir.partitions))
         every = (

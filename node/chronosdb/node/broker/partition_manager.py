@@ -38,7 +38,7 @@ class PartitionManager(Protocol):
         ...
 
     def stop(self) -> None:
-        """Begin a graceful stop; `run` returns when every partition has drained its queue."""
+        """Begin a graceful stop. Each partition first finishes the requests that it has queued."""
         ...
 
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
@@ -69,7 +69,7 @@ class PartitionManager(Protocol):
         ...
 
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
-        """Open the given unopened partitions and wait until they serve.
+        """Open the partitions numbered `indices`, and wait until they accept requests.
 
         Raises:
             Overloaded: the node is starting or stopping.
@@ -77,7 +77,7 @@ class PartitionManager(Protocol):
         ...
 
     async def created(self, info: TopicInfo) -> None:
-        """Wait until all partitions of a newly created topic are usable.
+        """Handle the creation of a topic by waiting until all its partitions are usable.
 
         Raises:
             Overloaded: the wait timed out.

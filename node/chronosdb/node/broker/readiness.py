@@ -75,7 +75,7 @@ class LeaderReadiness:
         )
 
     async def _not_served(self, topic: str) -> list[int]:
-        """Return the partitions that no leader confirmed as serving."""
+        """Return the topic's partitions that have no leader, or none confirmed to be ready."""
         info = self._metadata.view.topics.get(topic)
         if info is None:
             raise NotFound(f"topic {topic!r} was deleted")
@@ -91,7 +91,10 @@ class LeaderReadiness:
     async def _check_leader(
         self, leader: str, info: TopicInfo, indices: list[int], missing: list[int]
     ) -> None:
-        """Ask a leader if the partitions `indices` are all ready; if not, add them to `missing`."""
+        """Ask a leader whether the given partitions are ready for clients.
+
+        Unless the leader confirms all of them, append them all to `missing`.
+        """
         request = msgspec.msgpack.encode(_Request(info.id, indices))
         if leader == self._node_id:
             response = await self._respond(leader, request)

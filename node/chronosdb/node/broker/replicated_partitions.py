@@ -1,7 +1,8 @@
-"""Reconciles a cluster node's replicas with the metadata.
+"""Opens, updates and removes a cluster node's replicas so that they match the metadata.
 
-One task watches the metadata and records each partition's desired state. A partition whose actual
-state differs gets its own task until they match. A reassigned replica's files are deleted last.
+One task watches the metadata and records each replica's desired state. A separate task is started
+for each replica that is not in that state. If a replica has moved to another node, deleting the
+local files is the last step.
 """
 
 from __future__ import annotations
@@ -151,7 +152,7 @@ class ReplicatedPartitions(PartitionManager):
 
     @override
     def unopened(self, _info: TopicInfo, _index: int | None = None, /) -> Sequence[int]:
-        """Return no partitions: replicas open eagerly, because other nodes depend on them."""
+        """Return an empty sequence, because a cluster node never defers opening a replica."""
         return ()
 
     @override
@@ -192,12 +193,15 @@ class ReplicatedPartitions(PartitionManager):
             await self._reconciled.wait()
 
     async def _wait_idle(self) -> None:
-        """Wait until no replica is being opened or dropped, so that shutdown misses none."""
+        """Wait until no replica is being opened or removed. Shutdown can then stop them all."""
         while any(state.busy for state in self._states.values()):
             await self._reconciled.wait()
 
     def _reconcile(self) -> None:
-        """Start reconciling replicas with the metadata, and report topics whose leaders changed."""
+        """Start opening, updating and removing local replicas to match the metadata.
+
+        Also call the `on_leaders_changed` hook if the leaders of any topic have changed.
+        """
         if self._stopping.is_set():
             return
         view = self._metadata.view
@@ -219,9 +223,9 @@ class ReplicatedPartitions(PartitionManager):
             self.hooks.on_leaders_changed(frozenset(leaders_changed))
 
     def _reconcile_topic(self, info: TopicInfo, before: TopicInfo | None) -> None:
-        """Record the desired state of a topic's replicas, and reconcile those that changed.
+        """Start updating this node's replicas of one topic to match the topic's metadata.
 
-        A metadata change usually affects few partitions; the others must not be woken.
+        To save work, no task is started for a partition whose metadata is unchanged.
         """
         for index in range(info.partitions):
             key = info.id, index
@@ -262,7 +266,7 @@ class ReplicatedPartitions(PartitionManager):
                     await self._open(state)
         state.busy = False
         if state.held == (state.desired is None):
-            logger.debug("not reconciling partition %s: the node is stopping", state.identity)
+            logger.debug("not opening or removing replica %s: the node is stopping", state.identity)
         elif state.desired is None:
             del self._states[state.identity.topic_id, state.identity.partition]
         else:  # The assignment may have changed while the replica was opening.

@@ -1,8 +1,9 @@
-"""Periodic retention checks, one partition at a time.
+"""Periodically checks each partition for log segments that exceed its retention limits.
 
-`partition/trimming/trimmer.py` deletes the segments. Partitions without retention limits are never
-checked. The check of a partition with too few in-sync replicas can stall, so the next partition's
-check starts after a timeout.
+`partition/trimming/trimmer.py` deletes the segments. Partitions without limits are skipped.
+
+Partitions are checked one at a time. A check can stall if its partition has too few in-sync
+replicas. After a timeout, the next check therefore starts anyway.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ class Retention:
         ended.set()
 
     def _limited(self) -> list[LogTrimmer]:
-        """Return the objects that delete old log segments, for partitions with retention limits."""
+        """Return the log trimmer of each partition that this node leads and that has a limit.
+
+        A trimmer deletes old log segments to enforce a retention limit on age or size.
+        """
         trimmers = (partition.trimmer for partition in self._broker.open_partitions())
         return [trimmer for trimmer in trimmers if trimmer.limits]
 

@@ -35,7 +35,7 @@ class Topics(Protocol):
         ...
 
     def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
-        """Return a partition led by this node. Raises NotFound, NotLeader or Overloaded."""
+        """Return a partition that this node leads; see `Broker.partition` for the errors."""
         ...
 
     async def ensure_open(self, topic: str, index: int | None = None) -> None:
@@ -68,7 +68,9 @@ class Router:
             return None
 
     async def publish(self, topic: str, index: int, batch: EventBatch) -> None:
-        """Store node-generated events on at least a quorum of replicas, whatever the topic's acks.
+        """Publish events that the node itself creates, such as dead letters.
+
+        Waits for at least a quorum of replicas, even if the topic's `acks` setting asks for less.
 
         Raises:
             ChronosError: the batch may or may not have been stored.
@@ -84,13 +86,19 @@ class Router:
     def publish_here(
         self, partition: Partition, batch: EventBatch, outcome: PublishOutcome
     ) -> None:
-        """Queue node-generated events on a local partition; call `outcome` with the result."""
+        """Queue a publish to a partition that this node leads; call `outcome` with the result.
+
+        This is for events that the node itself creates, such as dead letters.
+        """
         settings = self._topics.topic(partition.id.topic).settings
         leader_only = settings.get("acks") == Acks.LEADER
         partition.publish(batch, outcome, Acks.QUORUM if leader_only else None)
 
     async def published(self, partition: Partition, batch: EventBatch) -> Placement:
-        """Store node-generated events locally and return their offsets, or raise ChronosError."""
+        """Publish a batch to a local partition, wait until it is stored and return its offsets.
+
+        This is for events that the node itself creates. Raises ChronosError on failure.
+        """
         return await await_callback_in_time(partial(self.publish_here, partition, batch))
 
     async def change(self, topic: str, index: int, message_id: bytes, due_ms: int | None) -> Change:
@@ -141,9 +149,9 @@ class Router:
 
 
 async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
-    """Start a callback-based operation on a local partition; await its result with a timeout.
+    """Call `submit` with a callback, and wait for the result passed to that callback.
 
-    Without the timeout, a partition with too few in-sync replicas could block the caller forever.
+    The wait has a timeout, because a partition with too few in-sync replicas may never respond.
 
     Raises:
         Timeout: the request may still complete later.

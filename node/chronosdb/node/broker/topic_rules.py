@@ -71,10 +71,12 @@ def with_replication(command: CreateTopic, cluster: ClusterView, replication: in
 
 
 def exists_as_requested(command: CreateTopic, cluster: ClusterView) -> bool:
-    """Return whether an existing topic already satisfies a create request.
+    """Return whether a create request can be skipped because a matching topic exists.
 
-    Always False for a topic that was created in a cluster and never updated: the metadata state
-    machine compares those. A request without a replication factor accepts the current one.
+    A request without a replication factor matches any replication factor.
+
+    A topic that was created in a cluster and never updated is not compared here, and the result is
+    False. Such a request goes through Raft, where the state machine detects the match.
     """
     known = cluster.topics.get(command.name)
     if known is None or ("replication" in known.settings and not known.former_settings):
@@ -89,7 +91,10 @@ def _default_replication(cluster: ClusterView) -> int:
 
 
 def _check_retention(settings: Mapping[str, int], defaults: PartitionDefaults) -> None:
-    """Reject retention shorter than the deduplication window, which needs the original events."""
+    """Raise InvalidArgument if the retention time is shorter than the deduplication window.
+
+    A duplicate can be detected only while the original event is still stored.
+    """
     retention_ms = settings.get("retention_ms", defaults.retention.ms)
     window_ms = settings.get("dedup_window_ms", defaults.commit.dedup_window_ms)
     if 0 < retention_ms < window_ms:

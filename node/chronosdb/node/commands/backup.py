@@ -62,7 +62,7 @@ def backup() -> None:
 @click.option(
     "--quick",
     is_flag=True,
-    help="Check files shared with earlier backups by size, not by checksum.",
+    help="Check only the size of files reused from earlier backups; skip their checksums.",
 )
 @pass_app
 def create(app: App, directory: str, *, keep: int, quick: bool) -> None:

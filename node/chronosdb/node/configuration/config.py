@@ -624,7 +624,7 @@ def _reachability_problems(config: Config) -> Iterator[str]:
 
 
 def _fixed_ports(config: Config) -> Iterator[tuple[str, int]]:
-    """Return the purpose and number of every explicitly configured port."""
+    """Return (label, port) for each port to listen on, except those that the system chooses."""
     named = [("http", 0 if config.http is None else config.http.port)]
     for number in range(FIRST_WORKER, FIRST_WORKER + config.workers):
         port = client_port(config.listen.port, config.workers_port, number)

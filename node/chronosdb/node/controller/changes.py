@@ -46,13 +46,13 @@ async def alter(metadata: Metadata, changes: Sequence[PartitionChange]) -> None:
 
 
 def _fits(topic: TopicInfo | None, change: PartitionChange) -> bool:
-    """Return whether a change's partition still exists and has the expected metadata version."""
+    """Return whether a change still applies: its partition exists and has not changed since."""
     p = change.partition
     return topic is not None and p < topic.partitions and topic.versions[p] == change.version
 
 
 async def plan(metadata: Metadata, moves: Sequence[Move]) -> None:
-    """Store the target replicas of partition reassignments in the metadata, in batches."""
+    """Record planned replica moves in the metadata, several moves per command."""
     await submit_all(metadata, in_batches(PlanMoves, moves))
 
 
@@ -66,7 +66,8 @@ async def submit_all(metadata: Metadata, commands: Sequence[Command]) -> None:
 async def _submit(metadata: Metadata, command: Command) -> None:
     """Submit a metadata command only if this node is the Raft leader, and log any failure.
 
-    Forwarding it would let a controller cut off from the cluster replace healthy partition leaders.
+    The command is never forwarded to another Raft leader. A deposed controller may wrongly believe
+    that healthy nodes are down, so its commands must not take effect.
     """
     with trio.move_on_after(_TIMEOUT_S):
         try:
@@ -87,6 +88,9 @@ def in_batches(make: Callable[[tuple[T, ...]], Command], items: Sequence[T]) -> 
 
 
 def _is_small(command: Command) -> bool:
-    """Return whether a command fits the size limit, even with the largest request header."""
+    """Return whether a metadata command is small enough to submit to Raft.
+
+    The check assumes the largest possible request header.
+    """
     longest = Request("-" * CLIENT_ID_CHARS_MAX, INTEGER_MAX, INTEGER_MAX, command)
     return len(encode(longest)) <= COMMAND_BYTES_MAX

@@ -1,7 +1,8 @@
-"""The controller, which fences failed nodes and elects partition leaders.
+"""The controller, which marks unresponsive nodes as failed and elects partition leaders.
 
-It runs on every node and tracks heartbeats, so a successor starts with current knowledge. It acts
-and grants node leases only on the Raft leader, while a majority of voters follows that node.
+Every node runs an instance that tracks heartbeats, so that it is ready to take over. Only the
+instance on the Raft leader is active, and only while a majority of voters follows that leader. The
+active controller also grants leases: time-limited permission for a node to lead partitions.
 """
 
 from __future__ import annotations
@@ -64,15 +65,18 @@ class LocalReplicas(Protocol):
     """The replica manager's operations that the controller calls directly on its own node."""
 
     async def fence(self, fence: FenceRequest) -> FenceResponse:
-        """Persist the requested fencing epochs, and return the replicas' log positions."""
+        """Make replicas durably reject leaders of older epochs; return where their logs end."""
         ...
 
     async def prepare_transfer(self, request: TransferRequest) -> bool:
-        """Pause writes until the transfer target has caught up, and return whether it did."""
+        """Pause a partition's writes so that its intended new leader can catch up.
+
+        Return whether that replica caught up.
+        """
         ...
 
     async def ready(self, request: TransferRequest) -> bool:
-        """Return whether the local replica could lead at once."""
+        """Return whether this node's replica could serve clients immediately if elected leader."""
         ...
 
 
@@ -127,7 +131,10 @@ class Controller:
         calls.serve("heartbeat", self._serve_heartbeat)
 
     def hold(self, replicas: LocalReplicas) -> None:
-        """Give the controller direct access to this node's replicas, before it starts running."""
+        """Keep references to this node's replica operations, so that calling them needs no RPC.
+
+        Call this before `run`.
+        """
         self.elections.fencing.here = replicas.fence
         self.elections.ready_here = replicas.ready
         self._transfers.here = replicas.prepare_transfer
@@ -145,7 +152,10 @@ class Controller:
         )
 
     def settled_s(self, node: str) -> float:
-        """Return for how many seconds a node has sent heartbeats without a timeout; 0 if never."""
+        """Return how many seconds a node has been stable, that is, without a heartbeat timeout.
+
+        Return 0 if no heartbeat has arrived from the node.
+        """
         heard = self._detector.last(node)
         return trio.current_time() - heard.since_s if heard is not None else 0.0
 
@@ -168,7 +178,11 @@ class Controller:
         }
 
     def record_heartbeat(self, node: str, heartbeat: Heartbeat) -> HeartbeatResponse:
-        """Record a heartbeat, and grant or deny the sender's node lease."""
+        """Record a heartbeat and return the response.
+
+        The response grants or denies the sender a lease: time-limited permission to lead
+        partitions.
+        """
         self._detector.record_heartbeat(node, heartbeat, trio.current_time())
         wall_ms = self._env.clock.now_ms()
         why = self._denial_reason(node, heartbeat)
@@ -176,7 +190,7 @@ class Controller:
         return HeartbeatResponse(lease_ms, wall_ms, why, self._metadata.applied_index)
 
     def _denial_reason(self, node: str, heartbeat: Heartbeat) -> str:
-        """Return the reason to deny a node's lease, or an empty string."""
+        """Return why a node is denied its lease (permission to lead), or "" if it is granted."""
         if not self.is_active:
             return "the responding node is not the active controller"
         self._note(heartbeat)
@@ -199,7 +213,10 @@ class Controller:
             self._wake.set()
 
     def _followed_s(self) -> float:
-        """Return for how much longer this node is certain to be the only active controller."""
+        """Return the seconds for which a Raft majority is still known to follow this node.
+
+        During that time, no other node can be the active controller.
+        """
         now_s, voters = trio.current_time(), self._metadata.view.voters
         lease_s = self._options.lease_s
         return self._detector.followed_until_s(self._me, voters, lease_s, now_s) - now_s
@@ -264,7 +281,7 @@ class Controller:
     def _due(
         self, leaderships: Sequence[PartitionLeadership], now_s: float
     ) -> list[PartitionLeadership]:
-        """Select the partitions to hold elections for now, longest waiting first."""
+        """Return the partitions that are due for an election attempt, least recently tried first."""
         open_, before_s = {leadership.key for leadership in leaderships}, self._held_s
         held_s = {k: s for k, s in before_s.items() if now_s - s < _RETRY_S or k in open_}
         ready = [
@@ -301,7 +318,11 @@ class Controller:
             logger.info("node %s: its clock is back within the skew limit", node)
 
     async def _mark(self, eligibility: LeaderEligibility) -> None:
-        """Mark nodes as fenced or alive in the metadata; drain force-removed nodes that return."""
+        """Update the states of nodes in the metadata.
+
+        A node whose heartbeats stopped becomes FENCED, and becomes ALIVE when they resume. A
+        forcibly removed node that reappears becomes DRAINING, so that its replicas move away.
+        """
         states = (
             (eligibility.lost, NodeState.FENCED),
             (eligibility.back, NodeState.ALIVE),
@@ -323,7 +344,10 @@ class Controller:
         await submit_all(self._metadata, commands)
 
     def _forget_refusals(self) -> None:
-        """Drop the election requests of epochs that have ended."""
+        """Forget a leader's request to be replaced once its partition has a newer epoch.
+
+        Requests for deleted partitions are forgotten too.
+        """
         if self._refused:
             epochs = {
                 (topic.id, p): epoch

@@ -1,6 +1,7 @@
-"""Moves leadership away from a node whose disk is full, so that publishers need not wait.
+"""Moves partition leadership away from a node whose disk is full, so that publishing continues.
 
-The node stays a follower. It leaves an ISR if it lags, and rejoins once it has caught up.
+The node keeps its replicas as a follower. A replica that lags leaves the in-sync replica set, and
+rejoins the set once it has caught up.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ _ARRIVAL_WAIT_S: Final = 5.0
 
 
 class ReplicaPosition(NamedTuple):
-    """The end of a replica's log after it was fenced."""
+    """The end of a replica's log, as reported to the controller during a leader election."""
 
     #: The epoch of the last record.
     last_epoch: int
@@ -37,15 +37,17 @@ class ReplicaPosition(NamedTuple):
 def winner(
     isr: Sequence[str], positions: Mapping[str, ReplicaPosition], fit: Sequence[str]
 ) -> str | None:
-    """Return the candidate with the most up-to-date log, or None if no choice is safe yet.
+    """Choose the new leader. Return None if no candidate is sure to have all committed records.
 
-    `fit` lists the candidates in order of preference. Every committed record is on a majority of
-    the ISR. If at least k of the responding replicas must belong to that majority, then the k-th
-    best log, and any better one, holds all committed records.
+    `fit` lists the candidates in order of preference. The most up-to-date log wins.
 
-    Replicas that may have been rolled back normally do not count (guarantee I18). The exception is
-    when the whole ISR has responded and too few others exist, as after a restore of every node.
-    Then they count too, but only the best log may win.
+    Every committed record is on a majority of the in-sync replicas (ISR). Let k be the size of a
+    majority minus the number of replicas that did not respond. At least k responders then have all
+    committed records. A candidate is safe if its log is among the k most up to date.
+
+    A replica whose disk may have been restored from an old copy is treated as not responding
+    (guarantee I18). If this leaves k below 1 although the whole ISR responded, such replicas do
+    count. In that case, only the most up-to-date log is safe.
     """
     responded = _logs(isr, positions, Trust.WITNESS)
     overlap = quorum(len(isr)) - (len(isr) - len(responded))
@@ -92,7 +94,7 @@ class PartitionLeadership:
 
     @property
     def next_epoch(self) -> int:
-        """The epoch that the next leader will have. Fenced replicas reject all older epochs."""
+        """The leader epoch that the partition's next leader will have."""
         return self.epoch + 1
 
 
@@ -139,9 +141,9 @@ def election_result(
 
 
 def leader_change(leadership: PartitionLeadership, leader: str) -> PartitionChange:
-    """Build the change that sets or removes a partition's leader.
+    """Build the metadata change that sets or removes a partition's leader.
 
-    The ISR is left unchanged: only the leader knows which replicas can be removed safely.
+    The in-sync replica set stays the same, because only a leader can shrink it safely.
     """
     return PartitionChange(
         leadership.topic,
@@ -183,7 +185,10 @@ def awaited_nodes(
     reaches: Callable[[str], bool],
     now_s: float,
 ) -> frozenset[str]:
-    """Return the nodes that elections wait for at cluster startup: connected, no heartbeat yet."""
+    """Return the nodes that leader elections should wait for while the cluster starts.
+
+    These nodes are connected but have not sent a heartbeat yet.
+    """
     ages_s = [now_s - last.since_s for n in eligibility.electable if (last := detector.last(n))]
     if not ages_s or max(ages_s) > _STARTS_S or min(ages_s) > _ARRIVAL_WAIT_S:
         return frozenset()

@@ -57,7 +57,7 @@ _NEXT_S: Final = 1.0
 
 
 class Fencing:
-    """Sends the controller's fence requests to replicas."""
+    """Tells replicas to reject their old leader before an election, and collects their log ends."""
 
     def __init__(self, me: str, calls: RpcEndpoint) -> None:
         self._me = me
@@ -68,7 +68,10 @@ class Fencing:
     async def positions(
         self, leaderships: Iterable[PartitionLeadership], nodes: Collection[str]
     ) -> ReplicaPositions:
-        """Fence the in-sync replicas on `nodes`, and return where each responder's log ends."""
+        """Ask the in-sync replicas on `nodes` where their logs end, and return the responses.
+
+        The request also fences each replica: it stops accepting records from the old leader.
+        """
         wants: dict[str, list[tuple[int, int, int]]] = defaultdict(list)
         for leadership in leaderships:
             for node in leadership.isr:
@@ -136,7 +139,11 @@ class Elections:
     async def _hold(
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> None:
-        """Fence replicas and elect leaders. Nodes that seem down are contacted only if needed."""
+        """Hold a leader election for each of the given partitions.
+
+        Replicas on nodes that may lead are asked first where their logs end. The other in-sync
+        replicas are asked only if those responses do not decide the election.
+        """
         positions = await self.fencing.positions(leaderships, eligibility.electable)
         outcomes = {
             leadership: election_result(leadership, positions[leadership.key], eligibility)
@@ -172,7 +179,11 @@ class Elections:
         eligibility: LeaderEligibility,
         elected: dict[PartitionLeadership, PartitionChange],
     ) -> None:
-        """If an election's winner cannot serve immediately, choose a safe candidate that can."""
+        """Replace an election's winner if it is not ready to serve clients yet.
+
+        The replacement must be ready and must have all committed records. If no replica qualifies,
+        the original winner stays.
+        """
         one, electable = elected[leadership], eligibility.electable
         if one.leader == leadership.wanted:
             return  # the transfer has checked its readiness
@@ -207,8 +218,8 @@ class Elections:
         }
         if newly_vacant:
             logger.warning(
-                "%d partitions have no leader, such as %s/%d: too few of its in-sync replicas (%s)"
-                " responded with an intact log",
+                "%d partitions have no leader, such as %s/%d. Too few of that partition's in-sync"
+                " replicas (%s) responded with an intact log; check those nodes",
                 len(self._vacant),
                 newly_vacant[0].topic,
                 newly_vacant[0].partition,
@@ -237,7 +248,10 @@ class LeadershipTransfers:
     async def prepare(
         self, leaderships: Sequence[PartitionLeadership]
     ) -> list[PartitionLeadership]:
-        """Ask leaders to pause writes for a transfer; return the transfers that can proceed."""
+        """Ask each partition's leader to pause writes while its successor catches up.
+
+        Return the partitions whose leadership can now be transferred.
+        """
         ready: list[PartitionLeadership] = []
         since_s = trio.current_time() - _PAUSE_S
         self._failed_s = {k: s for k, s in self._failed_s.items() if max(s.values()) > since_s}

@@ -48,7 +48,10 @@ class FailureDetector:
         self._heartbeats[node] = LastHeartbeat(now_s, heartbeat, since_s, now_s)
 
     def became_controller(self, now_s: float) -> None:
-        """Restart the timeout of nodes that have never sent a heartbeat."""
+        """Record the time at which this node became the controller.
+
+        For a node that has sent no heartbeat yet, the heartbeat timeout counts from this time.
+        """
         self._in_charge_s = now_s
 
     def exclude_stall(self, since_s: float, now_s: float) -> None:
@@ -79,12 +82,18 @@ class FailureDetector:
         return self.heartbeat_age_s(node, now_s) > self._fence_s
 
     def misses_responses(self, node: str) -> bool:
-        """Return whether a node reports that its heartbeats get no responses from this node."""
+        """Return whether `node` reports that its heartbeats have gone unanswered for too long.
+
+        This reveals a one-way network failure: heartbeats arrive, but the responses are lost.
+        """
         last = self._heartbeats.get(node)
         return last is not None and last.heartbeat.unanswered_ms > 1000 * self._fence_s
 
     def heartbeat_age_s(self, node: str, now_s: float) -> float:
-        """Return the seconds since a node's last heartbeat, minus time this node was stalled."""
+        """Return the seconds since the last heartbeat from `node`.
+
+        Time during which the local process was stalled does not count.
+        """
         last = self._heartbeats.get(node)
         return now_s - (self._in_charge_s if last is None else last.silent_s)
 
@@ -93,8 +102,9 @@ class FailureDetector:
     ) -> float:
         """Return the time until which `leader` is certain to be the only active controller.
 
-        That is one lease duration after a majority of the Raft voters last named it as leader in
-        their heartbeats. A new leader cannot be elected without one of those voters.
+        Each heartbeat names the Raft leader that its sender follows. The result is the last time at
+        which a majority of voters named this leader, plus the lease duration. Electing another
+        leader would need a vote from that majority.
         """
         times = sorted((self._followed_s(leader, voter, now_s) for voter in voters), reverse=True)
         return times[len(times) // 2] + lease_s if times else now_s + lease_s
@@ -119,10 +129,13 @@ class FailureDetector:
 def skewed_clocks(
     readings: Mapping[str, ClockReading], max_ms: int, before: Collection[str]
 ) -> dict[str, int]:
-    """Return the clock offsets, in ms, of nodes more than `max_ms` from the median clock.
+    """Find the nodes whose clocks differ from the median clock by more than `max_ms`.
 
-    With an even number of clocks, any time between the two middle ones counts as the median. A node
-    within measurement error of the limit keeps its status: `before` lists those already skewed.
+    Returns each such node's difference in ms. With an even number of clocks, any time between the
+    two middle ones counts as the median.
+
+    `before` lists the nodes that the previous check found. If a measurement is too imprecise to
+    decide, the previous result for that node is kept.
     """
     ahead = {node: -reading.ahead_ms for node, reading in readings.items()}
     if not ahead:
@@ -191,7 +204,7 @@ def assess_eligibility(
 
 
 def _has_heartbeat(detector: FailureDetector, node: NodeInfo) -> bool:
-    """Return whether a node has sent a heartbeat since its latest registered start."""
+    """Return whether a node has sent a heartbeat since the metadata last recorded it starting."""
     last = detector.last(node.node)
     return last is not None and last.heartbeat.incarnation == node.incarnation
 

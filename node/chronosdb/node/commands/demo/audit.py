@@ -92,7 +92,10 @@ class History:
             self.violations.append(f"offset {offset} is fired {due_ms - fired_ms} ms early (I3)")
 
     def _take(self, offset: int, what: str) -> int | None:
-        """Remove a pending event and return its due time; record a violation if it is absent."""
+        """Remove the event at `offset` from the pending events, and return its due time.
+
+        If the event is not pending, record a guarantee violation and return None.
+        """
         due_ms = self.pending.pop(offset, None)
         if due_ms is None:
             self.violations.append(f"offset {offset} is {what}, and was not pending (I13)")
@@ -116,7 +119,10 @@ class Evidence:
 
 
 def gather(histories: Sequence[History], group: str) -> Evidence:
-    """Combine the audits of all partitions, and count the events that `group` has not finished."""
+    """Combine the histories of all partitions into the totals for the demo's report.
+
+    The totals include the fired events that `group` has neither acked nor dead-lettered.
+    """
     return Evidence(
         logs=len(histories),
         stored={event.message_id: event for history in histories for event in history.stored},

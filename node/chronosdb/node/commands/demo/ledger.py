@@ -99,7 +99,10 @@ class Ledger:
             self.acked.setdefault(message_id, now_ms)
 
     def outside_the_gap(self) -> list[Receipt]:
-        """Return the events' first deliveries, except any that the node's outage could delay."""
+        """Return the first delivery of each event that the demo's node outage did not affect.
+
+        The outage (the "gap") begins when the demo kills the node.
+        """
         return [receipt for receipt in self.first.values() if not self._in_gap(receipt)]
 
     def _in_gap(self, receipt: Receipt) -> bool:
@@ -109,9 +112,9 @@ class Ledger:
 
 
 def same(expected: Event, payload: bytes, due_ms: int) -> bool:
-    """Return whether a payload and due time match the published event.
+    """Return whether a payload and due time equal those of the `expected` event.
 
-    The due time is ignored if the event was published without one.
+    If that event was published without a due time, only the payload is compared.
     """
     return expected.payload == payload and expected.schedule_ts in {None, due_ms}
 

@@ -46,7 +46,10 @@ class Report:
 
 
 def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
-    """Check the client's observations, the logs and the node's exit code against the guarantees."""
+    """Build the demo's final report, which says whether each delivery guarantee held.
+
+    The report is based on what the client saw, the partition logs and the node's exit code.
+    """
     lost = [
         message_id for message_id in ledger.published if not _in_log(ledger, evidence, message_id)
     ]

@@ -138,7 +138,7 @@ def _read_logs(name: str, paths: Iterable[Path]) -> Source:
 
 
 def _id_part(path: Path) -> str:
-    """Return the end of the file name in ASCII, for use in message ids."""
+    """Return the last characters of the file's name as ASCII, to form part of a message id."""
     return path.name.encode("ascii", "replace").decode()[-_ID_PART_CHARS:]
 
 
@@ -179,7 +179,7 @@ def _time_in(text: str) -> int | None:
 
 
 def _epoch_ms(parse: Callable[[], dt.datetime]) -> int | None:
-    """Return the result of `parse` in epoch ms, or None for an invalid date."""
+    """Call `parse` to get a datetime, and convert it to epoch ms. Return None if it is invalid."""
     try:
         return round(parse().timestamp() * 1000)
     except (ValueError, OverflowError):

@@ -16,7 +16,7 @@ _SLOTS: Final = 300
 
 @dataclass(frozen=True, slots=True)
 class Timetable:
-    """Records sorted by timestamp, and the period in which they become due."""
+    """The demo's input records, and the time span over which they are scheduled as events."""
 
     entries: Sequence[Entry]
     start_ms: int
@@ -38,11 +38,11 @@ class Timetable:
 
 
 def busiest_window(entries: Sequence[Entry], limit: int) -> Sequence[Entry]:
-    """Return the window of at most `limit` records that is most evenly spread over time.
+    """Choose up to `limit` consecutive records that give the demo the steadiest activity.
 
-    Logs are bursty, so candidate windows are split at pauses of several lengths. Each is divided
-    into 300 equal time slots. The window with the most occupied slots wins; ties go to the one with
-    more records.
+    The candidates are found by splitting the records wherever there is a long pause. Each
+    candidate's time span is divided into 300 equal slots. The candidate with the most non-empty
+    slots wins. Ties go to the one with more records.
     """
     assert len(entries) >= 1
     assert limit >= 1
