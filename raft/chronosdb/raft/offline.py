@@ -42,7 +42,9 @@ def decode_view(image: bytes, name: str) -> ClusterView:
 
 
 def read_view(storage: Storage, directory: str) -> ClusterView:
-    """Read a stopped node's metadata, applying every Raft entry, as any may be committed.
+    """Read the cluster's metadata from the files of a stopped node.
+
+    All entries in the Raft log are applied, because the files do not say which were committed.
 
     Raises:
         StorageCorruptError: a metadata file is corrupt, missing or of a newer version.

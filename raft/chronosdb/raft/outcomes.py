@@ -40,7 +40,7 @@ class Outcomes:
         return partial(self._settle, ticket)
 
     def settle_at_once(self, on_result: OnResult, outcome: Outcome) -> None:
-        """Queue an already known result or error for delivery to a command's callback."""
+        """Queue the callback of a command whose result or error is known without waiting for Raft."""
         self._settled.append((on_result, outcome))
 
     def settle_all_unknown(self, why: str) -> None:

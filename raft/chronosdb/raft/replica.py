@@ -124,7 +124,7 @@ class Replica:
 
     @property
     def voters_base(self) -> int:
-        """The log index of the last voter change, which the next voter change must cite."""
+        """The Raft log index of the last voter change. Pass it as `base` in `ChangeVoters`."""
         return self._core.voters.index
 
     @property
@@ -192,13 +192,18 @@ class Replica:
         self._outcomes.notify()
 
     def restrict_vote(self) -> None:
-        """Vote only as the peers' reported state allows, as the local disk may be rolled back."""
+        """Vote only for candidates whose log is at least as new as every other voter's.
+
+        Call this if the disk may have been restored to an older state. This node's own term and log
+        then cannot be trusted, so it checks candidates against what its peers report.
+        """
         self._core.restriction = RestrictedVote()
 
     def restore_vote(self) -> None:
-        """Resume normal voting after a suspected disk rollback.
+        """Return to the normal Raft voting rules, undoing `restrict_vote`.
 
-        Call this once a command submitted since startup is applied: the log has then caught up.
+        Call this only when the local Raft log has caught up. That is certain once this node has
+        applied a command that it submitted after starting.
         """
         self._core.restriction = None
 
@@ -207,11 +212,11 @@ class Replica:
         self._core.resume()
 
     def deliver(self, peer: str, message: Message) -> None:
-        """Process a message from a peer that the transport has authenticated. Tick soon after.
+        """Process a Raft message from an authenticated peer. Call `tick` soon afterwards.
 
         Raises:
             BadMessageError: the message is invalid; nothing changed.
-            MetadataFailedError: as for `tick`.
+            MetadataFailedError: an internal error has stopped this replica permanently.
         """
         self._raise_if_stopped()
         check(message)

@@ -27,9 +27,10 @@ class Wanted(NamedTuple):
 def wanted(
     rule: Recurrence, catch_up: CatchUp, *, done_ms: int, now_ms: int, until_ms: int, limit: int
 ) -> Wanted:
-    """Return up to `limit` times in (`done_ms`, `until_ms`] at which a schedule should publish.
+    """Return the times for which a schedule should now publish events, at most `limit` of them.
 
-    Times before `now_ms` were missed; the `catch_up` policy decides which of them are included.
+    The search starts after `done_ms`, the last time already handled. It ends at `until_ms`,
+    inclusive. The `catch_up` policy decides which missed (past) times are included.
     """
     assert now_ms <= until_ms, (now_ms, until_ms)
     found: list[int] = []

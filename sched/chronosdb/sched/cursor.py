@@ -1,8 +1,12 @@
-"""A consumer group's progress: its lowest unsettled position, plus the settled ranges above it.
+"""A consumer group's progress through a partition: a committed offset that allows for gaps.
 
-Encoding, version 1: the byte 1, then LEB128 varints: that position, and for each range the length
-of the gap before it and its own length. Both are at least 1, so the encoding is unique. For
-example, settled positions {0..9, 12, 13} encode as 01 0a 02 02.
+An event's *position* is its number in firing order. An event is *settled* once it needs no more
+deliveries. A cursor holds the lowest unsettled position, plus the settled ranges above it.
+
+Encoding, version 1: the byte 1, then LEB128 varints. The first varint is the lowest unsettled
+position. Each range adds two more: the length of the gap before it, and its own length. Both are at
+least 1, so the encoding is unique. For example, settled positions {0..9, 12, 13} encode as 01 0a 02
+02.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ POSITION_MAX: Final = varint.VALUE_MAX
 
 
 class Cursor:
-    """The delivery positions that a consumer group has settled (is done with) in a partition."""
+    """Tracks which of a partition's events a consumer group has finished with."""
 
     __slots__ = ("_above", "_low")
 
@@ -52,15 +56,18 @@ class Cursor:
 
     @property
     def low(self) -> int:
-        """The lowest delivery position that the group is not done with yet."""
+        """The number, in firing order, of the first event that the group has not finished."""
         return self._low
 
     def above(self) -> RunSet:
-        """Return a copy of the ranges of delivery positions that were settled out of order."""
+        """Return a copy of the ranges of finished events that follow the first unfinished one."""
         return self._above.copy()
 
     def settle(self, start: int, stop: int) -> list[Run]:
-        """Mark positions `[start, stop)` as done; return the subranges not done before."""
+        """Mark the events numbered `[start, stop)` as needing no more deliveries.
+
+        Returns the ranges that were not marked before.
+        """
         assert 0 <= start < stop <= POSITION_MAX
         if stop <= self._low:
             return []
@@ -72,15 +79,15 @@ class Cursor:
         return settled
 
     def is_settled(self, position: int) -> bool:
-        """Tell whether `position` needs no more deliveries."""
+        """Return whether the event numbered `position` needs no more deliveries."""
         return position < self._low or position in self._above
 
     def unsettled(self, start: int, stop: int) -> list[Run]:
-        """Return the ranges of positions in `[start, stop)` that the group is not done with."""
+        """Return the unfinished events among those numbered `[start, stop)`, as ranges."""
         return self._above.gaps(max(start, self._low), stop)
 
     def lag(self, end: int) -> int:
-        """Count the unsettled positions below `end`."""
+        """Count how many of the partition's first `end` fired events the group has not finished."""
         highest = self._above.last()
         if highest is None or highest[1] <= end:
             return max(0, end - self._low - len(self._above))
@@ -96,12 +103,13 @@ class Cursor:
         """Decode a cursor. Raises CorruptStateError for invalid bytes or another version."""
         if data[:1] != bytes([VERSION]):
             raise CorruptStateError(
-                f"expected a stored cursor of version {VERSION}, but got {data[:4]!r}"
+                f"cannot read a consumer group's stored cursor: expected format "
+                f"version {VERSION}, but the data begins with {data[:4]!r}"
             )
         numbers = list(varint.decode(data[1:]))
         if len(numbers) % 2 == 0 or 0 in numbers[1:] or sum(numbers) > POSITION_MAX:
             raise CorruptStateError(
-                "a stored cursor is corrupt: its position ranges are missing, empty or too high"
+                "a consumer group's stored cursor is corrupt: it lists invalid ranges of events"
             )
         reached = numbers[0]
         cursor = cls(reached)

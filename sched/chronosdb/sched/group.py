@@ -1,18 +1,19 @@
 """The delivery state machine of one consumer group in one partition.
 
-Each position is in exactly one state:
+An event is identified by its *position*: its number in firing order. Each event is in exactly one
+state, from *fresh* (not yet delivered) to *settled* (finished for good). The arrows are methods:
 
     fresh --take--> leased --ack--> acked --commit--> settled
-                    |    ^            ^      (and back, by untake, if it was not sent after all)
+                    |    ^            ^      (and back, by undo_take, if it was never sent)
      fail, expire,  |    | take,      | ack, from anywhere below:
      release        v    | when due   | a late ack of any attempt counts
                     waiting ----------+
                     parked -----------+   after the last attempt: being dead-lettered,
                                           then committed like an ack
 
-The caller makes an ack durable, then calls `commit` to settle it. A position's attempts are
-numbered from 1 up to ATTEMPTS_MAX. A restart loses leases and unsaved retries; their positions
-become fresh and are delivered again, in position order.
+The caller makes an ack durable, then calls `commit`. An event's attempts are numbered from 1 up to
+ATTEMPTS_MAX. A restart loses leases and unsaved retries. Their events become fresh and are
+delivered again, in firing order.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """Permission to deliver positions `[start, stop)` with the given attempt number."""
+    """A range of events just leased to a consumer, with their delivery attempt number."""
 
     start: int
     stop: int
@@ -53,10 +54,11 @@ class Failure:
 
 
 class GroupQueue:
-    """The deliveries of one partition to one consumer group.
+    """Tracks the delivery of one partition's events to one consumer group.
 
-    Positions count from 0, and members are integers chosen by the caller. In every method, `end` is
-    the partition's committed end position: only lower positions are leased.
+    Events are numbered from 0 in the order in which they fired; that number is an event's
+    *position*. A *member* is a consumer, identified by an integer. The `end` argument of a method
+    is the number of events whose firing is committed. Only those events can be delivered.
     """
 
     __slots__ = (
@@ -74,7 +76,10 @@ class GroupQueue:
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
     ) -> None:
-        """Start from a group's durable state. The queue takes ownership of `cursor`."""
+        """Build the queue from a consumer group's saved progress and retries.
+
+        The queue modifies `cursor` in place, so the caller must not change it afterwards.
+        """
         #: May be replaced at any time; leases and retries that exist keep their times.
         self.policy = policy
         #: The members that can extend leases; None means all. May be replaced at any time.
@@ -102,46 +107,53 @@ class GroupQueue:
 
     @property
     def cursor(self) -> Cursor:
-        """The delivery positions that the group is done with. Callers must not modify them."""
+        """The record of which events the group has finished. Callers must not modify it."""
         return self._cursor
 
     @property
     def retries(self) -> Mapping[int, Retry]:
-        """The scheduled retries by position. Save them to keep attempt counts across restarts."""
+        """The scheduled retry of each event, keyed by the event's number in firing order.
+
+        The caller saves these so that attempt counts survive a restart.
+        """
         return self._retries.view()
 
     @property
     def leased(self) -> int:
-        """The number of positions leased to any member."""
+        """The number of events that are leased to consumers and await an ack."""
         return len(self._leases)
 
     @property
     def retrying(self) -> int:
-        """The number of positions waiting for a retry."""
+        """The number of events waiting to be delivered again."""
         return len(self._retries)
 
     @property
     def dead_letters(self) -> int:
-        """The number of positions waiting to be dead-lettered."""
+        """The number of events waiting to be dead-lettered."""
         return len(self._parked)
 
     @property
     def is_full(self) -> bool:
-        """Whether new deliveries are paused because too many failed ones wait. Retries continue."""
+        """Whether too many events are waiting to be retried or dead-lettered.
+
+        While this is true, only retries are delivered.
+        """
         return len(self._retries) + len(self._parked) >= self.policy.max_waiting
 
     def parked(self) -> list[Run]:
-        """Return the ranges of delivery positions waiting to be dead-lettered."""
+        """Return the ranges of events that are out of attempts and wait to be dead-lettered."""
         return list(self._parked)
 
     def is_parked(self, position: int) -> bool:
-        """Tell whether `position` is waiting to be dead-lettered."""
+        """Return whether the event numbered `position` is waiting to be dead-lettered."""
         return position in self._parked
 
     def take(self, member: int, limit: int, end: int, now_ms: int) -> list[Grant]:
-        """Lease up to `limit` positions below `end` to `member`.
+        """Lease up to `limit` events to a consumer, and return the ranges to deliver.
 
-        Due retries come first, then positions never delivered, each in ascending order.
+        Due retries come first, then events never delivered, each in firing order. Only events
+        numbered below `end` are considered.
         """
         deadline_ms = now_ms + self.policy.ack_timeout_ms
         fresh_end = 0 if self.is_full else end
@@ -157,9 +169,10 @@ class GroupQueue:
         return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
 
     def undo_take(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
-        """Cancel the leases just granted by `take`, except for the first `sent` positions.
+        """Cancel the leases that `take` just granted for events that were then not sent.
 
-        The unsent positions are leased next, with the same attempt numbers.
+        The first `sent` events keep their leases. The others return to the front of the queue with
+        unchanged attempt numbers.
         """
         unsent = sum(grant.stop - grant.start for grant in grants) - sent
         for grant in reversed(grants):
@@ -178,14 +191,13 @@ class GroupQueue:
     untake = undo_take  # Former name, kept for compatibility.
 
     def ack(self, start: int, stop: int, end: int = 0) -> list[Run]:
-        """Mark delivery positions `[start, stop)` as acked, regardless of member and attempt.
+        """Record an ack for the events numbered `[start, stop)`, whichever consumer holds them.
 
-        Positions below `end` are accepted even if this queue never leased them, because they may
-        have been delivered before a restart.
+        `end` is the number of deliverable events in the partition. Any of those can be acked even
+        without a lease, because it may have been delivered before a restart.
 
         Returns:
-            The ranges of positions that were delivered and not acked before. The caller makes
-                them durable, then calls `commit`.
+            The newly acked ranges. The caller makes these acks durable, then calls `commit`.
         """
         ended = self._leases.settle(start, stop)
         if len(ended) == 1 and ended[0][:2] == (start, stop):
@@ -201,7 +213,7 @@ class GroupQueue:
         return acked
 
     def commit(self, start: int, stop: int) -> None:
-        """Mark delivery positions `[start, stop)` as done, once their ack is durable."""
+        """Mark the events numbered `[start, stop)` as finished, once their ack is durable."""
         if self._acked.remove(start, stop) != [(start, stop)]:
             self._forget(start, stop)
             self._reserve(start, stop)
@@ -218,9 +230,10 @@ class GroupQueue:
         unit: float,
         delay_ms: int | None = None,
     ) -> list[Failure]:
-        """Fail the positions in `[start, stop)` that `member` still holds on `attempt`.
+        """Record that a consumer failed to process the events numbered `[start, stop)`.
 
-        `unit` is a random number in [0, 1) for jitter. `delay_ms` overrides the policy's backoff.
+        Only events still leased to that consumer for the given attempt are affected. `unit` is a
+        random number in [0, 1) for jitter. `delay_ms` overrides the retry policy's backoff.
         """
         assert delay_ms is None or delay_ms >= 0
         return [
@@ -230,9 +243,10 @@ class GroupQueue:
         ]
 
     def expire(self, now_ms: int, unit: float) -> list[Failure]:
-        """Fail every delivery whose lease has expired, in position order.
+        """End the leases whose ack deadline has passed, and return them as failed deliveries.
 
-        A member that lost the partition could not extend its leases, so they count as no failure.
+        The exception is a consumer that no longer has the partition, and so could not extend its
+        leases. Its events are queued for redelivery without counting a failure.
         """
         failures: list[Failure] = []
         for piece in self._leases.expired(now_ms):
@@ -243,10 +257,10 @@ class GroupQueue:
         return failures
 
     def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
-        """Move lease and retry deadlines earlier after the clock stepped back by `by_ms`.
+        """Move lease and retry deadlines earlier after the system clock jumped back by `by_ms`.
 
-        A deadline no further away than the retry policy allows is kept: it may have been set before
-        the clock went wrong. Returns the rescheduled retries, for the caller to save.
+        Only deadlines that are now further away than the retry policy allows are moved. Returns the
+        rescheduled retries, for the caller to save.
         """
         self._leases.set_back(by_ms, now_ms + self.policy.ack_timeout_ms)
         # After a step of years, long delays set by the correct clock can be told apart and kept.
@@ -254,9 +268,9 @@ class GroupQueue:
         return self._retries.set_back(by_ms, now_ms + wait_ms)
 
     def release(self, member: int, now_ms: int) -> list[Run]:
-        """End a departed member's leases, and make their positions due immediately.
+        """End the leases of a consumer that left, and queue its events for immediate redelivery.
 
-        The attempt number grows, because the member may have seen the delivery. This is not a
+        The attempt number grows, because the consumer may have seen the events. This is not a
         failure, and does not count towards `max_attempts`.
         """
         released = self._leases.release(member)
@@ -265,18 +279,21 @@ class GroupQueue:
         return [(start, stop) for start, stop, _ in released]
 
     def extend(self, start: int, stop: int, member: int, attempt: int, deadline_ms: int) -> int:
-        """Extend a member's leases. Return the number of positions that it still holds."""
+        """Postpone a consumer's ack deadline for the events numbered `[start, stop)`.
+
+        Returns how many of these events are still leased to the consumer.
+        """
         return self._leases.extend(start, stop, member, attempt, deadline_ms)
 
     def in_flight(self, member: int) -> int:
-        """Count the positions leased to `member`."""
+        """Count the events that are leased to the consumer `member` and await its ack."""
         return self._leases.in_flight(member)
 
     def next_event_ms(self) -> int | None:
         """Return when the next lease expires or the next retry becomes due.
 
-        Retries that `take` or `has_work` already found due are excluded, so that a caller whose
-        members have no credit is not woken repeatedly.
+        Retries already found to be due are ignored. Otherwise the caller would keep waking up while
+        its consumers are too busy to accept them.
         """
         times = (self._leases.next_deadline_ms(), self._retries.next_due_ms())
         return min((time_ms for time_ms in times if time_ms is not None), default=None)
@@ -288,7 +305,7 @@ class GroupQueue:
         return self._ahead.next_gap(self._fresh, end) is not None and not self.is_full
 
     def lag(self, end: int) -> int:
-        """Count the unsettled positions below `end`."""
+        """Count how many of the partition's first `end` fired events the group has not finished."""
         return self._cursor.lag(end)
 
     def _take_fresh(self, limit: int, end: int) -> list[Run]:
@@ -302,7 +319,7 @@ class GroupQueue:
         return taken
 
     def _delivered(self, start: int, stop: int, end: int) -> list[Run]:
-        """Return the ranges of positions in `[start, stop)` that a consumer may have received."""
+        """Return which of the events numbered `[start, stop)` may have reached a consumer."""
         known = max(self._fresh, end)
         if stop <= known:
             return [(start, stop)]
@@ -310,7 +327,7 @@ class GroupQueue:
         return [(start, known), *runs] if start < known else runs
 
     def _forget(self, start: int, stop: int) -> None:
-        """Drop the leases, retries and dead letters within `[start, stop)`."""
+        """Stop tracking the events numbered `[start, stop)` as leased, retrying or failed."""
         self._leases.settle(start, stop)
         if self._retries:
             self._retries.drop(start, stop)
@@ -318,7 +335,7 @@ class GroupQueue:
             self._parked.remove(start, stop)
 
     def _reserve(self, start: int, stop: int) -> None:
-        """Prevent positions `[start, stop)` from being delivered later as new events."""
+        """Exclude the events numbered `[start, stop)` from those awaiting a first delivery."""
         if stop > self._fresh:
             self._ahead.add(max(start, self._fresh), stop)
 
@@ -350,7 +367,7 @@ def _next(number: int) -> int:
 
 
 def _coalesced(leases: Iterable[tuple[int, Lease]]) -> list[Piece]:
-    """Merge consecutive delivery positions with equal leases into (start, stop, lease) ranges."""
+    """Merge consecutively numbered events with equal leases into (start, stop, lease) ranges."""
     pieces: list[Piece] = []
     for position, lease in leases:
         if pieces and pieces[-1][1:] == (position, lease):

@@ -1,8 +1,10 @@
-"""Delivery leases: the member, attempt and deadline of each position in flight.
+"""Leases, which record the consumer, attempt number and ack deadline of each event in flight.
 
-A lease covers a range of positions, so a batch is one entry until it is partly acked. Each distinct
-deadline records its ranges and how many of their positions are still leased. An ack only lowers
-that count; the ranges are examined once, when the deadline passes.
+Events are identified by *position*, their number in firing order. One entry covers a whole batch of
+consecutive events, until part of the batch is acked.
+
+Leases are also indexed by deadline. To keep acks cheap, an ack only lowers a counter in that index.
+The expired leases are looked up once, when the deadline passes.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ Piece: TypeAlias = tuple[int, int, Lease]
 
 
 class _Deadline:
-    """The delivery positions whose leases expire at the same time."""
+    """The leased events that share one ack deadline."""
 
     __slots__ = ("positions", "runs")
 
@@ -45,7 +47,7 @@ class _Deadline:
 
 
 class LeaseTable:
-    """The leases of one group in one partition; at most one per position."""
+    """Tracks which consumer holds each in-flight event, for one group in one partition."""
 
     __slots__ = ("_deadlines", "_earliest", "_in_flight", "_leases")
 
@@ -59,11 +61,14 @@ class LeaseTable:
         self._earliest: LazyHeap[int] = LazyHeap()
 
     def __len__(self) -> int:
-        """Count the leased positions."""
+        """Count the events that are leased to consumers."""
         return sum(self._in_flight.values())
 
     def grant(self, start: int, stop: int, lease: Lease) -> None:
-        """Lease `[start, stop)`, which must not overlap an existing lease."""
+        """Record a consumer's lease on the events numbered `[start, stop)`.
+
+        None of these events may be leased already.
+        """
         self._leases.put(start, stop, lease)
         self._in_flight[lease.member] = self.in_flight(lease.member) + stop - start
         deadline = self._deadlines.get(lease.deadline_ms)
@@ -74,14 +79,17 @@ class LeaseTable:
         deadline.runs.append((start, stop))
 
     def settle(self, start: int, stop: int) -> list[Piece]:
-        """End and return all leases within `[start, stop)`, of any member."""
+        """End and return all leases on the events numbered `[start, stop)`, whoever holds them."""
         ended = self._leases.cut(start, stop)
         for piece in ended:
             self._uncount(*piece)
         return ended
 
     def reclaim(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
-        """End and return the leases within `[start, stop)` that match `member` and `attempt`."""
+        """Take back a consumer's leases on the events numbered `[start, stop)`, and return them.
+
+        A lease is left alone if it belongs to another delivery attempt.
+        """
         held = self._held(start, stop, member, attempt)
         for piece in held:
             self._end(piece)
@@ -109,11 +117,12 @@ class LeaseTable:
         return sorted(ended, key=itemgetter(0))
 
     def extend(self, start: int, stop: int, member: int, attempt: int, deadline_ms: int) -> int:
-        """Extend a member's leases on `attempt` to `deadline_ms`, never shortening one.
+        """Postpone the ack deadline of a consumer's leases on the events numbered `[start, stop)`.
+
+        Only leases for the given delivery attempt change. No deadline is moved earlier.
 
         Returns:
-            How many positions within `[start, stop)` the member still holds on that attempt;
-            0 means that it lost the lease.
+            How many of these events the consumer still holds; 0 means that it lost the lease.
         """
         held = self._held(start, stop, member, attempt)
         for piece in held:
@@ -124,14 +133,17 @@ class LeaseTable:
         return sum(piece[1] - piece[0] for piece in held)
 
     def set_back(self, by_ms: int, latest_ms: int) -> None:
-        """Move every deadline after `latest_ms` earlier by `by_ms`."""
+        """Move lease deadlines `by_ms` earlier, after the system clock jumped back.
+
+        Deadlines at or before `latest_ms` are unchanged.
+        """
         for piece in [piece for piece in self._leases if piece[2].deadline_ms > latest_ms]:
             lease = piece[2]
             earlier = replace(lease, deadline_ms=lease.deadline_ms - by_ms)
             self.grant(*self._end(piece), earlier)
 
     def holder(self, position: int) -> Lease | None:
-        """Return the lease on `position`, if any."""
+        """Return the lease on the event numbered `position`, or None if no consumer holds it."""
         return self._leases.get(position)
 
     def next_deadline_ms(self) -> int | None:
@@ -139,7 +151,7 @@ class LeaseTable:
         return self._earliest.min()
 
     def in_flight(self, member: int) -> int:
-        """Count the positions leased to `member`."""
+        """Count the events that are leased to the consumer `member` and await its ack."""
         return self._in_flight.get(member, 0)
 
     def _held(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:

@@ -1,9 +1,9 @@
 """One level of a timing wheel: a ring of 256 slots.
 
-A slot has a *tail*: a `bytearray` of packed timers in insertion order. A tail that outgrows
-`tail_max` is flushed into a finer ring nested in the slot. Insertion is thus an append, and a slot
-of millions of timers cascades by promoting its ring, so no step moves more than about `tail_max`
-timers.
+Each slot appends new timers to a `bytearray`, called its *tail*. When a tail outgrows `tail_max`,
+its timers move into a ring of narrower slots, nested inside the slot. When the wheel reaches that
+slot, it reuses the nested ring as the next finer level. So no step moves more than about `tail_max`
+timers, even if a slot holds millions.
 
 A timer is two native int64, `due_ms` and `key`: 16 bytes and no Python object. Only occupied slots
 are allocated, so an idle wheel takes almost no memory.
@@ -87,15 +87,18 @@ class Level:
         return lowest_bit.bit_length() - 1 if lowest_bit else None
 
     def pop(self, slot: int) -> tuple[bytearray, Level | None]:
-        """Empty a slot; return its buffer of timers and its nested finer-grained ring, if any."""
+        """Empty one slot of this timing wheel level, and return the slot's contents.
+
+        The contents are a buffer of timers, and the finer level nested in the slot (or None).
+        """
         self._occupied &= ~(1 << slot)
         return self._tails.pop(slot, bytearray()), self._rings.pop(slot, None)
 
     def count_into(self, counts: list[int], edges_ms: Sequence[int], start_ms: int) -> None:
-        """Add this ring's timers to the histogram `counts`, whose bucket bounds are `edges_ms`.
+        """Add this level's timers to `counts`, a histogram of due times.
 
-        The first and last buckets are open-ended. Slot 0 of this ring begins at `start_ms`. Only
-        slots that straddle a bucket bound have their timers examined.
+        `edges_ms` gives the boundaries between buckets; the first and last buckets are open-ended.
+        `start_ms` is the time at which this level's first slot begins.
         """
         for slot in self._tails.keys() | self._rings.keys():
             first_ms = start_ms + (slot << self.shift)
@@ -113,9 +116,10 @@ class Level:
                 ring.count_into(counts, edges_ms, first_ms)
 
     def peek_into(self, found: list[bytes], span_ms: range, start_ms: int, limit: int) -> int:
-        """Copy about the `limit` earliest timers due in the range `span_ms` to the list `found`.
+        """Append the earliest timers due within `span_ms` to a list, without removing them.
 
-        Slot 0 of this ring begins at `start_ms`. Returns how many were appended.
+        Returns the number of timers copied. It can exceed `limit`, because timers are copied slot
+        by slot. `start_ms` is the time at which this level's first slot begins.
         """
         count = 0
         first = max(0, (span_ms.start - start_ms) >> self.shift)

@@ -26,15 +26,15 @@ _DAY: Final = dt.timedelta(days=1)
 def instants(
     local_times: Iterable[dt.datetime], zone: ZoneInfo, gap: Gap, fold: Fold
 ) -> Iterator[int]:
-    """Convert ascending local times to ascending, distinct instants."""
+    """Convert ascending local times to Unix times in ms, in order and without duplicates."""
     return (instant for instant, _ in groupby(_ordered(local_times, zone, gap, fold)))
 
 
 def earliest_local(instant_ms: int, zone: ZoneInfo) -> dt.datetime:
-    """Return a lower bound on the local times that map to instants after `instant_ms`.
+    """Return a local time no later than any that the zone's clocks show after `instant_ms`.
 
-    This uses the smallest UTC offset within a day. It assumes that no clock change exceeds a day,
-    and that no two changes fall within one day.
+    Clocks can go back, so this uses the smallest UTC offset within a day of that moment. It assumes
+    that no clock change exceeds a day, and that no two changes fall within one day.
     """
     utc = _EPOCH + dt.timedelta(seconds=instant_ms // 1000)
     return utc + min(_offset(utc + days * _DAY, zone) for days in (-1, 0, 1))

@@ -129,12 +129,13 @@ class PendingSet:
         """Decode a set. Raises CorruptStateError for invalid bytes or another version."""
         if len(data) <= _HEADER.size or data[0] != VERSION:
             raise CorruptStateError(
-                f"expected a stored pending set of version {VERSION}, but got {data[:8]!r}"
+                f"cannot read the stored set of pending event offsets: expected format "
+                f"version {VERSION}, but the data begins with {data[:8]!r}"
             )
         _, checksum = _HEADER.unpack_from(data)
         body = data[_HEADER.size :]
         if zlib.crc32(body) != checksum:
-            raise CorruptStateError("a stored pending set is corrupt: its checksum does not match")
+            raise CorruptStateError("the stored set of pending event offsets has a wrong checksum")
         pending = cls()
         try:
             pending._bitmap = BitMap64.deserialize(body)

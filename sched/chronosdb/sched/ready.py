@@ -1,8 +1,8 @@
-"""The queue of due timers, in `(due_ms, key)` order.
+"""The queue of due timers, ordered by due time and then by key.
 
-Timers are kept in a few sorted runs of geometrically decreasing size: a run is merged into its
-predecessor once it is at least half as long. A million simultaneous timers are thus sorted once,
-even if taken in small batches, and later additions cost O(log n) amortised.
+Timers are kept in a few sorted arrays, called *runs*. A run is merged into the previous run once it
+reaches half that run's length, so adding a timer costs O(log n) amortised. A million timers that
+are due together are sorted only once, even if they are taken out in small batches.
 """
 
 from __future__ import annotations
@@ -101,7 +101,10 @@ class ReadyQueue:
     def _first_of_all(
         self, counts: list[int], limit: int
     ) -> tuple[NDArray[np.int64], NDArray[np.int64], list[int]]:
-        """Merge the sorted arrays; return the first `limit` timers and how many each array gave."""
+        """Return the earliest `limit` timers across all of the queue's sorted arrays.
+
+        The result holds their due times, their keys, and the number that came from each array.
+        """
         heads = [run.head(count) for run, count in zip(self._runs, counts, strict=True)]
         due_ms = np.concatenate([head[0] for head in heads])
         keys = np.concatenate([head[1] for head in heads])

@@ -1,15 +1,16 @@
-"""Detects at startup that a node's data directory was rolled back, as by a snapshot restore.
+"""Detects at startup that a node's data directory was *rolled back*: restored to an older state.
 
 Such a node may have forgotten votes and acknowledgements. Its Raft vote is therefore restricted
-until it has registered, and elections distrust its replicas until they catch up. The evidence:
+until the cluster has recorded this start. Partition elections distrust its replicas until they
+catch up. Any of these signs counts as evidence:
 
-- the files are copies: the file system's id of the bootstrap record has changed;
-- the Raft term or journal is behind the value recorded separately in the watermark file;
-- the watermark file or the file of fencing epochs is missing;
-- the cluster has registered more starts of this node than the directory has recorded.
+- the files are copies: a file written at the first start has a new file system id;
+- the Raft term or log is behind the watermark file, a separate record of the node's progress;
+- the watermark file, or the file that stores the partitions' leader epochs, is missing;
+- the cluster has counted more starts of this node than the directory has.
 
-It also detects that the rest of the cluster has lost metadata which this node applied. Logs that
-the cluster's metadata no longer assigns to this node are then quarantined instead of deleted.
+This module also detects the reverse: the other nodes have lost metadata that this node applied.
+Partition logs no longer assigned to this node are then set aside instead of deleted.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ class RollbackGuard:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether a rollback of the data directory is suspected. Cleared after registration."""
+        """Whether the data directory may have been restored to an older state.
+
+        The `finish` method resets this to False.
+        """
         return self._directory.value == _SUSPECT
 
     def check_raft(self, replica: Replica) -> None:
@@ -91,7 +95,11 @@ class RollbackGuard:
             self._entry.set(_entry_id(replica, replica.applied_index) if is_kept else _ENTRY_LOST)
 
     def check_incarnation(self, incarnation: int) -> None:
-        """Detect a rollback by comparing the cluster's count of this node's starts with our own."""
+        """Check whether the data directory is an old copy that has missed a start of this node.
+
+        `incarnation` is the number of times the node has started, as counted by the cluster. It is
+        compared with the count stored in the directory, and then replaces that count.
+        """
         assert self._replica is not None
         last, view = self._incarnation.value, self._replica.view
         # Every node has run a version that keeps watermarks before a cluster reaches this level.
@@ -108,10 +116,13 @@ class RollbackGuard:
     async def finish(
         self, me: str, data_dir: DataDir, preserve: Callable[[PartitionId], Awaitable[None]]
     ) -> None:
-        """Mark all local replicas as unverified if the data directory may have been rolled back.
+        """Complete the startup check for a data directory that was restored to an older state.
 
-        Call this after the node registers and before its replicas open. The `preserve` callback can
-        save the log of each replica that was reassigned while the node was down.
+        If that is suspected, mark all local replicas so that elections do not rely on them.
+
+        Call this after the cluster has recorded this start, and before the replicas open. The
+        `preserve` callback can save the log of each replica that was reassigned while the node was
+        down.
 
         Raises:
             DiskFull: the node cannot start.
@@ -142,7 +153,11 @@ class RollbackGuard:
             self._replica.restore_vote()
 
     def _sort_logs(self, me: str, data_dir: DataDir) -> list[PartitionId]:
-        """Quarantine logs whose metadata the cluster lost; return other logs due for deletion."""
+        """Sort the partition logs no longer assigned to this node into "keep" and "delete".
+
+        A log is kept, in quarantine, if the cluster may have lost its partition's metadata. Returns
+        the partitions whose logs are to be deleted.
+        """
         assert self._replica is not None
         disk, view, entry = self._env.disk, self._replica.view, self._entry.value
         # The node has just registered, so it has applied every entry that the cluster still has.
@@ -170,8 +185,9 @@ class RollbackGuard:
 
     def _suspect(self, why: str) -> None:
         logger.warning(
-            "this node's data directory may have been rolled back: %s. Elections cannot rely on"
-            " this node until it has caught up; start all other nodes",
+            "this node's data directory may have been rolled back to an older state (%s)."
+            " Elections cannot rely on this node until it has caught up, so make sure that all"
+            " other nodes are running",
             why,
         )
         self._directory.set(_SUSPECT)

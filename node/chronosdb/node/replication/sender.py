@@ -141,7 +141,11 @@ class Sender:
             self._wake.set()
 
     def _gather(self) -> list[FollowerProgress]:
-        """Select the followers to batch into one request: all session starts, or all appends."""
+        """Select the followers to include in the next request, and mark them busy.
+
+        A request either starts replication sessions or carries records, so the selected followers
+        all need the same kind of request.
+        """
         if not self._peers.is_up(self._node) or not self._peers.has_capacity(self._node):
             return []
         gathered: list[FollowerProgress] = []
@@ -229,7 +233,10 @@ class Sender:
 
     @contextmanager
     def _busy(self, followers: Sequence[FollowerProgress]) -> Iterator[None]:
-        """When a request ends, mark its followers as idle and schedule their next send."""
+        """Keep `followers` busy while the `with` block sends a request to them.
+
+        On exit, mark them idle, and schedule another send for those that need one.
+        """
         try:
             yield
         finally:

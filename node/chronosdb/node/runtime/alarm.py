@@ -62,7 +62,10 @@ class Alarm:
             os.close(fd)
 
     def _set(self, fd: int) -> None:
-        """Arm the timerfd for the earliest deadline, or disarm it. Both clear a pending expiry."""
+        """Set the kernel timer to the earliest deadline, or turn it off if there is none.
+
+        Either way, the timer's file descriptor stops being readable until the timer next expires.
+        """
         left_ns = 0
         if self._ticks:
             left_s = self._ticks[0] / _TICKS_PER_S - trio.current_time()

@@ -77,7 +77,7 @@ class Clock:
         self._first_offset_ns: int | None = None
 
     def now_ms(self) -> int:
-        """Return milliseconds since the epoch, rounded down so that the result is never early."""
+        """Return the Unix time in milliseconds, rounded down so that no event fires early."""
         return self._wall_ns() // 1_000_000
 
     def credible_ms(self) -> int:

@@ -1,8 +1,8 @@
 """Byte streams for incoming connections, and their TCP implementation.
 
-The cost of a single request is mostly event loop iterations and system calls. These streams can
-therefore send without a task, and wait for readability before calling recv. Trio's streams call
-recv first, which usually finds no data yet.
+Event loop iterations and system calls dominate the cost of a request, so these streams save on
+both. They can send without starting a task. They also call recv only once the socket is readable,
+whereas trio's streams first try a recv that usually finds no data.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Stream(trio.abc.HalfCloseableStream):
         return 0
 
     def uses_reserved_descriptor(self) -> bool:
-        """Return whether the connection uses one of the last descriptors, kept for data files."""
+        """Return whether this connection took a file descriptor that is reserved for data files."""
         return False
 
 

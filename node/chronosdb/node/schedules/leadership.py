@@ -1,9 +1,11 @@
 """Scheduler leadership: the Raft leader publishes the events of recurring schedules.
 
-The Raft leader has the newest metadata and can record each schedule's progress in it directly. It
-sends events to the partition leaders. If two nodes briefly both act as scheduler, event ids
-deduplicate their output. A schedule change cancels events, so it waits until no former leader can
-still publish.
+The Raft leader has the newest metadata and can record each schedule's progress directly. It sends
+the events to the partition leaders. If two nodes briefly both act as scheduler, the duplicate
+events are dropped by id.
+
+Changing a schedule cancels its pending events. A former leader could add more events afterwards, so
+the change first waits until no former leader can still publish.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ class Plan:
 
     @property
     def mark(self) -> str:
-        """The "name/generation" string that identifies this version of the schedule."""
+        """The key under which progress is recorded: the schedule's name, "/" and version number."""
         return f"{self.info.name}/{self.info.generation}"
 
     @property
@@ -82,7 +82,7 @@ class Plan:
         )
 
     def row(self, occurrence: int) -> Row:
-        """Build the event for an occurrence."""
+        """Build the event to publish for the scheduled time `occurrence`, as one row of a batch."""
         return Row(
             message_id=self.message_id(occurrence),
             due_ms=self.rule.due_ms(self.info.name, occurrence),
@@ -100,10 +100,11 @@ class Plan:
         return partition_for(self.spec.key, message_id, partitions)
 
     def possibly_pending(self, now_ms: int) -> list[int]:
-        """Return the occurrences whose events may be stored but not yet fired.
+        """Return the scheduled times whose events may have been published but not yet fired.
 
-        Events are published at most LEAD_MS early. An event due more than LEAD_MS before the last
-        published occurrence has therefore fired, even if the clock was set back since.
+        The search does not rely on the clock alone, which may have been set back. Events are
+        published at most LEAD_MS ahead, so the last published time shows how far the clock once
+        got. Events due before that point have fired.
         """
         open_ms = max(now_ms, self.info.done_ms - LEAD_MS) - self.rule.jitter_ms - 1
         until_ms = max(self.info.done_ms, now_ms + LEAD_MS)

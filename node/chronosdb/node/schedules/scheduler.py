@@ -1,12 +1,14 @@
 """The scheduler, which publishes each occurrence of a recurring schedule exactly once.
 
-Each round publishes the occurrences due in the next few seconds (LEAD_MS), waits until they are
-durable, and then records each schedule's progress in the metadata. A crash in between repeats the
-publish, which is deduplicated by id. An outage longer than the dedup window would expire those ids,
-so they are looked up as soon as a partition opens, before it can expire them.
+The scheduler works in rounds. A round publishes the events due in the next few seconds (LEAD_MS)
+and waits until they are durable. It then records each schedule's progress in the metadata.
 
-In a cluster one node runs the rounds (see `leadership.py`) and the partition leaders publish on its
-behalf.
+After a crash between those steps, the events are published again and deduplicated by id. A long
+outage could outlast the deduplication window. So the scheduler looks the ids up as soon as a
+partition opens, before the partition discards old ids.
+
+In a cluster, one node runs the rounds (see `leadership.py`) and sends the events to the partition
+leaders.
 """
 
 from __future__ import annotations
@@ -152,8 +154,8 @@ class Scheduler:
     async def load_occurrences(self, partition: Partition) -> None:
         """Note which schedule events a newly opened partition stores, to avoid publishing twice.
 
-        Call this before the partition's first write, which after a long outage would expire the ids
-        of those events from the deduplication window.
+        Call this before the first write to the partition. The events are found by id in the
+        deduplication index, and a write can evict old ids from that index.
         """
         view = self._metadata.view
         topic = view.topics.get(partition.id.topic)
@@ -290,7 +292,10 @@ class Scheduler:
     async def _publish_remote(
         self, job: _Job, message: PublishOccurrence, reply: Future[_Outcome]
     ) -> None:
-        """Send a schedule's event to a remote partition, unless it just rejected a previous one."""
+        """Send a schedule's event to a partition led by another node; put the result in `reply`.
+
+        Fails without sending if the partition has already rejected an event of the same batch.
+        """
         if message.partition in job.refusing:
             reply.set(job.error)
             return
@@ -397,8 +402,8 @@ class Scheduler:
 async def _last_published_ms(partition: Partition, now_ms: int) -> int:
     """Return an upper bound on the time at which the partition's last event was published.
 
-    This limits the search for schedule events that are already stored. Without a limit, that search
-    could block the node for minutes after a long outage.
+    The scheduler looks for already published events only up to about this time. Searching up to the
+    present could block the node for minutes after a long outage.
     """
     try:
         last = await partition.events.one(partition.committer.end_offset - 1)
@@ -423,7 +428,7 @@ class _Job:
         self.recorded = False
 
     async def stored(self) -> bool:
-        """Collect the publish results and return whether every occurrence is stored."""
+        """Collect the publish results; return True if none of the events needs a retry."""
         for occurrence, reply in self.replies.items():
             outcome = await reply.get() if reply.is_set else timeout_error()
             if isinstance(outcome, Conflict):
@@ -436,6 +441,6 @@ class _Job:
         return self.error is None
 
     def refuse(self, index: int, error: ChronosError) -> None:
-        """Record that a partition rejected a publish."""
+        """Remember that partition `index` rejected an event, so that this batch sends it no more."""
         self.refusing.add(index)
         self.error = error

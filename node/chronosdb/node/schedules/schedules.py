@@ -198,10 +198,10 @@ class Schedules:
             )
 
     async def _finish_changes(self) -> None:
-        """After a failover, finish cancelling the events of recently changed schedules.
+        """After a failover, cancel the outdated events of recently changed schedules.
 
-        A schedule that has published since its change is skipped, because the cancellation came
-        first. Old changes are skipped too, because their events have all fired.
+        The previous scheduler may have stopped before it did so. A schedule that has published
+        since its change is skipped: publishing resumes only after the cancellation is complete.
         """
         schedules, from_ms = self._metadata.view.schedules, self._env.clock.now_ms() - _RECENT_MS
         recent = [one for one in self._replaced if one[1] > from_ms and one[0].name in schedules]
@@ -216,10 +216,10 @@ class Schedules:
                 await trio.sleep(_RETRY_S)
 
     async def _cancel_replaced(self, name: str) -> None:
-        """Cancel the events of a schedule's previous versions, so that no occurrence fires twice.
+        """Cancel the upcoming events that a schedule published before its definition was replaced.
 
-        If such an event has already fired, the new version skips that occurrence. Events for
-        occurrences before the replacement are kept, even if jitter still delays them.
+        If one of them has already fired, the new definition skips that time, to avoid firing twice.
+        Events scheduled for before the replacement are kept, even if jitter still delays them.
         """
         for replaced in [one for one in self._replaced if one[0].name == name]:
             before, since_ms = replaced
@@ -231,7 +231,10 @@ class Schedules:
             self._delayed.append(replaced)
 
     async def _cancel_delayed(self, name: str, now_ms: int) -> None:
-        """Cancel events of a schedule's previous versions that are still pending due to jitter."""
+        """Cancel a schedule's leftover events from before its definition was replaced.
+
+        Their scheduled time has passed, but random jitter may have kept them from firing yet.
+        """
         for replaced in [one for one in self._delayed if one[0].name == name]:
             before, since_ms = replaced
             if since_ms + JITTER_MAX_MS > now_ms:
@@ -271,11 +274,14 @@ class Schedules:
         await self._cancel_events(self._info(name), now_ms)
 
     async def _cancel_events(self, info: ScheduleInfo, now_ms: int, *, delayed: bool = True) -> int:
-        """Cancel the events of one version of a schedule that would fire after `now_ms`.
+        """Cancel the pending events of one version of a schedule.
 
-        If `delayed` is false, keeps the events of past occurrences that jitter has postponed. The
-        first few upcoming events may fire before they can be cancelled: returns the occurrence time
-        of the last of those, or `now_ms` if there are none.
+        Jitter can keep an event pending past its scheduled time. Such events are cancelled only if
+        `delayed` is true.
+
+        Returns:
+            The scheduled time up to which upcoming events fired before they could be cancelled,
+            or `now_ms` if the first one did not fire.
         """
         topic, plan = self._metadata.view.topics.get(info.topic), _plan(info)
         if topic is None or plan is None:

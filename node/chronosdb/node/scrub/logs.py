@@ -23,7 +23,10 @@ _REMEDY: Final = (
 
 
 class LogScrubber:
-    """Verifies and repairs a log's committed records; others could be truncated mid-read."""
+    """Finds and repairs corrupt records in a partition's log.
+
+    It reads only committed records, because uncommitted ones could be truncated during the read.
+    """
 
     def __init__(self, threads: Threads, throttle: Throttle, progress: Progress) -> None:
         self._threads = threads
@@ -69,7 +72,10 @@ class LogScrubber:
         return lsn >= stop_lsn
 
     async def _step(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> int:
-        """Verify, repair or skip the records at `lsn`; return the LSN after them."""
+        """Verify the next records, starting at `lsn`; return the LSN at which to continue.
+
+        A corrupt record is repaired if possible. Otherwise it is reported and skipped.
+        """
         with suppress(CorruptRecord):  # one failed read proves nothing
             return await self._verify(target, opened, lsn)
         try:
@@ -105,7 +111,10 @@ class LogScrubber:
         return next_lsn
 
     async def _rewrite(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> bool:
-        """Restore a record from the page cache; return False if the cache has no intact copy."""
+        """Repair a record that is corrupt on disk by rewriting it from the OS page cache.
+
+        Returns False if the cache has no intact copy.
+        """
         async with target.log_lock:
             _require_open(target, opened)
             try:

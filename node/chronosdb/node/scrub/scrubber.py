@@ -172,7 +172,10 @@ class Scrubber:
         return lost is not None
 
     async def _run_retries(self) -> None:
-        """Periodically scrub known corrupt log ranges, and records that readers failed to read."""
+        """Periodically try again to repair the log ranges that are known to be corrupt.
+
+        Also check any record on which an ordinary read has failed.
+        """
         corrupt = self._progress.corrupt
         while True:
             gone = set(corrupt)

@@ -18,7 +18,10 @@ class ScrubTarget(Protocol):
 
     @property
     def opened(self) -> OpenReplica | None:
-        """The log and its derived state, or None while closed. Reopening yields a new object."""
+        """The partition's open log and the state built from it, or None if it is closed.
+
+        Each reopening creates a new object, so callers can detect one by comparing with `is`.
+        """
         ...
 
     @property

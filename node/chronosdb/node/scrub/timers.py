@@ -18,10 +18,12 @@ _STEP_ROWS: Final = 128
 async def count_lost_timers(
     target: ScrubTarget, threads: Threads, throttle: Throttle
 ) -> int | None:
-    """Count the pending events that have no timer; return None if the partition closes meanwhile.
+    """Count the events that are waiting to fire but have no timer, and so would never fire.
 
-    The partition can keep serving during the check: any timer that is not in memory at the start
-    stays in the key-value store until its event fires, is cancelled or is rescheduled.
+    Returns None if the partition closes during the check.
+
+    The partition can keep serving meanwhile. The check reads the timers in memory first, then those
+    on disk. A timer stays on disk until its event fires, is cancelled or is rescheduled.
 
     Raises:
         ViewsCorrupt: the stored timers cannot be read.

@@ -17,6 +17,9 @@ async def admit(db: Client, config: Config, numbers: Sequence[int]) -> None:
 
 
 async def retire(db: Client, numbers: Sequence[int]) -> None:
-    """Drain the workers left over after the worker count was lowered, so they get no partitions."""
+    """Drain the given workers, so that the cluster assigns them no partitions.
+
+    They are the surplus workers after the configured worker count was lowered.
+    """
     for number in numbers:
         await db.cluster.drain(worker_name(number))

@@ -145,10 +145,11 @@ class Core:
         return bool(caught_up and self._journal.term_at(self.applied_index) == self.term)
 
     def step(self) -> bool:
-        """Do pending Raft work; return True if the iteration limit left some of it undone.
+        """Do pending Raft work; return True if more may remain for another call.
 
-        The library appends a command in one tick and commits it in the next. So tick until there is
-        no progress, and notify followers of each change without waiting for a heartbeat.
+        PySyncObj needs several ticks to append and commit a command. This method ticks until
+        nothing changes, up to a fixed limit. Followers hear of each change without waiting for a
+        heartbeat.
         """
         self._library.enter()
         if self.is_leader:
@@ -250,7 +251,10 @@ class Core:
             raise self._snapshots.failure
 
     def _is_for_library(self, peer: str, message: Message) -> bool:
-        """Decide whether to pass a message to PySyncObj, which does not check its sender."""
+        """Return whether an incoming Raft message may be passed on to the PySyncObj library.
+
+        The library lacks some checks. For example, it would count a vote from a non-voter.
+        """
         match message["type"]:
             case "response_vote":
                 return peer in self.voters.names
@@ -323,7 +327,11 @@ class Core:
                 self._enter_term(peer, term)
 
     def _enter_term(self, peer: str, term: int) -> None:
-        """Make PySyncObj adopt a higher term by faking a vote request, which it will deny."""
+        """Advance PySyncObj to `term`, if that is higher than the current term.
+
+        This sends the library a fake vote request from a candidate with an empty log. The library
+        adopts the term and denies the vote.
+        """
         if term > self.term:
             empty = {"last_log_index": 0, "last_log_term": 0}
             request = {"type": "request_vote", "term": term, **empty}

@@ -1,8 +1,10 @@
-"""Pure message filters that work around safety bugs in PySyncObj.
+"""Filters on Raft messages that work around safety bugs in PySyncObj. They have no side effects.
 
-raft/README.md numbers these workarounds G1 to G6. Two are elsewhere: G3 (forwarded commands) in
-`messages.py` and `core.py`, and G6 (late snapshots) in `facades.py`. G5 (a leader spinning while a
-snapshot is written) needs no code, because snapshots are written synchronously.
+raft/README.md lists all the workarounds, as G1 to G6. Three are not in this module:
+
+- G3, for commands forwarded by followers, is in `messages.py` and `core.py`.
+- G5, for a leader that spins during a snapshot write, needs no code: those writes are synchronous.
+- G6, for snapshots that arrive late, is in `facades.py`.
 """
 
 from __future__ import annotations
@@ -29,8 +31,9 @@ class LogTerms(Protocol):
 def outgoing(message: Message, term: int, commit_index: int) -> Message:
     """Patch an outgoing AppendEntries response to work around two PySyncObj bugs.
 
-    Add the term, so that stale responses can be detected (guard G1). On a log mismatch, ask the
-    leader to rewind to the commit index: one entry per heartbeat may never finish (guard G4).
+    First, add the term, so that the leader can detect a stale response. Second, on a log mismatch,
+    ask the leader to resend from just after the commit index. The library would step back only one
+    entry per heartbeat, and might never finish. See G1 and G4 in raft/README.md.
     """
     if message["type"] != "next_node_idx":
         return message
@@ -72,7 +75,8 @@ def contradicts_applied(message: Message, log: LogTerms, applied_index: int) -> 
 def _without_matching(message: Message, log: LogTerms) -> Message:
     """Remove the entries that the local log already has from an AppendEntries message.
 
-    Otherwise PySyncObj would truncate everything after `prevLogIdx`, even if it matches (guard G2).
+    Otherwise PySyncObj would truncate the local log after `prevLogIdx`, even where the entries
+    match the leader's. This is workaround G2 in raft/README.md.
     """
     previous, entries = message["prevLogIdx"], message["entries"]
     if previous is None or log.term_at(previous) != message["prevLogTerm"]:

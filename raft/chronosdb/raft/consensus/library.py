@@ -58,7 +58,7 @@ class Random(Protocol):
 
 
 class _Peer(Node):  # type: ignore[misc] # the library has no types
-    """A node with a deterministic hash, so that set order is the same in every run."""
+    """A PySyncObj peer with a fixed hash, so that sets of peers iterate in a reproducible order."""
 
     def __hash__(self) -> int:
         return crc32(self.id.encode())
@@ -76,7 +76,11 @@ class _Link(LibraryTransport):  # type: ignore[misc]
 
 
 class _Machine(SyncObj):  # type: ignore[misc]
-    """A SyncObj with one replicated method. A second could change the method id in the log."""
+    """The PySyncObj object that applies committed commands to the cluster's metadata.
+
+    Do not add a second replicated method. That could renumber the existing method, whose number is
+    stored in the Raft log.
+    """
 
     def __init__(self, state: ClusterState, *args: Any, **kwargs: Any) -> None:
         self._state = state
@@ -220,7 +224,10 @@ class Library:
         return index
 
     def track(self, others: Iterable[str], connected: Iterable[str]) -> None:
-        """Set the other voters. Connected non-voters receive the log as learners."""
+        """Tell PySyncObj which peers are voters (`others`) and which peers are connected.
+
+        A connected peer that is not a voter receives the Raft log as a learner.
+        """
         voters = {self._node(name) for name in others}
         reachable = {self._node(name) for name in connected}
         tracked = voters | reachable

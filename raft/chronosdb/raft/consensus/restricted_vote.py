@@ -1,7 +1,8 @@
 """Rules for a voter whose disk may have lost acknowledged entries or votes.
 
-Raft is safe because any two majorities share a voter that remembers its state. A rolled-back voter
-relies on its peers' state instead, which it learns from their pre-vote messages.
+Raft assumes that a voter never forgets its term, vote or log. A voter restored from an old disk
+image breaks that assumption. Such a voter therefore decides by its peers' terms and logs, which it
+learns from their pre-vote messages.
 """
 
 from __future__ import annotations
@@ -28,18 +29,20 @@ class RestrictedVote:
             self._terms[peer] = message["term"]
 
     def may_follow(self, term: int, others: Collection[str]) -> bool:
-        """Return whether this node, which may have lost votes, can follow a leader of `term`.
+        """Return whether this node, which may have forgotten its term, can accept a leader.
 
-        As many peers as form a majority of the other voters must have reported their terms, and
-        none may exceed `term`. Non-voters count too, because the local voter list may be outdated.
+        Enough peers must have reported their terms, and no reported term may exceed the leader's.
+        "Enough" is more than half the number of other voters. Reports from non-voters count too,
+        because the local voter list may be outdated.
         """
         needed = len(others) // 2 + 1
         return len(self._terms) >= needed and term >= max(self._terms.values())
 
     def may_elect(self, term: int, log: tuple[int, int], others: Collection[str]) -> bool:
-        """Return whether this node, whose disk may be rolled back, can vote for a candidate.
+        """Return whether this node may vote for a candidate, judging by its peers' reports.
 
-        Every other voter must have reported a lower term and a log no newer than the candidate's.
+        Every other voter must have reported a term below the candidate's, and a log no newer than
+        the candidate's. This node's own disk is not trusted, since it may be an old copy.
         """
         return all(
             peer in self._logs and log >= self._logs[peer] and term > self._terms[peer]

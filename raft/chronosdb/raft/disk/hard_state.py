@@ -39,12 +39,12 @@ class HardState:
         try:
             plain = msgpack.unpackb(payload)
         except (ValueError, TypeError) as error:  # msgpack's own errors all derive from these
-            raise StorageCorruptError(f"{path}: cannot decode the term and vote") from error
+            raise StorageCorruptError(f"{path}: the Raft term and vote are corrupt") from error
         match plain:
             case [int(term), None | str() as voted_for]:
                 return cls(storage, path, term, voted_for)
             case _:
-                raise StorageCorruptError(f"{path}: cannot decode the term and vote")
+                raise StorageCorruptError(f"{path}: the Raft term and vote are corrupt")
 
     def record(self, term: int, voted_for: str | None) -> None:
         """Store the term and vote durably. A vote cannot change within its term."""

@@ -18,7 +18,7 @@ from chronosdb.raft.errors import MetadataFailedError, StorageCorruptError
 
 
 class Journal:
-    """The Raft log. After an I/O error it rejects all writes (fail-stop, guarantee I15)."""
+    """The durable Raft log. After one I/O error, it rejects all further writes."""
 
     def __init__(
         self, storage: Storage, path: str, file: File, entries: list[Entry], end: int
@@ -82,7 +82,10 @@ class Journal:
         return None
 
     def append(self, entry: Entry) -> None:
-        """Append the next entry. Re-adding an entry that was just truncated needs no write."""
+        """Append an entry to the Raft log. The next `sync` writes it to disk.
+
+        The write is skipped if the same entry was truncated only in memory and is still on disk.
+        """
         self._raise_if_failed()
         if self.entries:
             assert entry.idx == self.last_index + 1, (entry.idx, self.last_index)
@@ -95,35 +98,47 @@ class Journal:
             self._pending.append(entry)
 
     def truncate_from(self, position: int) -> None:
-        """Remove `entries[position:]` in memory; on disk they stay until others replace them."""
+        """Keep only the first `position` entries of the in-memory Raft log.
+
+        The removed entries stay on disk until new entries replace them.
+        """
         assert position >= 0, position
         self._truncated = self.entries[position:] + self._truncated
         del self.entries[position:]
 
     def restore(self) -> list[Entry]:
-        """Put back and return the entries that were truncated in memory but never replaced."""
+        """Undo any truncation that has not been followed by new entries.
+
+        Returns the entries that were put back into the in-memory Raft log.
+        """
         restored, self._truncated = self._truncated, []
         self.entries += restored
         return restored
 
     def drop_before(self, position: int) -> None:
-        """Compact the log: drop `entries[:position]`, which a durable snapshot must cover."""
+        """Compact the Raft log by dropping its first `position` entries.
+
+        A durable snapshot must already include those entries.
+        """
         assert 0 <= position < len(self.entries), position
         if position:
             self.entries = self.entries[position:]
             self._replace_file = True
 
     def clear(self) -> None:
-        """Drop all entries. Append the installed snapshot's entries before the next `sync`."""
+        """Drop all Raft log entries, because a snapshot replaces them.
+
+        The caller must append the snapshot's last two entries before the next `sync`.
+        """
         self.entries = []
         self._truncated = []
         self._replace_file = True
 
     def align(self, older: Entry, newest: Entry) -> None:
-        """Durably make the journal begin with the last two entries of a snapshot.
+        """Trim the Raft log on disk so that it begins with a snapshot's last two entries.
 
-        A crash between snapshot and compaction leaves a journal that begins earlier. PySyncObj
-        would replace it with those two entries and lose the committed entries after them.
+        PySyncObj requires this. If the log began earlier, as after a crash just before compaction,
+        the library would discard the whole log, including entries committed after the snapshot.
 
         Raises:
             StorageCorruptError: entries between the snapshot and the journal are missing.
@@ -180,5 +195,5 @@ class Journal:
     def _raise_if_failed(self) -> None:
         if self._failed is not None:
             raise MetadataFailedError(
-                f"{self._path} rejects writes after an earlier error"
+                f"Raft log {self._path} rejects writes after an earlier error; restart the node"
             ) from self._failed

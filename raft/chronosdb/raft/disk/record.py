@@ -53,7 +53,10 @@ class Scan:
 
 
 def journal_image(entries: list[Entry]) -> bytes:
-    """Encode a whole journal file. Write it atomically: its header declares all of it durable."""
+    """Return the bytes of a complete journal file that holds `entries`.
+
+    The caller must write the file atomically, because the header marks every byte as synced.
+    """
     records, end = encode_group(entries, _FILE_HEADER.size)
     unchecked = _FILE_HEADER.pack(MAGIC, 0, VERSION, end)
     crc = crc32(unchecked[_FILE_CHECKED_FROM:])
@@ -94,7 +97,8 @@ def scan(data: bytes, path: str) -> Scan:
     durable = max(durable, _synced_after(data, position))
     if position < durable:
         raise StorageCorruptError(
-            f"{path}: corrupt at byte {position}, within the {durable} bytes that were synced"
+            f"{path}: corrupt at byte {position}. This is not an interrupted write, because "
+            f"the first {durable} bytes were already synced to disk"
         )
     return Scan(entries, position, durable)
 
@@ -141,7 +145,10 @@ def _place(entries: list[Entry], entry: Entry, path: str) -> None:
 
 
 def _synced_after(data: bytes, position: int) -> int:
-    """Return how many bytes of the file were synced, according to records after `position`."""
+    """Return the highest synced file size noted in any record after byte offset `position`.
+
+    Each journal record notes how much of the file had been fsynced when it was written.
+    """
     proven = 0
     while (position := data.find(_MARK, position + 1)) != -1:
         record = _read(data, position)

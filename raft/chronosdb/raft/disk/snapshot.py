@@ -19,7 +19,11 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The metadata as of Raft entry `newest`. PySyncObj also needs the entry before, `older`."""
+    """A Raft snapshot of the cluster's metadata.
+
+    `newest` is the last log entry that the snapshot includes. `older` is the entry before that one,
+    which PySyncObj also requires.
+    """
 
     state: list[Any]
     newest: Entry

@@ -1,6 +1,6 @@
-"""The file system interface that Raft needs; a structural subset of the node's `Disk`.
+"""The file system interface that Raft needs. The node's `Disk` class satisfies it.
 
-Any call may raise OSError, which stops the replica permanently (fail-stop, guarantee I15).
+Any call may raise OSError, which stops the Raft replica until the node restarts.
 """
 
 from __future__ import annotations

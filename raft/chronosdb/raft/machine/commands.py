@@ -82,7 +82,10 @@ class PutAssignment:
 
 @dataclass(frozen=True, slots=True)
 class RegisterNode:
-    """Register a node's client address. Fails with `conflict` if the node has restarted since."""
+    """Record the address at which clients reach a node.
+
+    `incarnation` counts the node's starts. If it is out of date, the result is `conflict`.
+    """
 
     node: str
     address: str
@@ -91,9 +94,10 @@ class RegisterNode:
 
 @dataclass(frozen=True, slots=True)
 class RegisterIncarnation:
-    """Register a cluster node after a start, and leave the partitions it led without a leader.
+    """Record that a cluster node has started. `incarnation` counts the node's starts.
 
-    The node may have missed changes while it was down, so those partitions need an election.
+    The node loses the leadership of its partitions, because it may have missed changes while it was
+    down. Those partitions then need an election.
     """
 
     node: str
@@ -114,7 +118,8 @@ class AdmitNode:
 class EnrollNode:
     """Record a node's peer address and the permanent id of its data directory (`birth`).
 
-    A different id under the same name results in `conflict`: that node has lost its disk and votes.
+    Fails with `conflict` if the node is already known with another directory id. Such a node has
+    lost its original disk, and with it the record of its Raft votes.
     """
 
     node: str
@@ -124,7 +129,10 @@ class EnrollNode:
 
 @dataclass(frozen=True, slots=True)
 class SetNodeState:
-    """Set a node's lifecycle state. Fails with `conflict` if the node has restarted since."""
+    """Set a node's lifecycle state.
+
+    `incarnation` counts the node's starts. If it is out of date, the result is `conflict`.
+    """
 
     node: str
     incarnation: int
@@ -151,10 +159,11 @@ class ChangeVoters:
 
 @dataclass(frozen=True, slots=True)
 class PartitionChange:
-    """A partition's new leader, replicas and ISR, conditional on its current `version`.
+    """A new leader, replica list and ISR for one partition.
 
-    The epoch increases if the leader changes or is re-elected (`anew`). `unclean` allows a leader
-    from outside the ISR, and skips an epoch.
+    The change applies only if the partition is still at `version`. A new leader raises the leader
+    epoch; `anew` raises it even for the same leader. `unclean` allows a leader from outside the
+    ISR, and makes the epoch rise by two.
     """
 
     topic: str
@@ -201,7 +210,8 @@ class PutClusterSettings:
 class BumpEpochs:
     """Start a new leader epoch in each partition that a restarted standalone node leads.
 
-    The node also takes over leaderless partitions if it is in their ISR or they have no replicas.
+    The node also becomes the leader of a leaderless partition in two cases: the node is in the
+    partition's ISR, or the partition has no replicas yet.
     """
 
     node: str
@@ -238,14 +248,17 @@ class ResumeSchedule:
 
 @dataclass(frozen=True, slots=True)
 class DeleteSchedule:
-    """Delete a schedule. A later schedule with the same name gets a new generation."""
+    """Delete a recurring schedule. Its name can be reused, but its version number never is."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class AdvanceSchedules:
-    """Record the time of each schedule's last completed occurrence, keyed "name/generation"."""
+    """Record how far each recurring schedule has published its events.
+
+    `marks` maps a schedule's name and version number, joined by "/", to the last time handled.
+    """
 
     marks: Settings
 

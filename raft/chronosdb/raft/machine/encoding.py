@@ -76,7 +76,7 @@ def _partition_change(plain: Any) -> PartitionChange:
             if type(partition) is type(version) is int:
                 nodes, in_sync = _names(replicas), _names(isr)
                 return PartitionChange(topic, partition, version, leader, nodes, in_sync, u, a)
-    raise UnsupportedCommandError("malformed partition change")
+    raise UnsupportedCommandError("a partition change in a metadata command has invalid fields")
 
 
 def _moves(plain: list[Any]) -> tuple[Move, ...]:
@@ -87,7 +87,7 @@ def _move(plain: Any) -> Move:
     match plain:
         case [str(topic), partition, [*target]] if type(partition) is int:
             return Move(topic, partition, _names(target))
-    raise UnsupportedCommandError("malformed partition reassignment")
+    raise UnsupportedCommandError("a partition move in a metadata command has invalid fields")
 
 
 #: An argument's exact type, or the decoder of a list argument.
@@ -168,7 +168,7 @@ def _command(op: str, args: list[Any]) -> Command:
         raise UnsupportedCommandError("unknown metadata command")
     command, kinds = _OPS[op]
     if not _REQUIRED_FIELDS[op] <= len(args) <= len(kinds):
-        raise UnsupportedCommandError(f"wrong arguments for {op}")
+        raise UnsupportedCommandError(f"metadata command {op} has the wrong number of arguments")
     return command(*(_argument(op, kind, arg) for kind, arg in zip(kinds, args, strict=False)))
 
 
@@ -176,9 +176,9 @@ def _argument(op: str, kind: _Kind, plain: Any) -> Any:
     exact = kind if isinstance(kind, type) else list
     # `type(...) is`, not isinstance: msgpack's true is a Python int, and must not pass for 1.
     if type(plain) is not exact:
-        raise UnsupportedCommandError(f"wrong arguments for {op}")
+        raise UnsupportedCommandError(f"metadata command {op} has an argument of the wrong type")
     if exact is dict and not _is_settings(plain):
-        raise UnsupportedCommandError(f"settings of {op} are not a map of names to integers")
+        raise UnsupportedCommandError(f"settings in command {op} must map names to integers")
     return kind(plain)
 
 

@@ -51,7 +51,10 @@ class Nodes:
         return known is not None and not known.has_left
 
     def apply(self, command: NodeCommand) -> Result:  # noqa: PLR0911 - one per command
-        """Apply a node command. For a removal, first check that it has no vote or replicas."""
+        """Apply a command that adds, updates or removes a node.
+
+        Before a removal, the caller must check that the node is not a voter and hosts no replicas.
+        """
         problem = name_problem("node", command.node)
         if problem:
             return Result(Status.INVALID, problem)

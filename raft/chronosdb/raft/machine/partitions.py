@@ -57,8 +57,9 @@ def target_problem(target: Sequence[str], may_hold: Callable[[str], bool]) -> st
 def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) -> TopicInfo:
     """Return a copy of the topic with the partition changes of Raft entry `index` applied.
 
-    An unclean election raises the leader epoch by two. The new leader may have stored the next
-    epoch during a failed election; after a restart, it would refuse to lead in that epoch.
+    An unclean election raises the leader epoch by two instead of one. A failed election may have
+    left the skipped epoch on the new leader's disk. After a restart, that node would refuse to lead
+    in an epoch that it had already stored.
     """
     by = {change.partition: change for change in changes}
     new_epochs = {
@@ -79,7 +80,10 @@ def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) ->
 
 
 def with_targets(topic: TopicInfo, moves: Sequence[Move]) -> TopicInfo:
-    """Return the topic with new target replicas, omitting partitions that already have them."""
+    """Return a copy of the topic that records the partition reassignments in `moves`.
+
+    A partition that is already on the requested replicas is left with no reassignment.
+    """
     targets = {
         one.partition: one.target if one.target != topic.replicas[one.partition] else ()
         for one in moves
@@ -94,7 +98,10 @@ def without_moves_to(topic: TopicInfo, node: str) -> TopicInfo:
 
 
 def with_new_epochs(topic: TopicInfo, node: str, index: int) -> TopicInfo:
-    """Return the topic with new leader epochs for the partitions of a standalone `node`."""
+    """Return a copy of the topic in which a standalone `node` leads every partition that it may.
+
+    The leader epoch of each of those partitions increases by one.
+    """
     taken = [p for p in range(topic.partitions) if _may_lead(topic, p, node)]
     if not taken:
         return topic
@@ -115,7 +122,10 @@ def _may_lead(topic: TopicInfo, partition: int, node: str) -> bool:
 
 
 def vacated(topic: TopicInfo, node: str, index: int) -> TopicInfo:
-    """Return the topic with no leader and a new epoch in each partition that `node` led."""
+    """Return a copy of the topic in which `node` no longer leads any partition.
+
+    Each partition that the node led is left without a leader, and its leader epoch increases.
+    """
     left = [p for p, leader in enumerate(topic.leaders) if leader == node]
     if not left:
         return topic
@@ -130,7 +140,10 @@ def vacated(topic: TopicInfo, node: str, index: int) -> TopicInfo:
 def _targets(
     topic: TopicInfo, changes: Mapping[int, tuple[str, ...]]
 ) -> tuple[tuple[str, ...], ...]:
-    """Return each partition's target replicas after `changes`; () if none is being reassigned."""
+    """Return the replica list that each partition is moving to, with `changes` applied.
+
+    The result is an empty tuple if no partition is being reassigned.
+    """
     if not changes:
         return topic.targets
     targets = _with(topic.targets or ((),) * topic.partitions, changes)

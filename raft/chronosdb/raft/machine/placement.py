@@ -44,10 +44,11 @@ def extended(
 
 
 def evenly(topic_id: int, held: Sequence[str], nodes: Collection[str]) -> tuple[str, ...]:
-    """Place single-replica partitions so that the counts per node differ by at most one.
+    """Choose a node for each partition of a single-replica topic, spreading them evenly.
 
-    `held` gives each partition's current node, or "". Nodes keep their partitions up to their
-    share. Hashing alone could give one of two nodes six partitions out of eight.
+    The nodes' partition counts differ by at most one, which hashing alone would not ensure. `held`
+    gives each partition's current node, or "" for none. A partition stays where it is unless its
+    node has too many.
     """
     assert nodes, "placement needs at least one node"
     scores = {(p, node): _score(topic_id, p, node) for p in range(len(held)) for node in nodes}
@@ -68,7 +69,10 @@ def evenly(topic_id: int, held: Sequence[str], nodes: Collection[str]) -> tuple[
 
 
 def _shares(topic_id: int, held: Sequence[str], nodes: Collection[str]) -> dict[str, int]:
-    """Divide the partition count evenly among nodes. Those that now hold most get the extras."""
+    """Return how many partitions each node should hold for an even spread.
+
+    Any remainder goes to the nodes that currently hold the most partitions.
+    """
     share, over = divmod(len(held), len(nodes))
     have = Counter(held)
     ranked = sorted(nodes, key=lambda n: (have[n], _score(topic_id, len(held), n), n), reverse=True)

@@ -36,8 +36,8 @@ PlainResult: TypeAlias = list[str | bool | int]
 class Result:
     """The result of applying a command.
 
-    `id` identifies the affected topic, or the generation of the affected schedule. `detail` is for
-    display only: its wording may differ between replicas that run different versions.
+    `id` is the affected topic's id, or the affected schedule's version number. `detail` is for
+    display only: its wording may differ between replicas that run different releases.
     """
 
     status: Status

@@ -1,8 +1,8 @@
 """The settings a topic or a group may carry, with their bounds.
 
-An absent setting means the node's default, so that a default can change without touching topics.
-The tables are replicated rules: two versions that disagree on them would apply one command
-differently. A new key therefore needs a new command schema.
+A setting that is left out takes the node's default, so a default can change without touching
+topics. Every Raft replica validates commands against these bounds, so all releases in a cluster
+must agree on them. Adding a setting therefore needs a new version of the command format.
 """
 
 from __future__ import annotations

@@ -155,7 +155,10 @@ class ClusterState:
         return result
 
     def _parts(self) -> tuple[object, ...]:
-        """Return the metadata's immutable parts, to be compared by identity to detect changes."""
+        """Return the current topics, groups, nodes, schedules, voters and settings.
+
+        Each is an immutable object, so a caller can detect a change by comparing with `is`.
+        """
         parts = (self._topics, self._groups, self._nodes, self._schedules)
         return (*(part.view for part in parts), self._voters, self._settings)
 

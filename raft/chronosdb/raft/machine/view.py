@@ -74,7 +74,10 @@ class TopicInfo:
         return self.targets[partition] if self.targets else ()
 
     def leaving(self, partition: int) -> tuple[str, ...]:
-        """Return the followers that a reassignment drops; () until all new replicas are in sync."""
+        """Return the followers that a partition's reassignment can now remove.
+
+        The result is empty until all replicas that the partition is moving to are in sync.
+        """
         target = self.target(partition)
         if not target or not set(target) <= set(self.isrs[partition]):
             return ()

@@ -1,7 +1,8 @@
 """The Raft voter set and the rule for changing it.
 
-A change's validity depends only on earlier changes in the log. So `membership.py`, which acts on
-append, and the state machine, which acts on commit, always reach the same voters.
+Each change is checked twice: by `membership.py` when it is appended to the Raft log, and by the
+state machine when it commits. The two always agree, because the check depends only on earlier
+changes in the log.
 """
 
 from __future__ import annotations
