@@ -65,6 +65,8 @@ class BadDisk:
                 await held.enter_async_context(supervisor.process)
             if self._world.calm.is_set() or self._is_any_replaced():
                 return
+            # Before any wait, so that the operator does not destroy a second disk meanwhile.
+            self._world.bad_disk = victim.computer.name
             others = [one for one in supervisors if one is not victim]
             self._rng.shuffle(others)
             if self._rng.random() < 0.25:
@@ -75,7 +77,6 @@ class BadDisk:
             await _kill([victim, *intact])
             self._world.check_survival()
             self._world.copies = 1
-            self._world.bad_disk = victim.computer.name
             self._world.trace.say(victim.computer.name, "loses synced data")
             victim.computer.disk.abandon()  # disarms an injected error
             damage()

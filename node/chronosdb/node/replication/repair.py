@@ -53,8 +53,9 @@ _CALL_S: Final = 5.0
 
 #: Errors that prevent a replica from following or leading.
 ReplicaFault: TypeAlias = LogCorrupt | CorruptRecord | CommittedLost | DiskFull
-#: A log with read errors is quarantined only after they have lasted this long.
-_READ_ERROR_GRACE_S: Final = 10.0
+#: A log with read errors is quarantined only after they have lasted this long. A partition may
+#: need this replica for its quorum, so the wait and the new copy must fit guarantee I16's 10 s.
+_READ_ERROR_GRACE_S: Final = 4.0
 
 
 @dataclass(slots=True)
