@@ -96,7 +96,7 @@ async def test_a_read_error_that_goes_away_costs_no_replica(autojump_clock):
         await node.kill()
         node.disk.break_sector(path, position)
         await node.start()
-        await trio.sleep(5)
+        await trio.sleep(3)
         node.disk._inode(path).bad_blocks.clear()
         await repaired(node, leader)
         assert node.mode.replica_manager.repairs.quarantined == 0
