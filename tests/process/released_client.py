@@ -3,13 +3,15 @@
 python released_client.py SERVERS
 """
 
+import os
 import sys
 from itertools import islice
 
 from chronosdb.client import Event
 from chronosdb.client.sync import connect
 
-TOPIC = "released"
+#: A new name for each run: the checker tells topics apart by name.
+TOPIC = f"released-{os.getpid()}"
 EVENTS = 12
 
 

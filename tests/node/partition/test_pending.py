@@ -267,3 +267,17 @@ async def test_a_page_shows_when_each_event_was_published(clock):
         assert list(array("q", bytes(page.offsets))) == [1, 0]
         published = list(array("q", bytes(page.published)))
         assert published[0] == second_ms > published[1]
+
+
+@pytest.mark.parametrize("checkpoint_ms", [100, HOUR_MS])
+async def test_a_count_includes_events_published_during_its_disk_read(clock, checkpoint_ms):
+    """Otherwise it could subtract the events that fired meanwhile without adding the new ones."""
+    async with topic_broker(clock, checkpoint_interval_ms=checkpoint_ms) as (node, client):
+        await client.publish(event("fires", START_MS + 1000))
+        request = client.number()
+        with node.threads.held(""):  # The read is a partial, which has no name.
+            await client.post(m.CountPending(request, "t", 0, *EVER, None))
+            await node.wait(1)
+            await client.publish(event("new", START_MS + HOUR_MS))
+            await node.wait(2000)
+        assert (await client.reply(request)).count == 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Final
 
 import numpy as np
@@ -16,10 +17,13 @@ import numpy as np
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.stored.page import Page as EventPage
+from chronosdb.node.partition.views.slices import PARTS_MAX
 
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
 _STEP: Final = 4096
-_STEP_MAX: Final = 16 * _STEP
+_STEP_MAX: Final = 4 * _STEP
+#: A read is repeated if a newer checkpoint overtook it, which could hide events published meanwhile.
+_ATTEMPTS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +83,8 @@ class _Scan:
         self._next_ms: int | None = start_ms
         self._end_ms = end_ms
         self._step = step
+        #: The first batch is small. Later ones take a share of a dense time slice, which each reads whole.
+        self._parts_max = inf
 
     async def next(self) -> Due | None:
         """Return the next batch of pending events, or None once the scan is finished.
@@ -87,11 +93,15 @@ class _Scan:
         """
         if self._next_ms is None or self._next_ms >= self._end_ms:
             return None
-        timers = self._partition.state.timers
-        view = timers.view(self._next_ms, self._end_ms)
-        portion = await self._partition.events.in_thread(partial(view.listing, self._step))
+        state, events = self._partition.state, self._partition.events
+        for _ in range(_ATTEMPTS):
+            view, lsn = state.timers.view(self._next_ms, self._end_ms), state.applied_lsn
+            portion = await events.in_thread(partial(view.first, self._step, self._parts_max))
+            if state.saved_lsn <= lsn:
+                break
         self._next_ms, self._step = portion.end_ms, min(2 * self._step, _STEP_MAX)
-        return timers.valid(portion.due)
+        self._parts_max = PARTS_MAX
+        return state.timers.listed(view, portion)
 
 
 async def _with_key(partition: Partition, due: Due, key: bytes | None) -> Due:

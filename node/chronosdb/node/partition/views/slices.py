@@ -11,7 +11,6 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, pairwise
-from math import inf
 from typing import Final
 
 import numpy as np
@@ -30,7 +29,7 @@ _ROW_KEY: Final = struct.Struct(">QQ")
 _ROWS: Final = b"row:"
 _ROWS_END: Final = b"row;"
 #: A large slice is reread for each part loaded from it, so the number of parts is limited.
-_PARTS_MAX: Final = 8
+PARTS_MAX: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +68,7 @@ class View:
     recent: Sequence[Due]
     hidden_lsn: int | None
 
-    def first(self, wanted: int, parts_max: float = _PARTS_MAX) -> Portion:
+    def first(self, wanted: int, parts_max: float = PARTS_MAX) -> Portion:
         """Read the earliest timers from the key-value store, aiming for a count of `wanted`.
 
         Timers that are only in memory count towards that number, but are not returned.
@@ -97,16 +96,6 @@ class View:
             end_ms = max(int(np.partition(dues_ms, wanted)[wanted]), int(dues_ms.min()) + 1)
             stored = stored.where(stored.due_ms < end_ms)
         return Portion(stored, self.start_ms, end_ms)
-
-    def listing(self, wanted: int) -> Portion:
-        """Return about the first `wanted` timers, in-memory ones included, in (due, offset) order."""
-        portion = self.first(wanted, parts_max=inf)
-        end_ms = NEVER_MS if portion.end_ms is None else portion.end_ms
-        due = joined([portion.due, *(_until(run, end_ms) for run in self.recent)]).ordered()
-        # A checkpoint that began after this view was taken may have stored the in-memory timers.
-        distinct = np.ones(due.size, np.bool_)
-        distinct[1:] = (np.diff(due.offsets) != 0) | (np.diff(due.due_ms) != 0)
-        return Portion(due.where(distinct), portion.start_ms, portion.end_ms)
 
     def _slices(self) -> Iterator[tuple[int, list[bytes]]]:
         """Yield each non-empty time slice in the store as (slice number, encoded timer batches)."""
@@ -143,6 +132,19 @@ class Slices:
         """Return a handle from which a worker thread can read timers due in [start_ms, stop_ms)."""
         recent = self.recent(start_ms, stop_ms)
         return View(self._store, start_ms, stop_ms, recent, self._saving_lsn)
+
+    def complete(self, view: View, portion: Portion) -> Due:
+        """Add the in-memory timers to those that were read from `view`, in (due, offset) order.
+
+        A checkpoint during the read moves timers from memory to the store, so this takes the
+        in-memory timers from both before and after the read, and drops duplicates.
+        """
+        stop_ms = view.stop_ms if portion.end_ms is None else min(portion.end_ms, view.stop_ms)
+        before = [_until(run, stop_ms) for run in view.recent]
+        due = joined([portion.due, *before, *self.recent(view.start_ms, stop_ms)]).ordered()
+        distinct = np.ones(due.size, np.bool_)
+        distinct[1:] = (np.diff(due.offsets) != 0) | (np.diff(due.due_ms) != 0)
+        return due.where(distinct)
 
     def in_memory(self) -> list[Due]:
         """Return the timers that no finished checkpoint has saved yet, unsorted."""

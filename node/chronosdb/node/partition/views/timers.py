@@ -133,7 +133,7 @@ class Timers:
         Outdated timers are skipped. If the wheel grows too large, its latest timers are evicted.
         """
         for due in self._incoming:
-            valid = self.valid(due)
+            valid = self._valid(due)
             if valid.size:
                 self._slices.add(valid)
                 self._insert(valid)
@@ -152,7 +152,7 @@ class Timers:
         while (left := limit - sum(due.size for due in taken)) and self._is_past_horizon(now_ms):
             self._load_at_once()
             taken.append(Due(*self.wheel.expire(now_ms, left)))
-        due = self.valid(joined(taken))
+        due = self._valid(joined(taken))
         self._taken_ms = int(due.due_ms[0]) if due.size else None
         return due
 
@@ -167,7 +167,7 @@ class Timers:
         waiting: list[Due] = []
         while True:
             due = Due(*self.wheel.expire(now_ms, _STEP))
-            waiting.append(self.valid(due))
+            waiting.append(self._valid(due))
             if due.size == _STEP:
                 continue
             if sum(due.size for due in waiting) >= self._low_mark or not self._is_past_horizon(
@@ -200,12 +200,12 @@ class Timers:
         return due if mask is None else due.where(mask)
 
     def view(self, start_ms: int, end_ms: int) -> View:
-        """Return a reader of the timers due in [start_ms, end_ms).
-
-        The reader may also return timers of events that have since fired, been cancelled or been
-        rescheduled. The `valid` method filters those out.
-        """
+        """Return a snapshot of the timers due in [start_ms, end_ms), for a worker thread to read."""
         return self._slices.view(start_ms, end_ms)
+
+    def listed(self, view: View, portion: Portion) -> Due:
+        """Return the timers that are pending now in the time range that was read from `view`."""
+        return self._valid(self._slices.complete(view, portion))
 
     @contextmanager
     def audit(self) -> Iterator[tuple[PendingSet, list[Due]]]:
@@ -234,7 +234,7 @@ class Timers:
         unfired_ms = self._unfired_ms()
         if unfired_ms is not None:
             due = due.where(due.due_ms >= unfired_ms)
-            self._unconfirmed.discard_many((self.valid(due) if self.moved else due).offsets)
+            self._unconfirmed.discard_many((self._valid(due) if self.moved else due).offsets)
 
     @property
     def has_capacity(self) -> bool:
@@ -265,7 +265,7 @@ class Timers:
         self._horizon_ms = portion.end_ms
         end_ms = NEVER_MS if portion.end_ms is None else portion.end_ms
         due = joined([portion.due, *self._slices.recent(start_ms, end_ms)])
-        self._insert(self.valid(due))
+        self._insert(self._valid(due))
 
     def load(self) -> None:
         """Load the timer state of the last checkpoint, if any, without filling the wheel yet."""
@@ -329,7 +329,7 @@ class Timers:
             for offset in self.moved.keys() & set(offsets.tolist()):
                 self._ended[offset] = self.moved.pop(offset)
 
-    def valid(self, due: Due) -> Due:
+    def _valid(self, due: Due) -> Due:
         """Filter out duplicate timers and those of events since fired, cancelled or rescheduled."""
         mask = self.pending.filter(due.offsets)
         if mask is not None:
