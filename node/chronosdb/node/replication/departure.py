@@ -75,7 +75,9 @@ class DepartureCheck:
         if not committed_lsn or last_epoch == topic.epochs[identity.partition]:
             return  # The usual case: the log is a prefix of the current leader's.
         try:
-            epoch = await env.threads.run(self._epoch_before, directory, committed_lsn)
+            epoch, committed_lsn = await env.threads.run(
+                self._committed_end, directory, committed_lsn
+            )
             if not epoch:
                 return
             replicas = topic.replicas[identity.partition]
@@ -95,14 +97,15 @@ class DepartureCheck:
             else:
                 return
 
-    def _epoch_before(self, directory: str, lsn: int) -> int:
-        """Return the epoch of the last record below `lsn`, or 0 if there is none.
+    def _committed_end(self, directory: str, committed_lsn: int) -> tuple[int, int]:
+        """Return the epoch and end LSN of the log's last committed record; epoch 0 if it has none.
 
-        Does blocking I/O.
+        A log that was truncated ends before `committed_lsn`. Does blocking I/O.
         """
         disk = self._env.disk
         with closing(Log.open(disk, directory, LogOptions(), log_id=None, writable=False)) as log:
-            return log.epoch_before(min(lsn, log.end_lsn)) if lsn > log.start_lsn else 0
+            lsn = min(committed_lsn, log.end_lsn)
+            return (log.epoch_before(lsn) if lsn > log.start_lsn else 0), lsn
 
     async def _first_lost(
         self, identity: PartitionId, replicas: Sequence[str], epoch: int, committed_lsn: int
