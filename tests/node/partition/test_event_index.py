@@ -157,3 +157,12 @@ def test_a_read_of_unexpectedly_large_events_stays_within_its_budget(indexed):
         < sum(len(page.batch.blob) for page in indexed_log.pages(indexed_log.by_due(), 50_000))
         <= 100_000
     )
+
+
+@pytest.mark.parametrize("overlap", [-3, 0, 2, 9])
+def test_successive_windows_in_due_order(overlap):
+    it = Indexed()
+    it.publish(plain_rows(200))
+    it.build()
+    for start in range(0, 200, 20):
+        it.check(it.by_due()[max(0, start - overlap) : start + 20])

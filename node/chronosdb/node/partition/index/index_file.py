@@ -1,6 +1,6 @@
 """An index file: the events of one range of the log, sorted by due time (node/FORMAT.md).
 
-Events that fire together are neighbours in the file, so a thousand of them cost four reads. A lone
+Events that fire together are neighbours in the file, so a thousand cost at most four reads. A lone
 event costs three small reads: its entry number, its index entry and its body.
 
 The file is immutable, and any thread may read it. Every entry and body is verified when it is read.
@@ -45,6 +45,8 @@ MOVE_BYTES: Final = 16
 _GAP_BYTES: Final = 512
 #: A range of entries is read whole if at least one entry in this many is wanted.
 _SPARSEST: Final = 16
+#: A read that continues the previous one may begin this many entries before its end.
+_OVERLAP: Final = 4
 #: Odd, so that any change within one word changes an entry's checksum.
 _MULTIPLIERS: Final = np.frombuffer(hashlib.shake_128(_MAGIC).digest(512), "<u8") | np.uint64(1)
 
@@ -141,6 +143,8 @@ class IndexFile:
             #: The offsets of the events that came from CARRY records.
             self.carried = PendingSet.from_bytes(_exactly(file, header.carried_bytes, HEADER_BYTES))
         self._ranks_at, self._entries_at = header.ranks_at, header.entries_at
+        #: A hint: the number of the entry after the last gapless read, or 0.
+        self._next_rank = 0
 
     def read(self, offsets: Int64s, charge: Callable[[int, int], None]) -> Rows:
         """Read events that this file holds, in the order of `offsets`.
@@ -200,12 +204,15 @@ class IndexFile:
         """Read the index entries of the events at `offsets`, in one read if they lie close."""
         if len(offsets) <= 2:
             return self._single_entries(file, offsets)
+        if (entries := self._following_entries(file, offsets)) is not None:
+            return entries
         start, stop = self._rank(file, int(offsets[0])), self._rank(file, int(offsets[-1])) + 1
         if not 0 < stop - start <= _SPARSEST * len(offsets):
             return self._single_entries(file, offsets)
         entries = self._entry_range(file, start, stop)
         held = fields(entries)["offset"]
         if held.tobytes() == offsets.tobytes():
+            self._next_rank = stop
             return entries
         order = held.argsort()
         rows = order.take(held.searchsorted(offsets, sorter=order), mode="clip")
@@ -213,6 +220,24 @@ class IndexFile:
         if (elsewhere := held[rows] != offsets).any():
             entries[elsewhere] = self._single_entries(file, offsets[elsewhere])
         return entries
+
+    def _following_entries(self, file: File, offsets: Int64s) -> Entries | None:
+        """Return the wanted index entries if they directly follow those of the previous read.
+
+        That is the usual case during delivery, and it saves two random disk reads.
+        """
+        next_rank, self._next_rank = self._next_rank, 0
+        if not next_rank:
+            return None
+        start = max(0, next_rank - _OVERLAP)
+        entries = self._entry_range(file, start, min(self.header.events, next_rank + len(offsets)))
+        held = fields(entries)["offset"]
+        first = int((held[: _OVERLAP + 1] == offsets[0]).argmax())
+        wanted = slice(first, first + len(offsets))
+        if held[wanted].tobytes() != offsets.tobytes():
+            return None
+        self._next_rank = start + wanted.stop
+        return entries[wanted]
 
     def _single_entries(self, file: File, offsets: Int64s) -> Entries:
         slots = np.array([self._slot(offset) for offset in offsets.tolist()])

@@ -22,7 +22,7 @@ from chronosdb.node.runtime.clock import Clock, Signal
 from chronosdb.wal import WalError
 
 #: One read covers up to `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.
-_LEAD_MS: Final = 1000
+_LEAD_MS: Final = 2000
 _SPAN_MS: Final = 1000
 #: A page is kept this long after its last event was due.
 _KEEP_MS: Final = 250
