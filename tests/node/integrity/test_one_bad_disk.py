@@ -353,7 +353,7 @@ async def test_a_truncated_log_that_was_reassigned_raises_no_alert(autojump_cloc
             await db.cluster.transfer(hurt.name, topic="t", partition=0)
         await publish(c, "a", "b", "c")
         await trio.sleep(1.5)
-        await kill(hurt)
+        await hurt.stop()  # The final checkpoint keeps the truncated log from opening.
         truncate_logs(hurt.disk, 0.2)
         await trio.sleep(5)
         await reassign_away(c, hurt, leader)
