@@ -144,6 +144,16 @@ def test_bytes_that_are_not_the_missing_record_are_refused(replicas):
     assert records_of(replicas.log) == replicas.records
 
 
+def test_a_replacement_that_extends_into_the_next_segment_is_rejected(replicas):
+    end_lsn = replicas.log.segments()[1].end.lsn
+    [(n, record)] = [(n, r) for n, r in enumerate(replicas.records) if r.next_lsn == end_lsn]
+    longer = draft(n, len(record.body) + 1)
+    raw = b"".join(encode_group([longer], replicas.intact.point(record.lsn), 0)[0])
+    replicas.damage(record)
+    with pytest.raises(BadCopy, match=f"the corrupt range ends at {end_lsn}"):
+        replicas.log.repair(record.lsn, raw)
+
+
 def test_a_replacement_with_an_out_of_order_epoch_is_rejected(replicas):
     record = replicas.records[40]
     before, after = replicas.records[39], replicas.records[41]

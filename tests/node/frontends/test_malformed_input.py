@@ -80,7 +80,8 @@ async def test_hello_must_arrive_completely_within_five_seconds(
         opened_ms = node.now_ms
         if not silent:
             nursery.start_soon(dribble, client)
-        assert "timed out" in await client.closed()
+        with trio.move_on_after(10):
+            assert "timed out" in await client.closed()
         assert node.now_ms - opened_ms == 5000
         nursery.cancel_scope.cancel()
 

@@ -10,6 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.client import Client, Conflict, GroupInfo, NotFound
+from chronosdb.node.partition.dispatcher import Dispatcher
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.future import await_callback
@@ -254,6 +255,29 @@ async def test_a_dead_letter_from_before_a_reset_settles_nothing_after_it(clock:
         await client.unsubscribe(number)
         async with node.library() as db:
             assert [letter.message_id async for letter in db.dlq.list("t")] == ["a", "a"]
+
+
+async def test_a_dead_letter_confirmed_after_a_reset_does_not_settle_the_redelivery(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    confirm = Dispatcher.dead_lettered
+    delayed: list[partial[None]] = []
+    monkeypatch.setattr(
+        Dispatcher, "dead_lettered", lambda *args: delayed.append(partial(confirm, *args))
+    )
+    async with topic_broker(clock, topic={**LONG_TIMEOUTS, "max_attempts": 1}) as (node, client):
+        await client.publish(event("a"))
+        await client.subscribe(credit=1)
+        await client.post(m.Nack(99, (await client.next_event()).subscription, 0, 0, 1, 0, ""))
+        await client.drain(1000)
+        [confirm_late] = delayed
+        await client.reconnect()
+        await reset(node, "earliest", force=True)
+        await client.subscribe()
+        assert await names(client) == ["a"]
+        confirm_late()
+        await node.wait(1000)
+        assert (await described(node)).lag == 1
 
 
 # ---- delete --------------------------------------------------------------------------------------

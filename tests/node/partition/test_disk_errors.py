@@ -26,11 +26,11 @@ async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(
         await client.publish(event("a", START_MS + 60_000))
         node.disk.fail_at(["pwrite", "fdatasync"].index(call) + 1)
         request = await client.publish_later(event("b", START_MS + 60_000))
+        with pytest.raises(trio.EndOfChannel):
+            await client.reply(request)
         [failed] = await node.failure()
         assert isinstance(failed, LogFailed)
         assert "injected" in str(failed) or "Input/output error" in str(failed)
-        with pytest.raises(trio.EndOfChannel):
-            await client.reply(request)
         await restart(node, client, "crash")
         await client.subscribe()
         assert (await client.next_event()).message_id == "a"

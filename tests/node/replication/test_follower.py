@@ -12,6 +12,7 @@ from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.integrity.quarantine import awaiting_republish
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
+from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.fences import Fences
@@ -56,13 +57,17 @@ def _item(epoch: int, session: int, lsn: int, raw: bytes = b"", high: int = 0) -
 
 async def test_an_append_from_an_earlier_session_is_rejected(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
-        host = await _leaderless_follower(w)
-        end = host.log().end_lsn
-        old = await _begin(host, 2)
-        await _begin(host, 2)
-        response = await host.replica_manager._append(_item(2, old, 0))
+        leader, host = await w.leader(), w["b"]
+        committed = await w.settled()
+        w.cut_off("a")
+        await publish(leader, "uncommitted", acks=int(Acks.LEADER))
+        raw = w["a"].log().raw(committed, 1)
+        old = await _begin(host, 1)
+        await host.replica_manager._append(_item(1, old, committed, raw))
+        await _begin(host, 1)
+        response = await host.replica_manager._append(_item(1, old, committed))
         assert response.status is Status.AGAIN
-        assert host.log().end_lsn == end
+        assert host.log().end_lsn == committed + len(raw)
 
 
 async def test_a_duplicate_append_is_stored_once(autojump_clock: MockClock) -> None:

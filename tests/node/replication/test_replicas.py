@@ -81,6 +81,19 @@ async def test_an_old_leaders_uncommitted_records_are_truncated(autojump_clock: 
         assert len({tuple(bytes(r.body) for r in host.records()) for host in w.running}) == 1
 
 
+async def test_a_restart_does_not_apply_uncommitted_records(autojump_clock: MockClock) -> None:
+    async with world(autojump_clock, "a", "b", "c") as w:
+        leader = await w.leader()
+        committed = await w.settled()
+        w.cut_off("a")
+        assert await publish(leader, "uncommitted", acks=int(Acks.LEADER)) == Placement(0)
+        await w["a"].crash()
+        await w["a"].start()
+        replica = w["a"].replica_manager._replicas[1, 0].opened
+        assert replica is not None
+        assert replica.state.applied_lsn <= committed < replica.log.end_lsn
+
+
 async def test_nothing_is_visible_before_it_is_committed(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await w.leader()
