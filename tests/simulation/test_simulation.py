@@ -33,6 +33,14 @@ def test_a_cluster_run_has_no_violations(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [92, 6300014], ids=["unreadable replica in the quorum", "truncated and reassigned"]
+)
+def test_a_bad_disk_causes_no_outage_or_false_alert(seed):
+    assert run(seed, trouble_s=4, nodes=3).violations == ()
+
+
+@pytest.mark.slow
 def test_a_run_is_the_same_in_another_process() -> None:
     """The digest depends on neither the hash seed nor earlier runs in the process."""
     here = run(3, trouble_s=TROUBLE_S).digest

@@ -344,18 +344,3 @@ async def test_routine_removals_during_downtime_raise_no_alert(autojump_clock, r
         await start(leader)
         kept = [name.rpartition("-")[0] for name in leader.disk.listdir(PARTITIONS)]
         assert kept == ([] if replicas_respond else ["1-0.tail"])
-
-
-async def test_a_truncated_log_that_was_reassigned_raises_no_alert(autojump_clock):
-    async with cluster(autojump_clock, **PATIENT) as c:
-        leader, hurt, other = await roles(c)
-        async with c.library() as db:
-            await db.cluster.transfer(hurt.name, topic="t", partition=0)
-        await publish(c, "a", "b", "c")
-        await trio.sleep(1.5)
-        await hurt.stop()  # The final checkpoint keeps the truncated log from opening.
-        truncate_logs(hurt.disk, 0.2)
-        await trio.sleep(5)
-        await reassign_away(c, hurt, leader)
-        await start(hurt)
-        assert not any(awaiting(node) for node in (leader, hurt, other))
