@@ -7,8 +7,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from chronosdb.node.api.access import ANONYMOUS
+from chronosdb.node.api.base_session import Sink
 from chronosdb.node.api.events import PublishResult
-from chronosdb.node.api.service import Sink
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded

@@ -9,7 +9,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.api.service import Service, Sink, Work
+from chronosdb.node.api.base_session import Sink, Work
+from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.native.outbox import Outbox
 from chronosdb.node.frontends.native.requests import Requests
 from chronosdb.node.runtime.clock import Signal

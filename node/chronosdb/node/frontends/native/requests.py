@@ -10,7 +10,8 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import asdict, replace
 
 from chronosdb.node.api.access import ANONYMOUS
-from chronosdb.node.api.service import Service, Session, Sink, Work
+from chronosdb.node.api.base_session import Sink, Work
+from chronosdb.node.api.service import Service, Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, ProtocolError
 from chronosdb.wire.limits import PROTOCOL_VERSION

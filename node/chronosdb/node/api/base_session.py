@@ -1,0 +1,111 @@
+"""The state of a client session, and the helpers that its operations share."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypeAlias, TypeVar
+
+from chronosdb.node.api.access import (
+    Action,
+    Kind,
+    Permission,
+    Policy,
+    Principal,
+    Resource,
+)
+from chronosdb.node.api.backend import Backend
+from chronosdb.node.groups.redrive import Redrive
+from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.replay.streams import Replays
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, NotFound
+
+T = TypeVar("T")
+
+#: A completion callback.
+Done: TypeAlias = Callable[[T | ChronosError], None]
+#: The slow part of a request. The caller must run it, and may do so alongside later requests.
+Work: TypeAlias = Callable[[], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Sink:
+    """The client connection to which a session sends delivered and replayed events."""
+
+    #: Takes a `Deliver`, `Replayed`, `ReplayEnd` or `Closing` message without blocking.
+    send: Callable[[m.Message], None]
+    #: Output pauses when this returns False, and resumes on `Session.wake`.
+    has_capacity: Callable[[], bool]
+    #: Starts a background task.
+    spawn: Callable[[Work], None]
+
+
+class BaseSession:
+    """One principal, and the subscriptions and replays that it has open."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        policy: Policy,
+        principal: Principal,
+        sink: Sink | None,
+        *,
+        prevalidated: bool,
+    ) -> None:
+        self.policy = policy
+        self.principal = principal
+        self.prevalidated = prevalidated
+        self._backend = backend
+        self._broker = backend.broker
+        self._redrive = Redrive(backend.broker, backend.consumers)
+        self._sink = sink
+        #: Invariant: each subscription has joined its group or is about to.
+        self._subscriptions: dict[int, Subscription] = {}
+        self._replays = (
+            None
+            if sink is None
+            else Replays(self._broker, sink.send, sink.has_capacity, sink.spawn)
+        )
+
+    def wake(self) -> None:
+        """Resume subscriptions and replays once the client's connection can take more output."""
+        for subscription in self._subscriptions.values():
+            subscription.wake()
+        if self._replays is not None:
+            self._replays.wake()
+
+    def close(self) -> None:
+        """End all subscriptions and replays. Leased events become available to other consumers."""
+        for subscription in self._subscriptions.values():
+            self._backend.consumers.leave(subscription)
+        self._subscriptions.clear()
+        if self._replays is not None:
+            self._replays.close()
+
+    async def _open(self, topic: str, index: int | None = None) -> None:
+        """Open a topic's partitions, or only partition `index`, unless they are already open.
+
+        Errors are ignored here. The caller gets an error when it tries to use the partition.
+        """
+        with suppress(ChronosError):
+            await self._broker.ensure_open(topic, index)
+
+    async def _partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
+        if self._broker.unopened(topic, index):
+            await self._open(topic, index)
+        return self._broker.partition(topic, index, expected_count)
+
+    def _member(self, subscription: int) -> Subscription:
+        member = self._subscriptions.get(subscription)
+        if member is None or not member.joined:
+            raise NotFound(f"this connection has no subscription {subscription}")
+        return member
+
+    def _may(self, action: Action, kind: Kind, name: str, group: str = "") -> bool:
+        return self.policy.allows(self.principal, Permission(action, Resource(kind, name, group)))
+
+    def _may_describe_topic(self, name: str) -> bool:
+        return self._may(Action.DESCRIBE, Kind.TOPIC, name)

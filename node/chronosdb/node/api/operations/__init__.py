@@ -1,0 +1,1 @@
+"""The client operations, by subject. `Session` combines them."""

@@ -1,0 +1,137 @@
+"""Operations that inspect, change and back up the cluster."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from chronosdb.node.api.access import (
+    Action,
+    Kind,
+    Permission,
+    Resource,
+)
+from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.operation import operation
+from chronosdb.node.api.resources import (
+    on_cluster,
+    on_topic,
+)
+from chronosdb.node.controller.operations import Operations
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import InvalidArgument
+
+
+def _describe_topic(_: BaseSession, topic: str | None = None) -> tuple[Permission, ...]:
+    return () if topic is None else (Permission(Action.DESCRIBE, Resource(Kind.TOPIC, topic)),)
+
+
+class ClusterOperations(BaseSession):
+    """The `Session` methods that inspect, change and back up the cluster."""
+
+    @operation(Action.DESCRIBE, on_cluster, m.Stats)
+    async def stats(self) -> m.NodeStats:
+        """Return this node's statistics, limited to the topics that the principal may describe."""
+        stats = await self._backend.stats.read()
+        topics = [topic for topic in stats.topics if self._may_describe_topic(topic.name)]
+        return replace(stats, topics=topics, log_bytes=sum(topic.log_bytes for topic in topics))
+
+    @operation(Action.DESCRIBE, on_cluster, m.DescribeCluster, also=_describe_topic)
+    async def describe_cluster(self, topic: str | None = None) -> m.ClusterReply:
+        """Return the cluster's nodes and problems, and the replicas of `topic` if given."""
+        if topic is not None:
+            await self._open(topic)
+        cluster, partitions = await self._backend.admin.overview.describe(topic)
+        problems = [
+            p for p in cluster.problems or () if not p.topic or self._may_describe_topic(p.topic)
+        ]
+        return m.ClusterReply(NO_REQUEST, replace(cluster, problems=problems), partitions)
+
+    @operation(Action.OPERATE, on_cluster, m.AddNode)
+    async def add_node(self, node: str, peer_address: str, rack: str = "") -> None:
+        """Admit a node to the cluster, or update its peer address and rack."""
+        await self._operations.add_node(node, peer_address, rack)
+
+    @operation(Action.OPERATE, on_cluster, m.DrainNode)
+    async def drain_node(self, node: str, *, undo: bool = False) -> int:
+        """Start or stop moving replicas off a node. Return the number of reassignments left."""
+        if undo:
+            await self._operations.undrain_node(node)
+            return 0
+        return await self._operations.drain_node(node)
+
+    @operation(Action.OPERATE, on_cluster, m.RemoveNode)
+    async def remove_node(self, node: str, *, force: bool = False) -> int:
+        """Remove a node from the cluster. Return the number of reassignments left."""
+        return await self._operations.remove_node(node, force=force)
+
+    @operation(Action.OPERATE, on_cluster, m.TransferLeader)
+    async def transfer_leader(
+        self, topic: str | None, partition: int, to: str, *, unclean: bool = False
+    ) -> None:
+        """Make node `to` the leader of a partition, or the Raft leader if `topic` is None."""
+        if topic is None:
+            await self._operations.transfer_metadata(to)
+        elif unclean:
+            await self._operations.elect_unclean(topic, partition, to)
+        else:
+            await self._operations.transfer_partition(topic, partition, to)
+
+    @operation(Action.OPERATE, on_cluster, m.Rebalance)
+    async def rebalance(self, *, cancel: bool = False) -> int:
+        """Start or cancel a rebalance of replicas. Return the number of reassignments left."""
+        if cancel:
+            await self._operations.cancel_moves()
+            return 0
+        return await self._operations.rebalance()
+
+    @operation(Action.ADMINISTER, on_topic, m.SetReplication)
+    async def set_replication(self, topic: str, replication: int) -> int:
+        """Change a topic's replication factor. Return the number of reassignments left."""
+        await self._operations.set_replication(topic, replication)
+        return await self._operations.moves_left()
+
+    @operation(Action.DESCRIBE, on_cluster, m.DescribeUpgrade)
+    async def describe_upgrade(self) -> m.UpgradeStatus:
+        """Return the cluster's feature level (format version) and each node's highest level."""
+        return self._backend.admin.finalizer.status()
+
+    @operation(Action.OPERATE, on_cluster, m.FinalizeUpgrade)
+    async def finalize_upgrade(self) -> m.UpgradeStatus:
+        """Finish a rolling upgrade by enabling the new version's formats. Cannot be undone."""
+        await self._backend.admin.finalizer.finalize()
+        return self._backend.admin.finalizer.status()
+
+    @operation(Action.OPERATE, on_cluster, m.ReadMetadata)
+    async def read_metadata(self, version: int | None = None, skip: int = 0) -> m.MetadataPage:
+        """Return part of a serialized metadata snapshot, starting at byte `skip`.
+
+        If `version` is None, take a new snapshot. Otherwise continue reading that version.
+        """
+        return await self._backend.exporter.read_metadata(m.ReadMetadata(NO_REQUEST, version, skip))
+
+    @operation(Action.OPERATE, on_cluster, m.DescribeLog)
+    async def describe_log(self, log: m.LogName) -> m.LogRange:
+        """Return the start and end of a partition's committed log.
+
+        If the partition has never been used, this call does not create a log for it.
+        """
+        return await self._backend.exporter.describe_log(m.DescribeLog(NO_REQUEST, log))
+
+    @operation(Action.OPERATE, on_cluster, m.ReadLog)
+    async def read_log(
+        self, log: m.LogName, start: m.LogPoint, max_bytes: int, skip: int = 0
+    ) -> m.LogPage:
+        """Return a page of committed log records, beginning at `start`."""
+        request = m.ReadLog(NO_REQUEST, log, start, max_bytes, skip)
+        return await self._backend.exporter.read_log(request)
+
+    @property
+    def _operations(self) -> Operations:
+        operations = self._backend.admin.operations
+        if operations is None:
+            raise InvalidArgument(
+                "this operation needs a cluster, but the node is standalone; see"
+                " docs/operations.md to convert it"
+            )
+        return operations

@@ -1,0 +1,197 @@
+"""Operations that publish, look up, cancel and reschedule events."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from chronosdb.node.api import events
+from chronosdb.node.api.access import (
+    Action,
+)
+from chronosdb.node.api.base_session import BaseSession, Done, Work
+from chronosdb.node.api.operation import client_error, operation
+from chronosdb.node.api.resources import (
+    on_topic,
+)
+from chronosdb.node.partition import pending
+from chronosdb.node.partition.writing.changes import Change
+from chronosdb.node.partition.writing.proposals import Placement
+from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
+from chronosdb.node.runtime.future import await_callback
+from chronosdb.wal import WalError
+from chronosdb.wire import EventBatch
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.limits import MAX_TIME_MS
+
+
+class EventOperations(BaseSession):
+    """The `Session` methods that publish, look up, cancel and reschedule events."""
+
+    @operation(Action.PUBLISH, on_topic, m.Publish)
+    async def publish(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        *,
+        acks: int | None = None,
+        partitions: int = 0,
+    ) -> events.PublishResult:
+        """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
+        checked = _checked_batch(batch)
+        request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
+        return await self._backend.forwarder.publish(request, checked)
+
+    @operation(Action.READ, on_topic, m.Get)
+    async def get(
+        self, topic: str, partition: int, message_id: bytes, *, partitions: int = 0
+    ) -> m.GetReply:
+        """Look up an event by message id. The result's `state` is empty if the id is unknown."""
+        request = m.Get(NO_REQUEST, topic, partition, message_id, partitions)
+        return await self._backend.forwarder.get(request)
+
+    @operation(Action.CHANGE, on_topic, m.Change)
+    async def cancel(
+        self, topic: str, partition: int, message_id: bytes, *, partitions: int = 0
+    ) -> Change:
+        """Cancel a pending event."""
+        request = m.Change(NO_REQUEST, topic, partition, message_id, None, partitions)
+        return await self._backend.forwarder.change(request)
+
+    @operation(Action.CHANGE, on_topic, m.Change)
+    async def reschedule(
+        self, topic: str, partition: int, message_id: bytes, due_ms: int, *, partitions: int = 0
+    ) -> Change:
+        """Change the due time of a pending event."""
+        _check_due(due_ms)
+        request = m.Change(NO_REQUEST, topic, partition, message_id, due_ms, partitions)
+        return await self._backend.forwarder.change(request)
+
+    @operation(Action.PUBLISH, on_topic, m.Publish)
+    async def submit_publish(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        *,
+        acks: int | None = None,
+        partitions: int = 0,
+        done: Done[m.Published],
+    ) -> None:
+        """Queue a batch of events for writing to a partition that this node leads."""
+
+        def stored(result: Placement | ChronosError) -> None:
+            done(result if isinstance(result, ChronosError) else events.encode_placement(result))
+
+        checked = _checked_batch(batch)
+        (await self._partition(topic, partition, partitions)).publish(checked, stored, acks)
+
+    @operation(Action.READ, on_topic, m.Get)
+    async def submit_get(
+        self,
+        topic: str,
+        partition: int,
+        message_id: bytes,
+        *,
+        partitions: int = 0,
+        done: Done[m.GetReply],
+    ) -> Work | None:
+        """Look up an event by message id and pass the result to the `done` callback.
+
+        If that needs a disk read, return an async function that the caller must run to finish.
+        """
+        leader = await self._partition(topic, partition, partitions)
+        found = leader.find(message_id)
+        if found is None:
+            done(events.NO_EVENT)
+            return None
+        if (cached := leader.events.cached.event(found.offset)) is not None:
+            done(events.encode_event(found, cached))
+            return None
+
+        async def read() -> None:
+            try:
+                done(events.encode_event(found, await leader.events.one(found.offset)))
+            except (ChronosError, WalError) as error:
+                done(client_error(error))
+
+        return read
+
+    @operation(Action.CHANGE, on_topic, m.Change)
+    async def submit_change(
+        self,
+        topic: str,
+        partition: int,
+        message_id: bytes,
+        due_ms: int | None,
+        *,
+        partitions: int = 0,
+        done: Done[Change],
+    ) -> None:
+        """Queue the rescheduling of an event, or its cancellation if `due_ms` is None."""
+        if due_ms is not None:
+            _check_due(due_ms)
+        (await self._partition(topic, partition, partitions)).change(message_id, due_ms, done)
+
+    @operation(Action.READ, on_topic, m.ListPending)
+    async def list_pending(
+        self,
+        topic: str,
+        partition: int,
+        *,
+        start_ms: int,
+        end_ms: int,
+        key: bytes | None = None,
+        after: tuple[int, int] | None = None,
+        limit: int,
+        page_bytes: int = 0,
+    ) -> m.PendingPage:
+        """Return a page of the pending events due in [start_ms, end_ms).
+
+        To continue, pass the page's `next` field as the `after` argument.
+        """
+        leader = await self._partition(topic, partition)
+        page = await pending.page(leader, pending.Range(start_ms, end_ms, key), after, limit)
+        return await events.read_page(leader, page, page_bytes)
+
+    @operation(Action.READ, on_topic, m.CountPending)
+    async def count_pending(
+        self, topic: str, partition: int, *, start_ms: int, end_ms: int, key: bytes | None = None
+    ) -> int:
+        """Count the pending events due in [start_ms, end_ms)."""
+        leader = await self._partition(topic, partition)
+        return await pending.count(leader, pending.Range(start_ms, end_ms, key))
+
+    @operation(Action.CHANGE, on_topic, m.CancelWhere)
+    async def cancel_where(
+        self,
+        topic: str,
+        partition: int,
+        *,
+        start_ms: int,
+        end_ms: int,
+        key: bytes | None = None,
+        after: tuple[int, int] | None = None,
+        limit: int,
+        dry_run: bool = False,
+    ) -> m.CancelledWhere:
+        """Cancel up to `limit` pending events due in [start_ms, end_ms)."""
+        leader = await self._partition(topic, partition)
+        page = await pending.page(leader, pending.Range(start_ms, end_ms, key), after, limit)
+        count = page.rows.size
+        if count and not dry_run:
+            offsets, due_ms = page.rows.offsets.tolist(), range(start_ms, end_ms)
+            count = await await_callback(partial(leader.cancel_many, offsets, due_ms))
+        return m.CancelledWhere(NO_REQUEST, count, page.next)
+
+
+def _checked_batch(blob: bytes | memoryview) -> EventBatch:
+    batch = EventBatch(blob)
+    batch.check_limits()
+    return batch
+
+
+def _check_due(due_ms: int) -> None:
+    if due_ms > MAX_TIME_MS:
+        raise InvalidArgument(f"schedule_ts {due_ms} is after {MAX_TIME_MS} ms, the latest allowed")

@@ -1,0 +1,78 @@
+"""Operations that manage consumer groups and dead letters."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from chronosdb.node.api.access import (
+    Action,
+    Kind,
+)
+from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.operation import operation
+from chronosdb.node.api.resources import (
+    on_group,
+    on_topic,
+)
+from chronosdb.node.partition.runs import decode_runs
+from chronosdb.node.partition.stored.records import SettleReason
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.wire import messages as m
+
+#: A redriven dead letter counts as acked, because its event is back in the source topic.
+_SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason.PURGED}
+
+
+class GroupOperations(BaseSession):
+    """The `Session` methods that manage consumer groups and dead letters."""
+
+    @operation(Action.DESCRIBE, on_topic, m.ListGroups)
+    async def list_groups(self, topic: str) -> list[m.GroupSummary]:
+        """Return the groups of a topic that the principal may describe, sorted by name."""
+        await self._open(topic)
+        groups = await self._backend.groups.summaries(topic)
+        return [g for g in groups if self._may(Action.DESCRIBE, Kind.GROUP, topic, g.name)]
+
+    @operation(Action.DESCRIBE, on_group, m.DescribeGroup)
+    async def describe_group(self, topic: str, group: str) -> m.GroupInfo:
+        """Return a group's members and its progress in each partition."""
+        await self._open(topic)
+        return await self._backend.groups.describe(topic, group)
+
+    @operation(Action.ADMINISTER, on_group, m.ResetGroup)
+    async def reset_group(
+        self, topic: str, group: str, to: str | int, *, dry_run: bool = False, force: bool = False
+    ) -> list[m.GroupMove]:
+        """Reset a group's cursors to "earliest", "latest" or a time in epoch milliseconds."""
+        await self._open(topic)
+        return list(
+            await self._backend.groups.reset(topic, group, to, dry_run=dry_run, force=force)
+        )
+
+    @operation(Action.ADMINISTER, on_group, m.DeleteGroup)
+    async def delete_group(self, topic: str, group: str) -> None:
+        """Delete a group that has no members."""
+        await self._open(topic)
+        await self._backend.groups.delete(topic, group)
+
+    @operation(Action.READ, on_topic, m.ListDeadLetters)
+    async def list_dead_letters(
+        self, topic: str, partition: int, position: int, limit: int
+    ) -> m.DeadLettersPage:
+        """Return a page of the dead letters that have not been republished or purged.
+
+        The page starts at `position`, an index in the partition's delivery order.
+        """
+        await self._open(topic, partition)
+        return await self._redrive.page(NO_REQUEST, topic, partition, position, limit)
+
+    @operation(Action.CHANGE, on_topic, m.SettleDeadLetters)
+    async def settle_dead_letters(
+        self, topic: str, partition: int, runs: memoryview, outcome: str
+    ) -> None:
+        """Record that dead letters have been dealt with, so that they are no longer listed.
+
+        `outcome` is "redriven" if the caller has republished them, or "purged" to discard them.
+        """
+        await self._open(topic, partition)
+        await self._redrive.settle(topic, partition, decode_runs(runs), _SETTLE_REASONS[outcome])

@@ -1,0 +1,179 @@
+"""Operations that consume events as a member of a group."""
+
+from __future__ import annotations
+
+from chronosdb.node.api.access import (
+    Action,
+    Kind,
+    Resource,
+)
+from chronosdb.node.api.base_session import BaseSession, Done, Work
+from chronosdb.node.api.operation import client_error, operation
+from chronosdb.node.api.resources import (
+    on_session,
+)
+from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.runs import decode_runs
+from chronosdb.node.runtime.future import Future
+from chronosdb.wal import WalError
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, Conflict
+
+
+def _group_to_join(_: BaseSession, request: m.Subscribe, **_kwargs: object) -> Resource:
+    return Resource(Kind.GROUP, request.topic, request.group)
+
+
+def _joined_group(
+    session: BaseSession, subscription: int, *_args: object, **_kwargs: object
+) -> Resource:
+    member = session._member(subscription)  # noqa: SLF001
+    return Resource(Kind.GROUP, member.topic, member.group)
+
+
+class SubscriptionOperations(BaseSession):
+    """The `Session` methods that consume events as a member of a group."""
+
+    async def subscribe(self, request: m.Subscribe, *, client: str = "") -> None:
+        """Subscribe to a topic and wait until the subscription has joined its consumer group."""
+        joined = Future[ChronosError | None]()
+        join = await self.submit_subscribe(request, client=client, done=joined.set)
+        await join()
+        await _succeeded(joined)
+
+    async def ack(
+        self, subscription: int, partition: int, runs: memoryview, since_ms: int = 0
+    ) -> None:
+        """Acknowledge delivered events and wait until the acknowledgement is committed."""
+        acked = Future[ChronosError | None]()
+        await self.submit_ack(subscription, partition, runs, since_ms, done=acked.set)
+        await _succeeded(acked)
+
+    async def nack(
+        self,
+        subscription: int,
+        partition: int,
+        position: int,
+        attempt: int,
+        *,
+        delay_ms: int | None = None,
+        reason: str = "",
+    ) -> None:
+        """Reject a delivered event so that it is retried, and wait for the result."""
+        nacked = Future[ChronosError | None]()
+        await self.submit_nack(
+            subscription,
+            partition,
+            position,
+            attempt,
+            delay_ms=delay_ms,
+            reason=reason,
+            done=nacked.set,
+        )
+        await _succeeded(nacked)
+
+    @operation(Action.CONSUME, _group_to_join, m.Subscribe)
+    async def submit_subscribe(
+        self, request: m.Subscribe, *, client: str = "", done: Done[None]
+    ) -> Work:
+        """Create a subscription, and return an async function that the caller must run.
+
+        That function joins the consumer group, and calls `done` before any event is delivered.
+        `client` is the name shown in the group's member list.
+        """
+        assert self._sink is not None, "a subscription needs a session with a sink"
+        number, consumers, sink = request.subscription, self._backend.consumers, self._sink
+        if number in self._subscriptions:
+            raise Conflict(f"subscription {number} already exists; subscribe with an unused id")
+        member = Subscription(
+            consumers.next_member_id(), request, client, sink.send, sink.has_capacity
+        )
+        # Register before joining, so that an immediate unsubscribe finds the subscription.
+        self._subscriptions[number] = member
+
+        async def join() -> None:
+            try:
+                await self._open(request.topic)
+                await consumers.join(member, done)
+            except (ChronosError, WalError) as error:
+                if self._subscriptions.get(number) is member:  # The number may have been reused.
+                    del self._subscriptions[number]
+                done(client_error(error))
+
+        return join
+
+    @operation(Action.CONSUME, _joined_group, m.Ack)
+    async def submit_ack(
+        self,
+        subscription: int,
+        partition: int,
+        runs: memoryview,
+        since_ms: int = 0,
+        *,
+        done: Done[None],
+    ) -> None:
+        """Queue an acknowledgement of delivered events.
+
+        `runs` identifies the events, as encoded ranges of indexes in the partition's delivery
+        order.
+        """
+        member = self._member(subscription)
+        dispatcher = self._broker.partition(member.topic, partition).dispatcher
+        dispatcher.ack(member.group, decode_runs(runs), done, since_ms)
+
+    @operation(Action.CONSUME, _joined_group, m.Nack)
+    async def submit_nack(
+        self,
+        subscription: int,
+        partition: int,
+        position: int,
+        attempt: int,
+        *,
+        delay_ms: int | None = None,
+        reason: str = "",
+        done: Done[None],
+    ) -> None:
+        """Reject a delivery, to be retried after `delay_ms` (default: the topic's backoff)."""
+        member = self._member(subscription)
+        self._broker.partition(member.topic, partition).dispatcher.nack(
+            member.group, member, position, attempt, delay_ms=delay_ms, reason=reason, outcome=done
+        )
+
+    @operation(Action.CONSUME, _joined_group, m.Extend)
+    async def extend(
+        self, subscription: int, partition: int, runs: memoryview, attempt: int, extend_ms: int
+    ) -> None:
+        """Extend the ack deadline of delivered events.
+
+        `runs` identifies the events, as encoded ranges of indexes in the partition's delivery
+        order.
+        """
+        member = self._member(subscription)
+        dispatcher = self._broker.partition(member.topic, partition).dispatcher
+        dispatcher.extend(member.group, member, decode_runs(runs), attempt, extend_ms)
+
+    @operation(Action.CONSUME, on_session, m.Credit)
+    async def grant_credits(self, subscription: int, credits: int) -> None:  # noqa: A002
+        """Let a subscription receive `credits` more events. Do nothing if it has ended."""
+        if (member := self._subscriptions.get(subscription)) is not None:
+            member.grant(credits)
+
+    @operation(Action.CONSUME, on_session, m.Recall)
+    async def recall_credits(self, subscription: int, credits: int) -> int:  # noqa: A002
+        """Reduce the number of events that a subscription may still receive by up to `credits`.
+
+        Return the actual reduction.
+        """
+        member = self._subscriptions.get(subscription)
+        return 0 if member is None else member.recall(credits)
+
+    @operation(Action.CONSUME, on_session, m.Unsubscribe)
+    async def unsubscribe(self, subscription: int) -> None:
+        """End a subscription, if it exists, so that its unacked events can be redelivered."""
+        if (member := self._subscriptions.pop(subscription, None)) is not None:
+            self._backend.consumers.leave(member)
+
+
+async def _succeeded(result: Future[ChronosError | None]) -> None:
+    if (error := await result.get()) is not None:
+        raise error

@@ -1,0 +1,63 @@
+"""Operations that manage topics."""
+
+from __future__ import annotations
+
+from chronosdb.node.api.access import (
+    Action,
+)
+from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.operation import operation
+from chronosdb.node.api.resources import (
+    on_named_topic,
+    on_session,
+)
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.raft import TopicInfo
+from chronosdb.wire import messages as m
+
+
+class TopicOperations(BaseSession):
+    """The `Session` methods that manage topics."""
+
+    @operation(Action.DESCRIBE, on_session, m.ListTopics)
+    async def list_topics(self) -> list[m.TopicInfo]:
+        """Return the topics that the principal may describe, sorted by name."""
+        return [
+            self._topic_info(t) for t in self._broker.topics() if self._may_describe_topic(t.name)
+        ]
+
+    @operation(Action.DESCRIBE, on_named_topic, m.DescribeTopic)
+    async def describe_topic(self, name: str) -> m.TopicReply:
+        """Return a topic's settings and partition leaders."""
+        return self._topic_reply(self._broker.topic(name))
+
+    @operation(Action.ADMINISTER, on_named_topic, m.CreateTopic)
+    async def create_topic(
+        self, name: str, partitions: int, settings: dict[str, int]
+    ) -> m.TopicReply:
+        """Create a topic, or confirm that an identical topic exists."""
+        info, created = await self._broker.create_topic(name, partitions, settings)
+        return self._topic_reply(info, created=created)
+
+    @operation(Action.ADMINISTER, on_named_topic, m.UpdateTopic)
+    async def update_topic(
+        self, name: str, settings: dict[str, int], reset: list[str]
+    ) -> m.TopicReply:
+        """Change a topic's `settings`, and restore the defaults of those named in `reset`."""
+        check = self._backend.schedules.check_max_delay
+        return self._topic_reply(await self._broker.update_topic(name, settings, reset, check))
+
+    @operation(Action.ADMINISTER, on_named_topic, m.DeleteTopic)
+    async def delete_topic(self, name: str) -> None:
+        """Delete a topic that has no consumers, with its groups and events."""
+        await self._backend.groups.delete_topic(name)
+
+    def _topic_info(self, info: TopicInfo) -> m.TopicInfo:
+        leaders = self._broker.leaders(info)
+        return m.TopicInfo(
+            info.name, info.partitions, dict(info.settings), leaders, info.created_ms
+        )
+
+    def _topic_reply(self, info: TopicInfo, *, created: bool = False) -> m.TopicReply:
+        nodes, version = self._broker.addresses(), self._broker.version
+        return m.TopicReply(NO_REQUEST, self._topic_info(info), created, nodes, version)

@@ -1,0 +1,40 @@
+"""Functions that derive the resource to authorize from an operation's arguments."""
+
+from __future__ import annotations
+
+from chronosdb.node.api.access import (
+    CLUSTER,
+    SESSION,
+    Kind,
+    Resource,
+)
+
+
+def on_topic(_: object, topic: str, *_args: object, **_kwargs: object) -> Resource:
+    """Return the topic in the `topic` argument."""
+    return Resource(Kind.TOPIC, topic)
+
+
+def on_named_topic(_: object, name: str, *_args: object, **_kwargs: object) -> Resource:
+    """Return the topic in the `name` argument."""
+    return Resource(Kind.TOPIC, name)
+
+
+def on_group(_: object, topic: str, group: str, *_args: object, **_kwargs: object) -> Resource:
+    """Return the consumer group in the `topic` and `group` arguments."""
+    return Resource(Kind.GROUP, topic, group)
+
+
+def on_schedule(_: object, name: str, *_args: object, **_kwargs: object) -> Resource:
+    """Return the schedule in the `name` argument."""
+    return Resource(Kind.SCHEDULE, name)
+
+
+def on_cluster(*_args: object, **_kwargs: object) -> Resource:
+    """Return the resource that stands for the whole cluster."""
+    return CLUSTER
+
+
+def on_session(*_args: object, **_kwargs: object) -> Resource:
+    """Return the resource that stands for the caller's own session."""
+    return SESSION
