@@ -93,7 +93,7 @@ async def test_a_preview_of_a_rule_needs_no_schedule(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         night = dt.datetime(2030, 3, 30, 12, tzinfo=dt.UTC)
         rule: dict[str, Any] = {"cron": "30 2 * * *", "tz": "Europe/Paris", "after": night}
-        skipped = await db.schedules.preview(**rule, count=2)
+        skipped = await db.schedules.preview(gap="skip", **rule, count=2)
         shifted = await db.schedules.preview(**rule, gap="shift", count=2)
         assert skipped == [1_901_233_800_000, 1_901_320_200_000]
         assert shifted == [1_901_151_000_000, 1_901_233_800_000]

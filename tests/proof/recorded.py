@@ -229,7 +229,7 @@ class Recorded:
         """Call `schedules.put`. The resulting events have no publish call in the history."""
         content = content_of(None, {}, payload)
         args = {"name": name, "topic": topic, "content": content, "every_ms": round(1000 * every)}
-        work = self.client.schedules.put(name, topic, payload, every=every)
+        work = self.client.schedules.put(name, topic, payload, every=every, paused=False)
         await self.ask("put_schedule", args, work, _nothing)
 
     async def pause_schedule(self, name: str) -> None:

@@ -80,7 +80,7 @@ def test_show_as_text_and_json(chronos: Lines) -> None:
         "when          30 8 * * MON-FRI Europe/Paris",
         "next          paused",
         "start         2096-10-02T07:06:40.000Z",
-        "clock change  gap skip, fold first",
+        "clock change  gap shift, fold first",
         "catch up      all",
         "meta          n=1",
         "payload       base64:/w==",
@@ -95,7 +95,7 @@ def test_show_as_text_and_json(chronos: Lines) -> None:
         "cron": None,
         "every": 90.0,
         "tz": "UTC",
-        "gap": "skip",
+        "gap": "shift",
         "fold": "first",
         "start": FAR_MS,
         "end": None,
@@ -143,7 +143,9 @@ def test_preview_of_a_stored_schedule_and_an_ad_hoc_rule(chronos: Lines) -> None
         "2096-10-02T07:08:10.000Z",
     ]
     words = ["--cron", "30 2 * * *", "--tz", "Europe/Paris", "--after", "2030-03-30T12:00:00Z"]
-    assert chronos("preview", *words, "--count", "1") == ["2030-04-01T00:30:00.000Z"]
+    assert chronos("preview", *words, "--gap", "skip", "--count", "1") == [
+        "2030-04-01T00:30:00.000Z"
+    ]
     assert chronos("preview", *words, "--count", "1", "--gap", "shift", "--json") == [
         '{"occurrence": 1901151000000}'
     ]

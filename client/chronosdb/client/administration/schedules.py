@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from chronosdb.client.arguments import check_count, check_name, check_text, span_ms
 from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.client.network.cluster import Cluster
@@ -20,9 +22,12 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_NAME_CHARS,
     MAX_SCHEDULE_PAYLOAD_BYTES,
 )
+from chronosdb.wire.messages.schedules import AUTO
 
 #: Only keeps values encodable; the node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62
+#: The lowest feature level of a node that accepts `AUTO`.
+_AUTO_LEVEL: Final = 1
 _CATCH_UPS: Final = ("all", "latest", "none")
 
 Time = dt.datetime | int
@@ -75,39 +80,43 @@ class Schedules:
         tz: str = "UTC",
         key: bytes | None = None,
         meta: Meta | None = None,
-        gap: str = "skip",
-        fold: str = "first",
+        gap: str = AUTO,
+        fold: str = AUTO,
         catch_up: str | float = "all",
         jitter: float = 0.0,
         start: Time | None = None,
         end: Time | None = None,
-        paused: bool = False,
+        paused: bool | None = None,
     ) -> Schedule:
         """Create or replace a schedule that publishes `payload` to `topic` repeatedly.
 
         Pass either `cron` or `every`. If an identical schedule exists, it is left unchanged, even
-        if paused. A schedule has no occurrences from before it was stored.
+        if paused. An edit keeps the pause, and the phase of an unchanged interval. A schedule has
+        no occurrences from before it was stored.
 
         Args:
             name: The schedule's unique name.
             topic: The topic to publish to.
             payload: The body of each event.
-            cron: Five fields (minute hour day month weekday), or six with seconds first.
+            cron: Five fields (minute hour day month weekday), six with seconds first, or an alias
+                such as "@daily".
             every: An interval in seconds. The first occurrence is at `start`, or one interval from
                 now.
             tz: The IANA time zone for `cron`.
             key: The routing key of each event.
             meta: The headers of each event.
             gap: For local times skipped when clocks go forward: "skip" the occurrence, or "shift"
-                it later by the length of the gap.
-            fold: For local times repeated when clocks go back: "first", "last" or "both".
+                it later by the length of the gap. "auto" keeps a stored schedule's policy; a new
+                schedule with a fixed time shifts, and one with a wildcard minute or hour skips.
+            fold: For local times repeated when clocks go back: "first", "last" or "both". With
+                "auto", a fixed time fires once, and a wildcard minute or hour fires both times.
             catch_up: The missed occurrences to publish after downtime: "all", "latest", "none", or
                 a maximum age in seconds.
             jitter: The maximum delay added to each event, in seconds. The delay is deterministic
                 for a given occurrence.
             start: The earliest time of an occurrence (aware datetime or epoch ms).
             end: The exclusive upper bound on occurrences.
-            paused: Whether the schedule starts paused.
+            paused: True pauses the schedule. False resumes it if this call changes it.
 
         Raises:
             TypeError: a datetime is naive.
@@ -131,9 +140,17 @@ class Schedules:
             )
         spec = m.ScheduleSpec(topic, payload, checked_key, raw_meta, when, _catch_up(catch_up))
         checked = _check_schedule(name)
-        return await self._schedule(
-            lambda request: m.PutSchedule(request, checked, spec, bool(paused))
+        return await self._put(checked, spec, paused)
+
+    async def _put(self, name: str, spec: m.ScheduleSpec, paused: bool | None) -> Schedule:
+        older = replace(spec, timetable=_without_auto(spec.timetable))
+        reply = await self._cluster.call_compatible(
+            _AUTO_LEVEL,
+            lambda request: m.PutSchedule(request, name, spec, bool(paused), paused is False),
+            lambda request: m.PutSchedule(request, name, older, bool(paused)),
+            m.ScheduleReply,
         )
+        return _schedule(reply.schedule)
 
     async def get(self, name: str) -> Schedule:
         """Return the schedule called `name`.
@@ -188,8 +205,8 @@ class Schedules:
         cron: str | None = None,
         every: float | None = None,
         tz: str = "UTC",
-        gap: str = "skip",
-        fold: str = "first",
+        gap: str = AUTO,
+        fold: str = AUTO,
         start: Time | None = None,
         end: Time | None = None,
         after: Time | None = None,
@@ -214,8 +231,12 @@ class Schedules:
             what = _check_schedule(name)
         after_ms = None if after is None else epoch_ms(after)
         wanted = check_count("count", count, 1, MAX_PREVIEW)
-        reply = await self._cluster.call(
-            lambda request: m.PreviewSchedule(request, what, after_ms, wanted), m.Preview
+        older = what if isinstance(what, str) else _without_auto(what)
+        reply = await self._cluster.call_compatible(
+            _AUTO_LEVEL,
+            lambda request: m.PreviewSchedule(request, what, after_ms, wanted),
+            lambda request: m.PreviewSchedule(request, older, after_ms, wanted),
+            m.Preview,
         )
         return reply.occurrences
 
@@ -243,6 +264,14 @@ def _timetable(
         start_ms=None if start is None else epoch_ms(start),
         end_ms=None if end is None else epoch_ms(end),
         jitter_ms=span_ms("jitter", jitter, _SPAN_MAX_MS),
+    )
+
+
+def _without_auto(timetable: m.Timetable) -> m.Timetable:
+    """Replace `AUTO` policies with the defaults of version 0.1.0, whose nodes reject them."""
+    gap, fold = timetable.gap, timetable.fold
+    return replace(
+        timetable, gap="skip" if gap == AUTO else gap, fold="first" if fold == AUTO else fold
     )
 
 

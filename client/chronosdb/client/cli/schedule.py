@@ -53,19 +53,19 @@ def _rule_options(command: F) -> F:
         ),
         click.option(
             "--fold",
-            type=click.Choice(["first", "last", "both"]),
-            default="first",
+            type=click.Choice(["first", "last", "both", "auto"]),
+            default="auto",
             show_default=True,
             help="When clocks go back and a local time occurs twice, fire the first time, the last"
-            " time or both.",
+            " time or both. auto: keep the stored policy, or else do as a crontab does.",
         ),
         click.option(
             "--gap",
-            type=click.Choice(["skip", "shift"]),
-            default="skip",
+            type=click.Choice(["skip", "shift", "auto"]),
+            default="auto",
             show_default=True,
             help="When clocks go forward and a local time does not exist, skip the occurrence or"
-            " shift it past the gap.",
+            " shift it past the gap. auto: keep the stored policy, or else do as a crontab does.",
         ),
         click.option(
             "--tz",
@@ -83,8 +83,8 @@ def _rule_options(command: F) -> F:
         click.option(
             "--cron",
             metavar="FIELDS",
-            help='Cron expression, such as "30 8 * * MON-FRI". With six fields, the first is'
-            " seconds.",
+            help='Cron expression, such as "30 8 * * MON-FRI" or @daily. With six fields, the'
+            " first is seconds.",
         ),
     ):
         command = option(command)
@@ -128,7 +128,9 @@ def _catch_up(text: str) -> str | float:
     metavar="DURATION",
     help="Delay each occurrence by a pseudorandom amount up to this duration.",
 )
-@click.option("--paused", is_flag=True, help="Create the schedule in the paused state.")
+@click.option(
+    "--paused", is_flag=True, default=None, help="Create the schedule in the paused state."
+)
 @pass_app
 def put(
     app: App,

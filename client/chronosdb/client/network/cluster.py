@@ -96,6 +96,19 @@ class Cluster:
 
         return await self._on_any_node(once)
 
+    async def call_compatible(
+        self, level: int, make_request: RequestFactory, fallback: RequestFactory, expected: type[R]
+    ) -> R:
+        """Send a request to any node, or `fallback` if that node lacks feature level `level`."""
+
+        async def once(connection: Connection) -> R:
+            supported = connection.welcome.feature_level >= level
+            return await connection.send_request(make_request if supported else fallback).wait(
+                expected
+            )
+
+        return await self._on_any_node(once)
+
     async def _find_upgraded(self, level: int, older: Connection) -> Connection:
         if self.clustered:
             reply = await older.send_request(lambda r: m.DescribeCluster(r, None)).wait(

@@ -6,7 +6,7 @@ defaults.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -24,6 +24,8 @@ ScheduleName: TypeAlias = Annotated[
     str, Meta(pattern=NAME_PATTERN, max_length=MAX_SCHEDULE_NAME_CHARS)
 ]
 Word: TypeAlias = Annotated[str, Meta(max_length=64)]
+#: As `gap` or `fold` in a request: keep the stored policy, or else behave as a crontab does.
+AUTO: Final = "auto"
 
 
 class Timetable(Struct, frozen=True, array_like=True):
@@ -79,6 +81,8 @@ class PutSchedule(Message, frozen=True, array_like=True, tag=60):
     name: ScheduleName
     spec: ScheduleSpec
     paused: bool
+    #: Whether a changed definition resumes a paused schedule.
+    resume: bool = False
 
 
 class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):

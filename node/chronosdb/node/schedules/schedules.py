@@ -16,6 +16,7 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.schedules.defaults import complete_spec, complete_timetable
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import (
     LEAD_MS,
@@ -30,6 +31,7 @@ from chronosdb.raft import (
     AdvanceSchedules,
     Command,
     DeleteSchedule,
+    FeatureLevel,
     PauseSchedule,
     PutSchedule,
     Result,
@@ -84,7 +86,7 @@ class Schedules:
         fanout.serve(m.DeleteSchedule, self._serve_delete)
 
     async def put(
-        self, name: str, spec: m.ScheduleSpec, *, paused: bool
+        self, name: str, spec: m.ScheduleSpec, *, paused: bool, resume: bool = False
     ) -> tuple[m.Schedule, bool]:
         """Create or replace a schedule; return it and whether it was created.
 
@@ -95,12 +97,16 @@ class Schedules:
             NotFound: there is no such topic.
             Overloaded: there are too many schedules.
         """
+        if self._metadata.view.feature_level < FeatureLevel.V1:
+            spec = self._complete(name, spec)  # An older Raft leader would reject the defaults.
         forwarded = await self._forward(
-            m.PutSchedule(NO_REQUEST, name, spec, paused), m.ScheduleReply
+            m.PutSchedule(NO_REQUEST, name, spec, paused, resume), m.ScheduleReply
         )
         if forwarded is not None:
             return forwarded.schedule, forwarded.created
-        return await self._broker.run_shielded(partial(self._put, name, spec, paused=paused))
+        return await self._broker.run_shielded(
+            partial(self._put, name, spec, paused=paused, resume=resume)
+        )
 
     async def pause(self, name: str, *, paused: bool) -> m.Schedule:
         """Pause a schedule, or resume it from now on; raise NotFound if it does not exist."""
@@ -137,23 +143,24 @@ class Schedules:
         if isinstance(source, str):
             rule = Plan.of(await self._broker.lookup(partial(self._info, source))).rule
         else:
-            rule = rule_of(source, now_ms)
+            rule = rule_of(complete_timetable(source), now_ms)
         found = rule.after(now_ms if after_ms is None else after_ms)
         # Use a thread: searching a rule that rarely occurs is slow.
         return await self._env.threads.run(list, islice(found, count))
 
     async def _put(
-        self, name: str, spec: m.ScheduleSpec, *, paused: bool
+        self, name: str, spec: m.ScheduleSpec, *, paused: bool, resume: bool = False
     ) -> tuple[m.Schedule, bool]:
         catch_up_of(spec)
         await self._broker.lookup(partial(self._check_lead, spec))
-        await self._check_occurs(name, spec)
+        await self._check_occurs(name, self._complete(name, spec))
         async with self.scheduler.change():
             now_ms = self._env.clock.now_ms()
-            definition = encode_spec(spec)
+            definition = encode_spec(self._complete(name, spec))
             known = self._metadata.view.schedules.get(name)
-            if known is not None and known.matches(spec.topic, definition, paused=True):
-                paused = True  # Stay paused: applications put their schedules at every start.
+            if known is not None and known.paused:
+                # Stay paused: applications put their schedules at every start.
+                paused |= not resume or known.matches(spec.topic, definition, paused=True)
             if known is not None and not known.matches(spec.topic, definition, paused=paused):
                 await self.scheduler.publish_overdue(name, now_ms)
             command = PutSchedule(name, spec.topic, definition, paused, now_ms)
@@ -164,6 +171,11 @@ class Schedules:
                 await self._cancel_delayed(name, now_ms)
         self.scheduler.wake()
         return self._describe(self._info(name)), created
+
+    def _complete(self, name: str, spec: m.ScheduleSpec) -> m.ScheduleSpec:
+        return complete_spec(
+            spec, self._metadata.view.schedules.get(name), self._env.clock.now_ms()
+        )
 
     async def _check_occurs(self, name: str, spec: m.ScheduleSpec) -> None:
         """Raise InvalidArgument if the schedule has no future occurrence."""
@@ -329,7 +341,9 @@ class Schedules:
         return reply
 
     async def _serve_put(self, _peer: str, message: m.PutSchedule) -> m.ScheduleReply:
-        work = partial(self._put, message.name, message.spec, paused=message.paused)
+        work = partial(
+            self._put, message.name, message.spec, paused=message.paused, resume=message.resume
+        )
         return m.ScheduleReply(NO_REQUEST, *await self._broker.run_shielded(work))
 
     async def _serve_pause(self, _peer: str, message: m.PauseSchedule) -> m.ScheduleReply:

@@ -36,10 +36,12 @@ class ScheduleOperations(BaseSession):
 
     @operation(Action.ADMINISTER, on_schedule, m.PutSchedule, also=_publish_to_topic)
     async def put_schedule(
-        self, name: str, *, spec: m.ScheduleSpec, paused: bool = False
+        self, name: str, *, spec: m.ScheduleSpec, paused: bool = False, resume: bool = False
     ) -> m.ScheduleReply:
-        """Create or replace a schedule."""
-        schedule, created = await self._backend.schedules.put(name, spec, paused=paused)
+        """Create or replace a schedule. A paused one stays paused unless `resume` is true."""
+        schedule, created = await self._backend.schedules.put(
+            name, spec, paused=paused, resume=resume
+        )
         return m.ScheduleReply(NO_REQUEST, schedule, created)
 
     @operation(Action.READ, on_schedule, m.GetSchedule)

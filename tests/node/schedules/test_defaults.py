@@ -1,0 +1,92 @@
+"""Defaults of new schedules, and the properties that an edit keeps."""
+
+import datetime as dt
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import pairwise
+
+import pytest
+import trio
+
+from chronosdb.client import InvalidArgument
+from chronosdb.node.schedules.defaults import complete_timetable
+from tests.support.in_process import START_MS, broker
+from tests.support.schedule_owner import DAY_MS, spec
+
+
+@asynccontextmanager
+async def schedules(clock):
+    async with broker(clock) as node, node.library(timeout_s=60) as db:
+        await db.create_topic("t")
+        yield db.schedules, partial(db.schedules.put, "s", "t")
+
+
+@pytest.mark.parametrize(
+    ("cron", "day", "minutes"),
+    [
+        ("30 2 * * *", "03-22", {23 * 60, 24 * 60}),
+        ("30 2 * * *", "10-25", {24 * 60, 25 * 60}),
+        ("*/5 * * * *", "03-25", {5}),
+        ("*/5 * * * *", "10-28", {5}),
+        ("@hourly", "10-28", {60}),
+    ],
+)
+async def test_clock_changes_are_handled_as_in_a_crontab(clock, cron, day, minutes):
+    async with schedules(clock) as (api, put):
+        await put(b"", cron=cron, tz="Europe/Berlin")
+        after = dt.datetime.fromisoformat(f"2040-{day}T00:00Z")
+        times = await api.preview("s", after=after, count=40)
+        assert {(b - a) // 60_000 for a, b in pairwise(times)} == minutes
+        assert times == await api.preview(cron=cron, tz="Europe/Berlin", after=after, count=40)
+
+
+async def test_a_stored_policy_survives_a_put_that_names_none(clock):
+    async with schedules(clock) as (_, put):
+        stored = await put(b"", cron="30 2 * * *", gap="skip", fold="first")
+        assert await put(b"", cron="30 2 * * *") == stored
+
+
+async def test_a_default_policy_follows_a_new_expression(clock):
+    async with schedules(clock) as (_, put):
+        await put(b"", cron="*/5 * * * *")
+        daily = await put(b"", cron="30 2 * * *")
+        assert (daily.gap, daily.fold) == ("shift", "first")
+
+
+async def test_an_edit_keeps_the_phase_of_an_interval(clock):
+    async with schedules(clock) as (_, put):
+        first = await put(b"1", every=60)
+        await trio.sleep(70)
+        edited = await put(b"2", every=60)
+        assert edited.next_ts == first.next_ts + 60_000
+        await trio.sleep(1)
+        assert await put(b"2", every=60) == edited
+
+
+async def test_an_edit_can_remove_a_distant_start(clock):
+    async with schedules(clock) as (_, put):
+        await put(b"", every=60, start=START_MS + DAY_MS)
+        assert (await put(b"", every=60)).next_ts == START_MS + 60_000
+
+
+async def test_an_edit_keeps_the_pause_unless_told_to_resume(clock):
+    async with schedules(clock) as (api, put):
+        await put(b"1", every=60)
+        await api.pause("s")
+        assert (await put(b"2", every=60)).paused
+        assert (await put(b"2", every=60, paused=False)).paused
+        assert not (await put(b"3", every=60, paused=False)).paused
+
+
+@pytest.mark.parametrize(
+    ("rule", "advice"),
+    [
+        ({"every_ms": DAY_MS, "tz": "Europe/Berlin"}, "--cron"),
+        ({"cron": "*/90 * * * *"}, "--every"),
+    ],
+)
+def test_a_misleading_rule_is_refused_unless_it_is_stored(rule, advice):
+    timetable = spec(**rule).timetable
+    with pytest.raises(InvalidArgument, match=advice):
+        complete_timetable(timetable)
+    assert complete_timetable(timetable, stored=timetable) == timetable
