@@ -95,7 +95,7 @@ def test_show_as_text_and_json(chronos: Lines) -> None:
         "cron": None,
         "every": 90.0,
         "tz": "UTC",
-        "gap": "shift",
+        "gap": "skip",
         "fold": "first",
         "start": FAR_MS,
         "end": None,
