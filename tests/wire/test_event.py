@@ -15,7 +15,7 @@ from chronosdb.wire.limits import MAX_PAYLOAD_BYTES, MAX_TIME_MS, MIN_TIME_MS
 @pytest.mark.parametrize(
     "fields",
     [
-        {"payload": "text"},
+        {"payload": "\ud800"},
         {"payload": bytearray(1)},
         {"payload": bytes(MAX_PAYLOAD_BYTES + 1)},
         {"schedule_ts": 1.5},
@@ -28,7 +28,7 @@ from chronosdb.wire.limits import MAX_PAYLOAD_BYTES, MAX_TIME_MS, MIN_TIME_MS
         {"message_id": "\ud800"},
         {"key": b""},
         {"key": bytes(1025)},
-        {"key": "k"},
+        {"key": 7},
     ],
 )
 def test_invalid_event_is_rejected(fields: dict[str, Any]) -> None:
@@ -52,7 +52,7 @@ def test_a_datetime_rounds_up_to_the_millisecond(at: dt.datetime) -> None:
     assert 0 <= epoch_ms(at) * 1000 - exact_us < 1000
 
 
-@pytest.mark.parametrize("at", ["2030-01-01", 1.5, True, None, dt.date(2030, 1, 1)])
+@pytest.mark.parametrize("at", [b"2030-01-01", 1.5, True, None, dt.date(2030, 1, 1)])
 def test_a_time_of_another_type_is_a_type_error(at: Any) -> None:
     with pytest.raises(TypeError, match="aware datetime or epoch ms"):
         epoch_ms(at)

@@ -42,7 +42,7 @@ def test_sizes(text: str, nbytes: int) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "s", "30", "30x", "30S", "-1s", "1e3s", "1_0s", "٣s", "1s2", "0.1ms", "9" * 20 + "s"],
+    ["", "s", "30", "30x", "30M", "-1s", "1e3s", "1_0s", "٣s", "1s2", "0.1ms", "9" * 20 + "s"],
 )
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"duration|whole number"):

@@ -1,6 +1,6 @@
 """The protocol shared by clients and nodes: events, messages, errors and limits.
 
-This package performs no I/O and reads no clock.
+This package reads no clock, and no files other than the time zone database.
 """
 
 from __future__ import annotations

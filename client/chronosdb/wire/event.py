@@ -4,32 +4,44 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
+from uuid import UUID  # noqa: TID251 - only the type; no UUID is generated
 
 import msgspec
+from msgspec.structs import force_setattr
 
+from chronosdb.wire.epoch import CALENDAR_END_MS, EPOCH_SECONDS, datetime_ms
+from chronosdb.wire.epoch import check_time as check_time  # noqa: PLC0414 - re-exported
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import (
     MAX_KEY_BYTES,
     MAX_MESSAGE_ID_BYTES,
     MAX_PAYLOAD_BYTES,
-    MAX_TIME_MS,
-    MIN_TIME_MS,
 )
+from chronosdb.wire.times import is_now, parse_time_ms
 
 MetaValue: TypeAlias = str | bytes | int | float | bool | None
 Meta: TypeAlias = Mapping[str, MetaValue]
+#: An aware datetime, epoch milliseconds, or text such as "2030-01-31T08:00Z".
+Time: TypeAlias = dt.datetime | int | str
+#: A timedelta, seconds, or text such as "1h30m".
+Duration: TypeAlias = dt.timedelta | float | str
+#: A payload. Text is stored as UTF-8.
+Data: TypeAlias = bytes | str
+#: A routing key. Text is stored as UTF-8, and a UUID as its text.
+Key: TypeAlias = bytes | str | UUID
+MessageId: TypeAlias = str | UUID
 
-#: Epoch seconds from 2001 to 2286. Read as milliseconds they fall in 1970, so they are rejected.
-_SECONDS: Final = range(10**9, 10**10)
-_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-_MILLISECOND: Final = dt.timedelta(milliseconds=1)
+_USUAL_START_MS: Final = EPOCH_SECONDS.stop
 
 
 # A msgspec struct is ten times faster to create than a frozen dataclass. gc=False is safe because
 # the fields cannot form a reference cycle.
 class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """An event to publish with `Client.publish_many`.
+
+    The constructor also takes text as payload or key, a UUID as id or key, and aware datetimes or
+    text as times. It converts them to the types of the attributes.
 
     Attributes:
         payload: The event's body, at most 4 MiB.
@@ -54,49 +66,61 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     relative: bool = False
     expires_ts: int | None = None
 
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            payload: Data,
+            schedule_ts: Time | None = None,
+            message_id: MessageId | None = None,
+            key: Key | None = None,
+            meta: Meta = ...,
+            relative: bool = False,
+            expires_ts: Time | None = None,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
-        if not isinstance(self.payload, bytes):
-            raise InvalidArgument(f"payload must be bytes, not {type(self.payload).__name__}")
-        if len(self.payload) > MAX_PAYLOAD_BYTES:
-            raise InvalidArgument(
-                f"payload is {len(self.payload)} bytes; at most {MAX_PAYLOAD_BYTES} are allowed"
-            )
-        # Inline checks avoid a function call for typical times and ids.
+        # Inline checks avoid a function call for typical values.
+        if type(self.payload) is not bytes or len(self.payload) > MAX_PAYLOAD_BYTES:
+            force_setattr(self, "payload", check_payload(self.payload))
         due = self.schedule_ts
-        if due is not None and not (type(due) is int and _SECONDS.stop <= due <= MAX_TIME_MS):
-            check_time(due)
+        if due is not None and not (type(due) is int and _USUAL_START_MS <= due < CALENDAR_END_MS):
+            force_setattr(
+                self, "schedule_ts", None if is_now(due) else _field_ms(due, "schedule_ts")
+            )
         name = self.message_id
         if name is not None and not (
             type(name) is str and name.isascii() and 0 < len(name) <= MAX_MESSAGE_ID_BYTES
         ):
-            check_message_id(name)
-        if self.key is not None:
-            check_key(self.key)
+            force_setattr(self, "message_id", check_message_id(name).decode())
+        key = self.key
+        if key is not None and not (type(key) is bytes and 0 < len(key) <= MAX_KEY_BYTES):
+            force_setattr(self, "key", check_key(key))
         if self.expires_ts is not None:
-            check_expiry(self.expires_ts, self.schedule_ts)
+            force_setattr(self, "expires_ts", check_expiry(self.expires_ts, self.schedule_ts))
 
     def named(self, message_id: str) -> Event:
         """Return a copy with `message_id`; raise InvalidArgument if the id is invalid."""
         return msgspec.structs.replace(self, message_id=message_id)
 
 
-def check_time(value: object) -> int:
-    """Validate a time in epoch milliseconds.
+def check_payload(payload: object) -> bytes:
+    """Validate an event's body and return it as bytes.
 
     Raises:
-        InvalidArgument: the value is not an int, is out of range, or looks like epoch seconds.
+        InvalidArgument: the payload is too large, or is neither bytes nor a str.
     """
-    if not isinstance(value, int) or isinstance(value, bool):
-        raise InvalidArgument(f"a time must be an int (epoch ms), not {type(value).__name__}")
-    if not MIN_TIME_MS <= value <= MAX_TIME_MS:
+    if isinstance(payload, str):
+        payload = _utf8("payload", payload)
+    if not isinstance(payload, bytes):
+        hint = "; to publish it as JSON, use json=" if isinstance(payload, (dict, list)) else ""
+        raise InvalidArgument(f"payload must be bytes or a str, not {type(payload).__name__}{hint}")
+    if len(payload) > MAX_PAYLOAD_BYTES:
         raise InvalidArgument(
-            f"time {value} is outside the supported range, {MIN_TIME_MS} … {MAX_TIME_MS} ms"
+            f"payload is {len(payload)} bytes; at most {MAX_PAYLOAD_BYTES} are allowed"
         )
-    if value in _SECONDS:
-        raise InvalidArgument(
-            f"time {value} looks like seconds; times are epoch milliseconds, so multiply it by 1000"
-        )
-    return value
+    return payload
 
 
 def check_expiry(expires_ts: object, schedule_ts: int | None) -> int:
@@ -105,10 +129,7 @@ def check_expiry(expires_ts: object, schedule_ts: int | None) -> int:
     Raises:
         InvalidArgument: `expires_ts` is invalid or not after `schedule_ts`.
     """
-    try:
-        checked = check_time(expires_ts)
-    except InvalidArgument as error:
-        raise InvalidArgument(f"invalid expires_ts: {error}") from None
+    checked = _field_ms(expires_ts, "expires_ts")
     if schedule_ts is not None and checked <= schedule_ts:
         raise InvalidArgument(
             f"expires_ts {checked} is not after schedule_ts {schedule_ts}: the event would never be"
@@ -121,14 +142,13 @@ def check_message_id(message_id: object) -> bytes:
     """Validate a message id and return it as UTF-8.
 
     Raises:
-        InvalidArgument: the id is not a str of 1 to 128 bytes.
+        InvalidArgument: the id is not a UUID or a str of 1 to 128 bytes.
     """
-    if not isinstance(message_id, str):
-        raise InvalidArgument(f"message_id must be a str, not {type(message_id).__name__}")
-    try:
-        raw = message_id.encode()
-    except UnicodeEncodeError as error:
-        raise InvalidArgument(f"message_id is not valid Unicode: {error}") from None
+    if not isinstance(message_id, (str, UUID)):
+        raise InvalidArgument(
+            f"message_id must be a str or a UUID, not {type(message_id).__name__}"
+        )
+    raw = _utf8("message_id", message_id)
     if not 1 <= len(raw) <= MAX_MESSAGE_ID_BYTES:
         raise InvalidArgument(
             f"message_id is {len(raw)} bytes; 1 to {MAX_MESSAGE_ID_BYTES} are allowed"
@@ -137,13 +157,15 @@ def check_message_id(message_id: object) -> bytes:
 
 
 def check_key(key: object) -> bytes:
-    """Validate a routing key.
+    """Validate a routing key and return it as bytes.
 
     Raises:
-        InvalidArgument: the key is empty, too long, or not bytes.
+        InvalidArgument: the key is empty, too long, or not bytes, a str or a UUID.
     """
+    if isinstance(key, (str, UUID)):
+        key = _utf8("key", key)
     if not isinstance(key, bytes):
-        raise InvalidArgument(f"key must be bytes, not {type(key).__name__}")
+        raise InvalidArgument(f"key must be bytes, a str or a UUID, not {type(key).__name__}")
     if not 1 <= len(key) <= MAX_KEY_BYTES:
         raise InvalidArgument(
             f"key is {len(key)} bytes; 1 to {MAX_KEY_BYTES} are allowed (use None for no key)"
@@ -151,19 +173,42 @@ def check_key(key: object) -> bytes:
     return key
 
 
-def epoch_ms(at: dt.datetime | int) -> int:
-    """Convert an aware datetime or epoch ms to epoch ms, rounding up so no event is early.
+def epoch_ms(at: object, what: str = "time", *, now_ms: int | None = None) -> int:
+    """Convert a `Time` to epoch ms, rounding up so that no event is early.
+
+    `what` names the argument in errors. The text "now" is accepted only with `now_ms`.
 
     Raises:
         TypeError: `at` is a naive datetime or has another type.
-        InvalidArgument: `at` is out of range.
+        InvalidArgument: `at` is malformed, out of range, or looks like another unit.
     """
     if isinstance(at, dt.datetime):
-        if at.tzinfo is None or at.utcoffset() is None:
+        if at.utcoffset() is None:
             raise TypeError(
-                "cannot use a naive datetime; give it a time zone, e.g. datetime.now(timezone.utc)"
+                f"{what} cannot be a naive datetime; give it a time zone, e.g."
+                " datetime.now(timezone.utc)"
             )
-        return -((_EPOCH - at) // _MILLISECOND)
-    if not isinstance(at, int) or isinstance(at, bool):
-        raise TypeError(f"a time must be an aware datetime or epoch ms, not {type(at).__name__}")
-    return check_time(at)
+        return datetime_ms(at)
+    if not isinstance(at, (int, str)) or isinstance(at, bool):
+        raise TypeError(
+            f"{what} must be an aware datetime or epoch ms (an int), not {type(at).__name__}"
+        )
+    try:
+        return parse_time_ms(at, now_ms=now_ms) if isinstance(at, str) else check_time(at)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"invalid {what}: {error}") from None
+
+
+def _field_ms(value: object, field: str) -> int:
+    """Convert a time field of an `Event`, which reports wrong types as InvalidArgument."""
+    try:
+        return epoch_ms(value, field)
+    except TypeError as error:
+        raise InvalidArgument(str(error)) from None
+
+
+def _utf8(what: str, value: str | UUID) -> bytes:
+    try:
+        return (value if isinstance(value, str) else str(value)).encode()
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(f"{what} is not valid Unicode: {error}") from None

@@ -1,0 +1,52 @@
+"""JSON payloads: the `json=` argument of publishing methods, and `event.json()`."""
+
+from __future__ import annotations
+
+import json as stdlib_json
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.event import Data, check_payload
+from chronosdb.wire.text import quoted
+
+#: The default of `json=`. None cannot be the default, because it is the JSON value null.
+NO_JSON: Final[object] = msgspec.UNSET
+
+# msgspec's own encoder would silently turn NaN into null. Sets are sorted, so that another process
+# that publishes the same value produces a duplicate and not a conflict.
+_encode: Final = stdlib_json.JSONEncoder(
+    ensure_ascii=False,
+    allow_nan=False,
+    separators=(",", ":"),
+    default=partial(msgspec.to_builtins, order="deterministic"),
+).encode
+
+
+def payload_of(payload: Data | None, json: object) -> bytes:
+    """Return an event's body, given either as `payload` or as a value to encode as JSON.
+
+    Raises:
+        TypeError: both are given, or neither.
+        InvalidArgument: the body is too large or cannot be encoded.
+    """
+    if (payload is None) == (json is NO_JSON):
+        raise TypeError("give either a payload or json=")
+    if payload is None:
+        try:
+            payload = _encode(json)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidArgument(f"json= cannot be encoded: {error}") from None
+    return check_payload(payload)
+
+
+def decode_json(payload: bytes, message_id: str) -> Any:
+    """Decode an event's payload as JSON, or raise a ValueError that names the event."""
+    try:
+        return stdlib_json.loads(payload)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(
+            f"the payload of event {quoted(message_id)} is not JSON: {error}"
+        ) from None

@@ -1,0 +1,78 @@
+"""Parsing of time zones. Rules come from the `tzdata` package, so that all hosts agree."""
+
+from __future__ import annotations
+
+import datetime as dt
+import difflib
+import re
+from functools import cache
+from importlib.resources import files
+from typing import Final
+from zoneinfo import ZoneInfo
+
+import tzdata
+
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.text import quoted
+
+_OFFSET: Final = re.compile(
+    r"(?:utc|gmt)? ?([+-])([01]\d|2[0-3]|\d(?!\d))(?::?([0-5]\d)(?::?([0-5]\d))?)?", re.ASCII
+)
+_MAX_NAME_CHARS: Final = 64
+
+
+def parse_zone(text: str) -> dt.tzinfo:
+    """Parse an IANA name in any case ("europe/berlin"), "UTC", "Z" or an offset ("+02:00").
+
+    Raises:
+        InvalidArgument: there is no such zone.
+    """
+    return parse_offset(text) or _load(zone_name(text))
+
+
+def parse_offset(text: str) -> dt.timezone | None:
+    """Parse a fixed offset such as "Z", "UTC", "+02:00" or "GMT-5"; return None for other text."""
+    text = text.strip().lower()
+    if text in {"z", "utc", "gmt"}:
+        return dt.UTC
+    match = _OFFSET.fullmatch(text)
+    if match is None:
+        return None
+    sign, hours, minutes, seconds = match.groups("0")
+    offset = dt.timedelta(hours=int(hours), minutes=int(minutes), seconds=int(seconds))
+    return dt.timezone(-offset if sign == "-" else offset)
+
+
+def zone_name(zone: str | dt.tzinfo) -> str:
+    """Return the IANA spelling of a zone given by name, as a `ZoneInfo` or as `datetime.UTC`.
+
+    Raises:
+        InvalidArgument: the zone has no IANA name. This includes fixed offsets other than UTC.
+    """
+    if isinstance(zone, dt.timezone):
+        # Drop the label: `astimezone()` calls +01:00 "CET", the name of a zone with summer time.
+        zone = dt.timezone(zone.utcoffset(None))
+    text = str(zone).strip()
+    wanted = text[:_MAX_NAME_CHARS].lower().replace(" ", "_")
+    if wanted in _names():
+        return _names()[wanted]
+    if parse_offset(text) == dt.UTC:
+        return "UTC"
+    similar = [name for name in _names() if name.endswith(f"/{wanted}")]
+    similar = similar or difflib.get_close_matches(wanted, _names(), n=1, cutoff=0.85)
+    example = _names()[similar[0]] if similar else "Europe/Paris"
+    raise InvalidArgument(
+        f'there is no time zone {quoted(text)}; use an IANA name such as "{example}", or "UTC"'
+    )
+
+
+@cache
+def _names() -> dict[str, str]:
+    """Return all IANA names, keyed by their lower-case form."""
+    return {name.lower(): name for name in (files(tzdata) / "zones").read_text("ascii").split()}
+
+
+@cache
+def _load(name: str) -> ZoneInfo:
+    with (files(tzdata) / "zoneinfo" / name).open("rb") as file:
+        return ZoneInfo.from_file(file, key=name)
