@@ -41,7 +41,7 @@ def test_retention_is_given_in_seconds_and_only_once() -> None:
     with pytest.raises(InvalidArgument, match="retention must be 0 to"):
         a.check_settings({}, -1)
     with pytest.raises(TypeError, match="retention must be seconds"):
-        a.check_settings({}, "7d")
+        a.check_settings({}, b"1d")
 
 
 @pytest.mark.parametrize("ms", [0, 1, 2007, 4014, 86_400_001, 3_162_239_999_999])
@@ -74,7 +74,7 @@ def test_mode_is_ordered_or_shared() -> None:
         a.check_mode("both")
 
 
-@pytest.mark.parametrize("timeout", [0, -1, math.nan, math.inf, "1", None, True])
+@pytest.mark.parametrize("timeout", [0, -1, math.nan, math.inf, b"1", None, True])
 def test_a_timeout_is_positive_and_finite(timeout: Any) -> None:
     with pytest.raises(InvalidArgument, match="timeout must be a positive number"):
         a.check_timeout(timeout)
@@ -99,7 +99,7 @@ def test_after_is_not_negative_and_finite(after: float) -> None:
         a.due_time(None, after, lambda: WALL_MS)
 
 
-@pytest.mark.parametrize("after", ["1", True, dt.timedelta(1)])
+@pytest.mark.parametrize("after", [b"1", True, dt.date(2030, 1, 1)])
 def test_after_is_a_number(after: Any) -> None:
     with pytest.raises(TypeError, match="after must be seconds"):
         a.due_time(None, after, lambda: WALL_MS)

@@ -12,8 +12,10 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, TypeGuard
 
+from chronosdb.client.time_warning import warn_if_implausible
+from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.event import epoch_ms
+from chronosdb.wire.event import Duration, Time, epoch_ms
 from chronosdb.wire.limits import (
     MAX_CREDITS,
     MAX_NAME_CHARS,
@@ -22,6 +24,8 @@ from chronosdb.wire.limits import (
     MAX_TIME_MS,
     NAME_PATTERN,
 )
+from chronosdb.wire.times import is_now
+from chronosdb.wire.units import parse_duration_ms
 
 MODES: Final = ("ordered", "shared")
 STARTS: Final = ("earliest", "latest")
@@ -110,7 +114,7 @@ def check_mode(mode: object) -> str:
     return str(mode)
 
 
-def check_start(start: object) -> str | int:
+def check_start(start: object, what: str = "start", now_ms: int | None = None) -> str | int:
     """Convert a group's start position to "earliest", "latest" or epoch ms.
 
     Raises:
@@ -119,9 +123,11 @@ def check_start(start: object) -> str | int:
     if start in STARTS:
         return str(start)
     if isinstance(start, (int, dt.datetime)) and not isinstance(start, bool):
-        return epoch_ms(start)
+        return epoch_ms(start, what)
+    if isinstance(start, str) and (is_now(start) or not start.isalpha()):
+        return epoch_ms(start, what, now_ms=now_ms)
     raise InvalidArgument(
-        f"start must be 'earliest', 'latest', an aware datetime or epoch ms, not {_shown(start)}"
+        f"{what} must be 'earliest', 'latest', an aware datetime or epoch ms, not {_shown(start)}"
     )
 
 
@@ -137,7 +143,8 @@ def check_text(what: str, value: object, max_chars: int) -> str:
 
 
 def check_timeout(timeout: object) -> float:
-    """Validate a positive, finite timeout in seconds."""
+    """Validate a positive, finite timeout, and return it in seconds."""
+    timeout = as_seconds("timeout", timeout)
     if not _is_number(timeout) or not (0 < timeout < math.inf):
         raise InvalidArgument(
             f"timeout must be a positive number of seconds, not {_shown(timeout)}"
@@ -152,24 +159,49 @@ def check_rate(rate: object) -> float:
     return float(rate)
 
 
-def span_ms(what: str, seconds: object, limit_ms: int) -> int:
-    """Validate a duration in seconds, and return it in milliseconds, rounded up.
+def as_seconds(what: str, duration: object) -> object:
+    """Convert a timedelta, or text such as "5m", to seconds. Other values are left unchanged."""
+    if isinstance(duration, dt.timedelta):
+        return duration.total_seconds()
+    if not isinstance(duration, str):
+        return duration
+    try:
+        return parse_duration_ms(duration) / 1000
+    except InvalidArgument as error:
+        raise InvalidArgument(f"invalid {what}: {error}") from None
+
+
+def span_ms(what: str, duration: object, limit_ms: int) -> int:
+    """Validate a `Duration`, and return it in milliseconds, rounded up.
 
     The duration must be between 0 and `limit_ms`.
 
     Raises:
-        TypeError: `seconds` is not a number.
+        TypeError: `duration` has another type.
     """
+    seconds = as_seconds(what, duration)
     if not _is_number(seconds):
-        raise TypeError(f"{what} must be seconds (int or float), not {type(seconds).__name__}")
+        raise TypeError(
+            f"{what} must be seconds (int or float) or a timedelta, not {type(seconds).__name__}"
+        )
     if not 0 <= seconds <= limit_ms / 1000:  # also refuses NaN
         raise InvalidArgument(f"{what} must be 0 to {limit_ms // 1000} seconds, not {seconds}")
     # Round to microseconds first, because 2.007 * 1000 is slightly above 2007.
     return math.ceil(round(seconds * 1000, 3))
 
 
+def time_ms(what: str, time: Time, now_ms: Callable[[], int]) -> int:
+    """Convert a `Time` to epoch ms, with a warning if it is an implausible number."""
+    if isinstance(time, str):
+        return epoch_ms(time, what, now_ms=now_ms())
+    checked = epoch_ms(time, what)
+    if isinstance(time, int):
+        warn_if_implausible(what, time, now_ms)
+    return checked
+
+
 def due_time(
-    at: dt.datetime | int | None, after: float | None, now_ms: Callable[[], int]
+    at: Time | None, after: Duration | None, now_ms: Callable[[], int]
 ) -> tuple[int | None, bool]:
     """Return an event's due time as a pair (epoch ms, is_relative).
 
@@ -180,16 +212,16 @@ def due_time(
     """
     if at is not None and after is not None:
         raise TypeError("give at= or after=, not both")
-    if at is not None:
-        return epoch_ms(at), False
+    if at is not None and not is_now(at):
+        return time_ms("at", at, now_ms), False
     if after is None:
         return None, True
-    return now_ms() + span_ms("after", after, MAX_TIME_MS), True
+    return now_ms() + check_delay(span_ms("after", after, MAX_TIME_MS), "after", "use at="), True
 
 
 def expiry_time(
-    expires_at: dt.datetime | int | None,
-    expires_after: float | None,
+    expires_at: Time | None,
+    expires_after: Duration | None,
     due_ms: int | None,
     now_ms: Callable[[], int],
 ) -> int | None:
@@ -201,11 +233,12 @@ def expiry_time(
     if expires_at is not None and expires_after is not None:
         raise TypeError("give expires_at= or expires_after=, not both")
     if expires_at is not None:
-        return epoch_ms(expires_at)
+        return time_ms("expires_at", expires_at, now_ms)
     if expires_after is None:
         return None
     start_ms = now_ms() if due_ms is None else due_ms
-    return start_ms + span_ms("expires_after", expires_after, MAX_TIME_MS)
+    life_ms = span_ms("expires_after", expires_after, MAX_TIME_MS)
+    return start_ms + check_delay(life_ms, "expires_after", "use expires_at=")
 
 
 def _is_number(value: object) -> TypeGuard[float]:

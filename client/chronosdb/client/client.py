@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -26,6 +25,7 @@ from chronosdb.client.arguments import (
     check_settings,
     check_start,
     due_time,
+    time_ms,
 )
 from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
@@ -51,12 +51,23 @@ from chronosdb.client.replay.options import check_follow, check_speed, replay_op
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import NotFound
-from chronosdb.wire.event import Meta, check_key, check_message_id, epoch_ms
+from chronosdb.wire.event import (
+    Data,
+    Duration,
+    Key,
+    MessageId,
+    Meta,
+    Time,
+    check_key,
+    check_message_id,
+)
+from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import MAX_BATCH_EVENTS, MAX_TIME_MS, MIN_TIME_MS
 from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary, NodeStats, TopicInfo
 
@@ -94,7 +105,7 @@ class Client:
         replication: int | None = None,
         min_insync: int | None = None,
         acks: str | None = None,
-        retention: float | None = None,
+        retention: Duration | None = None,
         **settings: int,
     ) -> TopicInfo:
         """Create a topic, or return it if it exists with the same partitions and settings.
@@ -128,7 +139,7 @@ class Client:
         name: str,
         *,
         acks: str | None = None,
-        retention: float | None = None,
+        retention: Duration | None = None,
         reset: Iterable[str] = (),
         **settings: int,
     ) -> TopicInfo:
@@ -168,15 +179,16 @@ class Client:
     async def publish(
         self,
         topic: str,
-        payload: bytes,
+        payload: Data | None = None,
         *,
-        message_id: str | None = None,
-        key: bytes | None = None,
+        json: object = NO_JSON,
+        message_id: MessageId | None = None,
+        key: Key | None = None,
         meta: Meta | None = None,
-        at: dt.datetime | int | None = None,
-        after: float | None = None,
-        expires_at: dt.datetime | int | None = None,
-        expires_after: float | None = None,
+        at: Time | None = None,
+        after: Duration | None = None,
+        expires_at: Time | None = None,
+        expires_after: Duration | None = None,
         acks: str | None = None,
     ) -> PublishResult:
         """Publish one event, and return once it is on disk.
@@ -185,15 +197,16 @@ class Client:
 
         Args:
             topic: The topic to publish to.
-            payload: The event's body, at most 4 MiB.
+            payload: The event's body, at most 4 MiB. Text is stored as UTF-8.
+            json: A value to encode as the payload instead; read it with `event.json()`.
             message_id: The id used for deduplication: republishing an event with the same id does
                 not store it again. Generated if omitted.
             key: The routing key. Events with the same key go to the same partition.
             meta: Headers delivered with the event.
-            at: The due time, as an aware datetime or epoch ms.
-            after: The due time, in seconds from now.
+            at: The due time, as an aware datetime, epoch ms or ISO-8601 text.
+            after: The delay from now, as a timedelta, seconds or text such as "5m".
             expires_at: The time from which the event is no longer delivered or retried.
-            expires_after: The expiry, in seconds after the due time.
+            expires_after: The expiry, as a duration after the due time.
             acks: The replicas that must store the event: the "leader", a "quorum" of the in-sync
                 replicas, or "all" of them. Defaults to the topic's setting.
 
@@ -205,7 +218,7 @@ class Client:
             Conflict: `message_id` was already published with different content.
         """
         event = new_event(
-            payload,
+            payload_of(payload, json),
             # Assign the id now: it selects the partition and must be the same on every retry.
             message_id=self._ids.take(1)[0] if message_id is None else message_id,
             key=key,
@@ -241,8 +254,12 @@ class Client:
         """
         check_name("topic", topic)
         acks_level = check_acks(acks)
+        batch = list(events)
+        # A wrong unit affects all events alike, so the first stands for the rest.
+        if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
+            warn_if_implausible("schedule_ts", batch[0].schedule_ts, self._seams.now_ms)
         return await publish_events(
-            self._cluster, self._topics, topic, list(events), self._ids, acks=acks_level
+            self._cluster, self._topics, topic, batch, self._ids, acks=acks_level
         )
 
     @asynccontextmanager
@@ -250,7 +267,7 @@ class Client:
         self,
         topic: str,
         *,
-        linger: float = 0.005,
+        linger: Duration = 0.005,
         max_batch: int = 1000,
         max_buffered: int = 10_000,
         acks: str | None = None,
@@ -288,7 +305,7 @@ class Client:
             publisher.close()
 
     async def get(
-        self, topic: str, message_id: str, *, key: bytes | None = None
+        self, topic: str, message_id: MessageId, *, key: Key | None = None
     ) -> StoredEvent | None:
         """Return the event with `message_id`, or None if it is not stored.
 
@@ -310,9 +327,9 @@ class Client:
         self,
         topic: str,
         *,
-        start: dt.datetime | int | None = None,
-        end: dt.datetime | int | None = None,
-        key: bytes | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
+        key: Key | None = None,
     ) -> AsyncIterator[StoredEvent]:
         """Iterate over the unfired events due in [start, end), in order of due time.
 
@@ -333,9 +350,9 @@ class Client:
         self,
         topic: str,
         *,
-        start: dt.datetime | int | None = None,
-        end: dt.datetime | int | None = None,
-        key: bytes | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
+        key: Key | None = None,
     ) -> int:
         """Count the unfired events due in [start, end).
 
@@ -346,7 +363,7 @@ class Client:
         return await count_pending(self._cluster, selection, partitions)
 
     async def cancel(
-        self, topic: str, message_id: str, *, key: bytes | None = None
+        self, topic: str, message_id: MessageId, *, key: Key | None = None
     ) -> ChangeResult:
         """Cancel a pending event so that it never fires.
 
@@ -361,11 +378,11 @@ class Client:
     async def reschedule(
         self,
         topic: str,
-        message_id: str,
+        message_id: MessageId,
         *,
-        at: dt.datetime | int | None = None,
-        after: float | None = None,
-        key: bytes | None = None,
+        at: Time | None = None,
+        after: Duration | None = None,
+        key: Key | None = None,
     ) -> ChangeResult:
         """Change a pending event's due time. Without `at` or `after`, it becomes due now.
 
@@ -384,9 +401,9 @@ class Client:
         self,
         topic: str,
         *,
-        start: dt.datetime | int | None = None,
-        end: dt.datetime | int | None = None,
-        key: bytes | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
+        key: Key | None = None,
         dry_run: bool = False,
     ) -> int:
         """Cancel all pending events due in [start, end), and return their number.
@@ -401,19 +418,19 @@ class Client:
     def _pending_filter(
         self,
         topic: str,
-        start: dt.datetime | int | None,
-        end: dt.datetime | int | None,
-        key: bytes | None,
+        start: Time | None,
+        end: Time | None,
+        key: Key | None,
     ) -> PendingFilter:
         return PendingFilter(
             check_name("topic", topic),
-            MIN_TIME_MS if start is None else epoch_ms(start),
-            MAX_TIME_MS + 1 if end is None else epoch_ms(end),
+            MIN_TIME_MS if start is None else time_ms("start", start, self._seams.now_ms),
+            MAX_TIME_MS + 1 if end is None else time_ms("end", end, self._seams.now_ms),
             None if key is None else check_key(key),
         )
 
     async def _change(
-        self, topic: str, message_id: str, key: bytes | None, due_ms: int | None
+        self, topic: str, message_id: MessageId, key: Key | None, due_ms: int | None
     ) -> ChangeResult:
         check_name("topic", topic)
         raw_id = check_message_id(message_id)
@@ -428,10 +445,10 @@ class Client:
         topic: str,
         *,
         by: str = "offset",
-        start: dt.datetime | int | None = None,
-        end: dt.datetime | int | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
         partition: int | None = None,
-        key: bytes | None = None,
+        key: Key | None = None,
         follow: bool = False,
         speed: float | None = None,
         token: bytes | None = None,
@@ -460,7 +477,15 @@ class Client:
             InvalidArgument: an argument is invalid, or `follow` is used with by="scheduled".
             TypeError: a datetime is naive, or is used with by="offset".
         """
-        options = replay_options(topic, by=by, start=start, end=end, key=key, partition=partition)
+        options = replay_options(
+            topic,
+            by=by,
+            start=start,
+            end=end,
+            key=key,
+            partition=partition,
+            now_ms=self._seams.now_ms,
+        )
         return Replay(
             self._cluster,
             self._topics,
@@ -481,7 +506,7 @@ class Client:
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
         mode: str = "ordered",
-        start: str | int | dt.datetime = "earliest",
+        start: Time = "earliest",
     ) -> AsyncIterator[Subscription]:
         """Join a consumer group, and yield a `Subscription` that iterates over deliveries.
 
@@ -503,7 +528,7 @@ class Client:
             check_name("topic", topic),
             check_name("group", group),
             check_mode(mode),
-            check_start(start),
+            check_start(start, "start", self._seams.now_ms()),
             self._seams.random_bytes(16).hex(),
         )
         inbox = Inbox(check_credits(credits))
@@ -579,7 +604,7 @@ class Client:
         topic: str,
         name: str,
         *,
-        to: str | int | dt.datetime,
+        to: Time,
         dry_run: bool = False,
         force: bool = False,
     ) -> list[GroupMove]:
@@ -596,7 +621,8 @@ class Client:
         """
         check_name("topic", topic)
         check_name("group", name)
-        place, dry, forced = check_start(to), bool(dry_run), bool(force)
+        place = check_start(to, "to", self._seams.now_ms())
+        dry, forced = bool(dry_run), bool(force)
         reply = await self._cluster.call(
             lambda request: m.ResetGroup(request, topic, name, place, dry, forced), m.GroupMoved
         )

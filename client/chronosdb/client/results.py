@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 
@@ -10,6 +11,7 @@ from chronosdb.client.meta import decode_meta
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.event import MetaValue
+from chronosdb.wire.json_payload import decode_json
 
 
 # One is created per event, so use a cheap msgspec struct without GC tracking.
@@ -43,6 +45,10 @@ class StoredEvent:
     published_ts: int
     partition: int
     offset: int
+
+    def json(self) -> Any:
+        """Decode the payload as JSON; raise ValueError if it is not JSON."""
+        return decode_json(self.payload, self.message_id)
 
 
 def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:

@@ -12,6 +12,8 @@ from chronosdb.wire.text import quoted
 
 #: Epoch seconds from 2001 to 2286. Read as milliseconds they fall in 1970.
 EPOCH_SECONDS: Final = range(10**9, 10**10)
+#: A number within ten years of 1970 is more likely a date, a delay or seconds than epoch ms.
+NEAR_EPOCH_MS: Final = 315_532_800_000
 #: The start of the year 10000, which `datetime` cannot represent.
 CALENDAR_END_MS: Final = 253_402_300_800_000
 #: Finer units, and how many of each make a millisecond.

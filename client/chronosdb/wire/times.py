@@ -11,6 +11,7 @@ from typing import Final
 
 from chronosdb.wire.epoch import (
     CALENDAR_END_MS,
+    NEAR_EPOCH_MS,
     check_delay,
     check_time,
     datetime_ms,
@@ -28,8 +29,6 @@ __all__ = ["MissingZone", "format_time", "is_now", "parse_delay_ms", "parse_time
 
 _MAX_CHARS: Final = 128
 _EXAMPLE: Final = "2030-01-31T08:00:00Z"
-#: A number within ten years of 1970 is more likely a date, a delay or seconds than epoch ms.
-_NEAR_EPOCH_MS: Final = 315_532_800_000
 _NUMBER: Final = re.compile(r"(-?\d+)(?:\.(\d+))?", re.ASCII)
 _MONTHS: Final = "jan feb mar apr may jun jul aug sep oct nov dec".split()  # noqa: SIM905
 # `datetime.fromisoformat` is too lenient: it reads 09.30 as 09:00:00.3, and the offset of
@@ -111,7 +110,7 @@ def _plausible(number: int, *, bound: bool) -> int:
     if is_compact_date(number):
         digits = str(number).ljust(14, "0")
         example = re.sub(r"(....)(..)(..)(..)(..)(..).*", r"\1-\2-\3T\4:\5:\6Z", digits)
-    elif too_late or 0 < abs(number) < _NEAR_EPOCH_MS:
+    elif too_late or 0 < abs(number) < NEAR_EPOCH_MS:
         example = _EXAMPLE
     else:
         return number

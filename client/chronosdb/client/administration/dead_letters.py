@@ -6,13 +6,12 @@ derived from the dead letter, so repeating an interrupted redrive creates no dup
 
 from __future__ import annotations
 
-import datetime as dt
 import hashlib
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import anyio
 
@@ -29,7 +28,8 @@ from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import NotFound
-from chronosdb.wire.event import MetaValue, epoch_ms
+from chronosdb.wire.event import MessageId, MetaValue, Time, epoch_ms
+from chronosdb.wire.json_payload import decode_json
 from chronosdb.wire.letters import SUFFIX, FailureInfo, dead_letter_topic, split_failure_info
 
 PAGE_ROWS: Final = 1000
@@ -60,6 +60,10 @@ class DeadLetter:
     #: Malformed headers appear as raw bytes under "undecodable".
     meta: dict[str, MetaValue]
     key: bytes | None
+
+    def json(self) -> Any:
+        """Decode the payload as JSON; raise ValueError if it is not JSON."""
+        return decode_json(self.payload, self.message_id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,13 +284,13 @@ class DeadLetters:
         checked = None if limit is None else check_count("limit", limit, 1, 2**63 - 1)
         return Letters(self._pages(topic, Filter(group=group)), checked)
 
-    async def inspect(self, topic: str, message_id: str) -> DeadLetter | None:
+    async def inspect(self, topic: str, message_id: MessageId) -> DeadLetter | None:
         """Return the first dead letter with this id, or None.
 
         Raises:
             NotFound: no such topic.
         """
-        async for page in self._pages(topic, Filter(frozenset({message_id}))):
+        async for page in self._pages(topic, _filter([message_id], None)):
             for found in page:
                 return found.letter
         return None
@@ -295,7 +299,7 @@ class DeadLetters:
         self,
         topic: str,
         *,
-        ids: Iterable[str] | None = None,
+        ids: Iterable[MessageId] | None = None,
         group: str | None = None,
         rate: float | None = None,
     ) -> int:
@@ -326,9 +330,9 @@ class DeadLetters:
         self,
         topic: str,
         *,
-        ids: Iterable[str] | None = None,
+        ids: Iterable[MessageId] | None = None,
         group: str | None = None,
-        before: dt.datetime | int | None = None,
+        before: Time | None = None,
     ) -> int:
         """Discard dead letters, and return their number.
 
@@ -338,7 +342,7 @@ class DeadLetters:
             NotFound: no such topic.
             TypeError: `before` is a naive datetime.
         """
-        before_ms = None if before is None else epoch_ms(before)
+        before_ms = None if before is None else epoch_ms(before, "before")
         count = 0
         async for page in self._pages(topic, _filter(ids, group, before_ms)):
             await self._settle(topic, page, "purged")
@@ -380,7 +384,9 @@ class DeadLetters:
             await self._cluster.call(make_request, m.Done, partition)
 
 
-def _filter(ids: Iterable[str] | None, group: str | None, before_ms: int | None = None) -> Filter:
+def _filter(
+    ids: Iterable[MessageId] | None, group: str | None, before_ms: int | None = None
+) -> Filter:
     if isinstance(ids, str):  # A str would be iterated character by character.
         raise TypeError(f"ids must be a collection such as [{ids!r}], not a str")
-    return Filter(None if ids is None else frozenset(ids), group, before_ms)
+    return Filter(None if ids is None else frozenset(map(str, ids)), group, before_ms)

@@ -12,6 +12,7 @@ from chronosdb.client.arguments import span_ms
 from chronosdb.client.consuming.chunk import SETTLED, Chunk, Slice
 from chronosdb.client.consuming.event_view import EventView
 from chronosdb.wire.errors import ChronosError, LeaseLost
+from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_REASON_CHARS
 
 
@@ -74,7 +75,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         await self._settler.ack((self._slice,))
 
-    async def nack(self, delay: float | None = None, reason: str = "") -> None:
+    async def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery after `delay` seconds, or after the group's backoff by default.
 
         `reason` is truncated to 1,024 characters and recorded if the event becomes a dead letter.
@@ -87,7 +88,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         if lost:
             raise lost[0]
 
-    async def extend(self, seconds: float) -> None:
+    async def extend(self, seconds: Duration) -> None:
         """Extend the ack deadline to `seconds` from now.
 
         Raises:
@@ -147,7 +148,7 @@ class DeliveryBatch(Sequence[Delivery]):
         """Acknowledge the whole batch, with one request per partition; see `Delivery.ack`."""
         await self._settler.ack(self._slices)
 
-    async def nack(self, delay: float | None = None, reason: str = "") -> None:
+    async def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery of the batch's events that are still leased; see `Delivery.nack`."""
         delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
         await self._settler.nack(self._slices, delay_ms, _clean_reason(reason))

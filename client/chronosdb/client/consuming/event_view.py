@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
 from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.meta import decode_meta
 from chronosdb.wire.event import MetaValue
+from chronosdb.wire.json_payload import decode_json
 
 
 class Columns(Protocol):
@@ -87,3 +88,7 @@ class EventView(msgspec.Struct, Generic[C], eq=False, gc=False):
         """The event's index in its partition's publish order."""
         offset: int = self._chunk.offsets[self._index]
         return offset
+
+    def json(self) -> Any:
+        """Decode the payload as JSON; raise ValueError if it is not JSON."""
+        return decode_json(self.payload, self.message_id)

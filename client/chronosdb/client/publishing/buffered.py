@@ -6,7 +6,6 @@ partition, so a failing or leaderless partition does not delay the batches of ot
 
 from __future__ import annotations
 
-import datetime as dt
 import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
@@ -15,6 +14,7 @@ from typing import Final
 import anyio
 from anyio.abc import TaskGroup
 
+from chronosdb.client.arguments import as_seconds
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.outcomes import Outcome, PublishMany, publish_each
@@ -23,7 +23,8 @@ from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Event
 from chronosdb.wire.errors import ChronosError, InvalidArgument
-from chronosdb.wire.event import Meta
+from chronosdb.wire.event import Data, Duration, Key, MessageId, Meta, Time
+from chronosdb.wire.json_payload import NO_JSON, payload_of
 
 #: Concurrent batches per partition.
 _IN_FLIGHT: Final = 4
@@ -107,15 +108,16 @@ class BufferedPublisher:
 
     async def send(
         self,
-        payload: bytes,
+        payload: Data | None = None,
         *,
-        message_id: str | None = None,
-        key: bytes | None = None,
+        json: object = NO_JSON,
+        message_id: MessageId | None = None,
+        key: Key | None = None,
         meta: Meta | None = None,
-        at: dt.datetime | int | None = None,
-        after: float | None = None,
-        expires_at: dt.datetime | int | None = None,
-        expires_after: float | None = None,
+        at: Time | None = None,
+        after: Duration | None = None,
+        expires_at: Time | None = None,
+        expires_after: Duration | None = None,
     ) -> Sent:
         """Buffer an event and return a handle to its result. Waits while the buffer is full.
 
@@ -126,7 +128,7 @@ class BufferedPublisher:
             ConnectionLost: the publisher is closed.
         """
         event = new_event(
-            payload,
+            payload_of(payload, json),
             # Assign the id now, so that retrying parts of a batch cannot store an event twice.
             message_id=self._ids.take(1)[0] if message_id is None else message_id,
             key=key,
@@ -196,8 +198,9 @@ class BufferedPublisher:
         del self._unsettled[sent]
 
 
-def check_linger(linger: float) -> float:
-    """Validate a linger time in seconds, or raise InvalidArgument."""
-    if not isinstance(linger, (int, float)) or not 0 <= linger < math.inf:
+def check_linger(linger: Duration) -> float:
+    """Validate a linger time and return it in seconds, or raise InvalidArgument."""
+    seconds = as_seconds("linger", linger)
+    if not isinstance(seconds, (int, float)) or not 0 <= seconds < math.inf:
         raise InvalidArgument(f"linger must be 0 or more seconds, not {linger!r}")
-    return float(linger)
+    return float(seconds)

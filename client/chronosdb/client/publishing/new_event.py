@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import datetime as dt
 from collections.abc import Callable, Mapping
 
 from chronosdb.client.arguments import due_time, expiry_time
 from chronosdb.wire import Event
-from chronosdb.wire.event import Meta
+from chronosdb.wire.event import Duration, Key, MessageId, Meta, Time
 
 
 def new_event(
     payload: bytes,
     *,
-    message_id: str | None,
-    key: bytes | None,
+    message_id: MessageId | None,
+    key: Key | None,
     meta: Meta | None,
-    at: dt.datetime | int | None,
-    after: float | None,
-    expires_at: dt.datetime | int | None,
-    expires_after: float | None,
+    at: Time | None,
+    after: Duration | None,
+    expires_at: Time | None,
+    expires_after: Duration | None,
     now_ms: Callable[[], int],
 ) -> Event:
     """Build an `Event` from the arguments of `publish`, converting delays to absolute times.

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import datetime as dt
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, get_args
 
-from chronosdb.client.arguments import check_count, check_name
+from chronosdb.client.arguments import check_count, check_name, time_ms
 from chronosdb.wire import partition_for
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.event import check_key, epoch_ms
+from chronosdb.wire.event import Key, Time, check_key
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.messages.replay import ReplayBy, ReplayPlace
 from chronosdb.wire.replay_token import TOKEN_VERSION, Token, decode_token, encode_token
@@ -77,10 +78,11 @@ def replay_options(
     topic: str,
     *,
     by: str,
-    start: dt.datetime | int | None,
-    end: dt.datetime | int | None,
-    key: bytes | None,
+    start: Time | None,
+    end: Time | None,
+    key: Key | None,
     partition: int | None,
+    now_ms: Callable[[], int],
 ) -> ReplayOptions:
     """Validate the arguments of `Client.replay`.
 
@@ -91,12 +93,12 @@ def replay_options(
     order = next((known for known in ORDERS if known == by), None)
     if order is None:
         raise InvalidArgument(f"the argument by must be one of {', '.join(ORDERS)}, not {by!r}")
-    bound = _offset if order == "offset" else epoch_ms
+    bound = _offset if order == "offset" else partial(time_ms, now_ms=now_ms)
     return ReplayOptions(
         check_name("topic", topic),
         order,
-        None if start is None else bound(start),
-        None if end is None else bound(end),
+        None if start is None else bound("start", start),
+        None if end is None else bound("end", end),
         None if key is None else check_key(key),
         None
         if partition is None
@@ -132,7 +134,7 @@ def check_speed(speed: object) -> float | None:
     return float(speed)
 
 
-def _offset(value: dt.datetime | int) -> int:
+def _offset(what: str, value: Time) -> int:
     if isinstance(value, dt.datetime):
         raise TypeError("by='offset' takes offsets (int) as start and end, not datetimes")
-    return check_count("an offset", value, 0, 2**63 - 1)
+    return check_count(f"{what}, an offset,", value, 0, 2**63 - 1)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from types import TracebackType
-from typing import Self, overload
+from typing import Any, Self, overload
 
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.wire.errors import ConnectionLost
-from chronosdb.wire.event import MetaValue
+from chronosdb.wire.event import Duration, MetaValue
 
 
 class SyncDelivery:
@@ -83,15 +83,19 @@ class SyncDelivery:
         """Milliseconds from the event's due time until the leader sent this delivery."""
         return self._delivery.lateness_ms
 
+    def json(self) -> Any:
+        """Decode the payload as JSON; raise ValueError if it is not JSON."""
+        return self._delivery.json()
+
     def ack(self) -> None:
         """Acknowledge the event and wait until the ack is durable; see `Delivery.ack`."""
         self._bridge.call(self._delivery.ack)
 
-    def nack(self, delay: float | None = None, reason: str = "") -> None:
+    def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery after `delay` seconds, or by default after the group's backoff."""
         self._bridge.call(partial(self._delivery.nack, delay, reason))
 
-    def extend(self, seconds: float) -> None:
+    def extend(self, seconds: Duration) -> None:
         """Extend the ack deadline to `seconds` from now; see `Delivery.extend`."""
         self._bridge.call(partial(self._delivery.extend, seconds))
 
@@ -141,7 +145,7 @@ class SyncBatch:
         """Acknowledge the whole batch; see `DeliveryBatch.ack`."""
         self._bridge.call(self._batch.ack)
 
-    def nack(self, delay: float | None = None, reason: str = "") -> None:
+    def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery of the whole batch; see `DeliveryBatch.nack`."""
         self._bridge.call(partial(self._batch.nack, delay, reason))
 
