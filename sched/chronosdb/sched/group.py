@@ -4,7 +4,7 @@ An event is identified by its *position*: its number in firing order. Each event
 state, from *fresh* (not yet delivered) to *settled* (finished for good). The arrows are methods:
 
     fresh --take--> leased --ack--> acked --commit--> settled
-                    |    ^            ^      (and back, by undo_take, if it was never sent)
+                    |    ^            ^      (and back, if no handler was given it)
      fail, expire,  |    | take,      | ack, from anywhere below:
      release        v    | when due   | a late ack of any attempt counts
                     waiting ----------+
@@ -21,11 +21,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from chronosdb.sched.lease import Lease, LeaseTable, Piece
+from chronosdb.sched.lease import Lease, LeaseTable, Piece, Stage
 from chronosdb.sched.retry import ATTEMPTS_MAX, DURATION_MAX_MS
 from chronosdb.sched.retry_queue import RetryQueue
 from chronosdb.sched.retry_table import Retry, RetryRows, RetryTable
 from chronosdb.sched.runs import RunSet
+from chronosdb.sched.suspects import Suspects, Suspicion
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -69,8 +70,10 @@ class GroupQueue:
         "_leases",
         "_parked",
         "_retries",
+        "_returned_end",
         "policy",
         "present",
+        "suspects",
     )
 
     def __init__(
@@ -84,12 +87,16 @@ class GroupQueue:
         self.policy = policy
         #: The members that can extend leases; None means all. May be replaced at any time.
         self.present: Collection[int] | None = None
+        #: The events that may have crashed a consumer. Callers must not modify it.
+        self.suspects = Suspects()
         self._cursor = cursor
-        # Invariant: no position at or above this was delivered, except those in `_ahead`.
+        # Invariant: no position at or above this was attempted, except those in `_ahead`.
         self._fresh = cursor.low
         # Invariant: exactly the positions at or above `_fresh` that are settled, acked, or were
-        # delivered before a restart.
+        # delivered before a restart or before `_fresh` moved back.
         self._ahead = cursor.above()
+        # Fresh positions below this were sent and returned, so an ack for them counts.
+        self._returned_end = 0
         # Invariant: positions in `_acked`, `_parked`, `_leases` and `_retries` are unsettled and
         # disjoint, and together with the settled ones are all below `_fresh` and all of `_ahead`.
         self._acked = RunSet()
@@ -149,20 +156,24 @@ class GroupQueue:
         """Return whether the event numbered `position` is waiting to be dead-lettered."""
         return position in self._parked
 
-    def take(self, member: int, limit: int, end: int, now_ms: int) -> list[Grant]:
+    def take(
+        self, member: int, limit: int, end: int, now_ms: int, *, buffered: bool = False
+    ) -> list[Grant]:
         """Lease up to `limit` events to a consumer, and return the ranges to deliver.
 
         Due retries come first, then events never delivered, each in firing order. Only events
-        numbered below `end` are considered.
+        numbered below `end` are considered. With `buffered`, the events do not count as started
+        until the consumer reports it.
         """
+        stage = Stage.BUFFERED if buffered else Stage.STARTED
         deadline_ms = now_ms + self.policy.ack_timeout_ms
         fresh_end = 0 if self.is_full else end
         retries = self._retries.take(limit, end, now_ms)
         pieces = _coalesced(
-            (position, Lease(member, retry.attempt, deadline_ms, retry.failures))
+            (position, Lease(member, retry.attempt, deadline_ms, retry.failures, stage))
             for position, retry in retries
         )
-        first = Lease(member, 1, deadline_ms)
+        first = Lease(member, 1, deadline_ms, 0, stage)
         pieces += [(*run, first) for run in self._take_fresh(limit - len(retries), fresh_end)]
         for piece in pieces:
             self._leases.grant(*piece)
@@ -178,15 +189,8 @@ class GroupQueue:
         for grant in reversed(grants):
             start = max(grant.start, grant.stop - unsent)
             unsent -= grant.stop - start
-            ended = self._leases.settle(start, grant.stop)
-            if grant.attempt > 1:
-                for first, stop, lease in ended:
-                    retry = Retry(lease.attempt, now_ms, lease.failures)
-                    self._retries.put(first, retry, stop - first)
-            elif start < grant.stop:
-                if grant.stop < self._fresh:  # The gap up to the next run was not fresh.
-                    self._ahead.add(grant.stop, self._fresh)
-                self._fresh = start
+            for piece in self._leases.settle(start, grant.stop):
+                self._put_back(piece, now_ms)
 
     untake = undo_take  # Former name, kept for compatibility.
 
@@ -218,6 +222,7 @@ class GroupQueue:
             self._forget(start, stop)
             self._reserve(start, stop)
         self._cursor.settle(start, stop)
+        self.suspects.clear(start, stop)
 
     def fail(
         self,
@@ -229,32 +234,67 @@ class GroupQueue:
         now_ms: int,
         unit: float,
         delay_ms: int | None = None,
+        final: bool = False,
     ) -> list[Failure]:
         """Record that a consumer failed to process the events numbered `[start, stop)`.
 
         Only events still leased to that consumer for the given attempt are affected. `unit` is a
-        random number in [0, 1) for jitter. `delay_ms` overrides the retry policy's backoff.
+        random number in [0, 1) for jitter. `delay_ms` overrides the retry policy's backoff. `final`
+        skips the remaining attempts, unless the policy retries forever.
         """
         assert delay_ms is None or delay_ms >= 0
-        return [
-            failure
-            for piece in self._leases.reclaim(start, stop, member, attempt)
-            for failure in self._failed(piece, now_ms, unit, delay_ms)
-        ]
+        failures: list[Failure] = []
+        for piece in self._leases.reclaim(start, stop, member, attempt):
+            self.suspects.clear(*piece[:2])  # The consumer survived these events.
+            failures += self._failed(piece, now_ms, unit, delay_ms, final=final)
+        return failures
 
     def expire(self, now_ms: int, unit: float) -> list[Failure]:
-        """End the leases whose ack deadline has passed, and return them as failed deliveries.
+        """End the leases whose ack deadline has passed, and return the failed deliveries.
 
-        The exception is a consumer that no longer has the partition, and so could not extend its
-        leases. Its events are queued for redelivery without counting a failure.
+        A started event has failed. Other leases expire only if their consumer hangs, which is
+        treated as a crash. A consumer that no longer has the partition could not extend its leases,
+        so its events are queued for redelivery without counting a failure.
         """
         failures: list[Failure] = []
         for piece in self._leases.expired(now_ms):
-            if self.present is None or piece[2].member in self.present:
+            if self.present is not None and piece[2].member not in self.present:
+                self._take_back(piece, now_ms)
+            elif piece[2].stage is Stage.STARTED:
+                self.suspects.clear(*piece[:2])
                 failures += self._failed(piece, now_ms, unit)
             else:
-                self._take_back(piece, now_ms)
+                failures += self._crashed(piece, now_ms, unit)
         return failures
+
+    def crash(self, member: int, now_ms: int, unit: float) -> list[Failure]:
+        """End the leases of a consumer that vanished. Only an event that ran alone has failed."""
+        pieces = self._leases.release(member)
+        return [failure for piece in pieces for failure in self._crashed(piece, now_ms, unit)]
+
+    def abort(
+        self, start: int, stop: int, member: int, attempt: int, *, now_ms: int, unit: float
+    ) -> list[Failure]:
+        """Treat the events numbered `[start, stop)` as having been running in a consumer crash."""
+        pieces = self._leases.reclaim(start, stop, member, attempt)
+        return [failure for piece in pieces for failure in self._crashed(piece, now_ms, unit)]
+
+    def give_back(
+        self, start: int, stop: int, member: int, attempt: int, *, now_ms: int, started: bool
+    ) -> None:
+        """Queue a consumer's events numbered `[start, stop)` for redelivery, without a failure.
+
+        Their attempt number grows if a handler had `started` on them.
+        """
+        for piece in self._leases.reclaim(start, stop, member, attempt):
+            self._returned(piece, now_ms, started=started or piece[2].stage is Stage.STARTED)
+
+    def claim(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> list[Run]:
+        """Let a consumer start the events numbered `[start, stop)`, and restart their ack timeout.
+
+        Returns the ranges that the consumer still holds and had not claimed before.
+        """
+        return self._leases.claim(start, stop, member, attempt, now_ms + self.policy.ack_timeout_ms)
 
     def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
         """Move lease and retry deadlines earlier after the system clock jumped back by `by_ms`.
@@ -270,20 +310,30 @@ class GroupQueue:
     def release(self, member: int, now_ms: int) -> list[Run]:
         """End the leases of a consumer that left, and queue its events for immediate redelivery.
 
-        The attempt number grows, because the consumer may have seen the events. This is not a
-        failure, and does not count towards `max_attempts`.
+        The attempt number grows unless an event was only buffered. This is not a failure,
+        and does not count towards `max_attempts`.
         """
         released = self._leases.release(member)
         for piece in released:
-            self._take_back(piece, now_ms)
+            self._returned(piece, now_ms, started=piece[2].stage is not Stage.BUFFERED)
         return [(start, stop) for start, stop, _ in released]
 
-    def extend(self, start: int, stop: int, member: int, attempt: int, deadline_ms: int) -> int:
+    def extend(
+        self,
+        start: int,
+        stop: int,
+        member: int,
+        attempt: int,
+        deadline_ms: int,
+        *,
+        started: bool = False,
+    ) -> int:
         """Postpone a consumer's ack deadline for the events numbered `[start, stop)`.
 
-        Returns how many of these events are still leased to the consumer.
+        `started` reports that a handler has them. Returns how many of these events are still leased
+        to the consumer.
         """
-        return self._leases.extend(start, stop, member, attempt, deadline_ms)
+        return self._leases.extend(start, stop, member, attempt, deadline_ms, started=started)
 
     def in_flight(self, member: int) -> int:
         """Count the events that are leased to the consumer `member` and await its ack."""
@@ -320,7 +370,7 @@ class GroupQueue:
 
     def _delivered(self, start: int, stop: int, end: int) -> list[Run]:
         """Return which of the events numbered `[start, stop)` may have reached a consumer."""
-        known = max(self._fresh, end)
+        known = max(self._fresh, self._returned_end, end)
         if stop <= known:
             return [(start, stop)]
         runs = self._ahead.overlaps(max(start, known), stop)
@@ -339,6 +389,40 @@ class GroupQueue:
         if stop > self._fresh:
             self._ahead.add(max(start, self._fresh), stop)
 
+    def _crashed(self, piece: Piece, now_ms: int, unit: float) -> list[Failure]:
+        """Requeue the events of a crashed consumer's lease, by the rules in `suspects`."""
+        lease = piece[2]
+        failures: list[Failure] = []
+        for start, stop, level in self.suspects.split(*piece[:2]):
+            part = start, stop, lease
+            if level is not Suspicion.NONE and lease.stage is Stage.BUFFERED:
+                self._put_back(part, now_ms)
+            elif level is Suspicion.ISOLATED:
+                failures += self._failed(part, now_ms, unit)
+            else:
+                self.suspects.escalate(start, stop)
+                self._take_back(part, now_ms)
+        return failures
+
+    def _returned(self, piece: Piece, now_ms: int, *, started: bool) -> None:
+        """Requeue the events of a lease that its consumer gave up."""
+        if started:
+            self._take_back(piece, now_ms)
+        else:
+            self._returned_end = max(self._returned_end, piece[1])
+            self._put_back(piece, now_ms)
+
+    def _put_back(self, piece: Piece, now_ms: int) -> None:
+        """Return an ended lease's events to the queue as if they had not been taken."""
+        start, stop, lease = piece
+        if lease.attempt > 1:
+            self._retries.put(start, Retry(lease.attempt, now_ms, lease.failures), stop - start)
+            return
+        if stop < self._fresh:  # The positions in between are not fresh.
+            self._ahead.add(stop, self._fresh)
+        self._ahead.remove(start, stop)
+        self._fresh = min(self._fresh, start)
+
     def _take_back(self, piece: Piece, now_ms: int) -> None:
         """Queue a released lease's events for immediate redelivery, without counting a failure."""
         start, stop, lease = piece
@@ -346,12 +430,18 @@ class GroupQueue:
         self._retries.put(start, retry, stop - start)
 
     def _failed(
-        self, piece: Piece, now_ms: int, unit: float, delay_ms: int | None = None
+        self,
+        piece: Piece,
+        now_ms: int,
+        unit: float,
+        delay_ms: int | None = None,
+        *,
+        final: bool = False,
     ) -> list[Failure]:
         """Schedule retries for a failed lease, or hold it for dead-lettering if out of attempts."""
         start, stop, lease = piece
         failures = _next(lease.failures)
-        if self.policy.exhausted(failures):
+        if self.policy.exhausted(ATTEMPTS_MAX if final else failures):
             self._parked.add(start, stop)
             return [Failure(position, lease.attempt, None) for position in range(start, stop)]
         if delay_ms is None:

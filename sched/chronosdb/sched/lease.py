@@ -10,6 +10,7 @@ The expired leases are looked up once, when the deadline passes.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from operator import itemgetter
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -18,6 +19,17 @@ from chronosdb.sched.runs import RunMap
 
 if TYPE_CHECKING:
     from chronosdb.sched.runs import Run
+
+
+class Stage(IntEnum):
+    """The progress of a leased event, as far as its consumer has reported it."""
+
+    #: Sent to the consumer. A handler may have it, unless the event must be claimed first.
+    BUFFERED = 0
+    #: The consumer is about to give it to a handler.
+    CLAIMED = 1
+    #: A handler has it. This is assumed for consumers that report nothing.
+    STARTED = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +41,7 @@ class Lease:
     deadline_ms: int
     #: How many attempts failed before this one.
     failures: int = 0
+    stage: Stage = Stage.STARTED
 
 
 Piece: TypeAlias = tuple[int, int, Lease]
@@ -116,21 +129,38 @@ class LeaseTable:
             assert deadline_ms not in self._deadlines
         return sorted(ended, key=itemgetter(0))
 
-    def extend(self, start: int, stop: int, member: int, attempt: int, deadline_ms: int) -> int:
+    def extend(
+        self,
+        start: int,
+        stop: int,
+        member: int,
+        attempt: int,
+        deadline_ms: int,
+        *,
+        started: bool = False,
+    ) -> int:
         """Postpone the ack deadline of a consumer's leases on the events numbered `[start, stop)`.
 
-        Only leases for the given delivery attempt change. No deadline is moved earlier.
+        Only leases for the given delivery attempt change. No deadline is moved earlier. `started`
+        also records that a handler has the events.
 
         Returns:
             How many of these events the consumer still holds; 0 means that it lost the lease.
         """
         held = self._held(start, stop, member, attempt)
         for piece in held:
-            if piece[2].deadline_ms < deadline_ms:
-                self.grant(
-                    *self._end(piece), Lease(member, attempt, deadline_ms, piece[2].failures)
-                )
+            self._advance(piece, deadline_ms, Stage.STARTED if started else piece[2].stage)
         return sum(piece[1] - piece[0] for piece in held)
+
+    def claim(
+        self, start: int, stop: int, member: int, attempt: int, deadline_ms: int
+    ) -> list[Run]:
+        """Mark a consumer's buffered events in `[start, stop)` as claimed, and return them."""
+        held = self._held(start, stop, member, attempt)
+        buffered = [piece for piece in held if piece[2].stage is Stage.BUFFERED]
+        for piece in buffered:
+            self._advance(piece, deadline_ms, Stage.CLAIMED)
+        return [piece[:2] for piece in buffered]
 
     def set_back(self, by_ms: int, latest_ms: int) -> None:
         """Move lease deadlines `by_ms` earlier, after the system clock jumped back.
@@ -160,6 +190,12 @@ class LeaseTable:
             for piece in self._leases.overlaps(start, stop)
             if piece[2].member == member and piece[2].attempt == attempt
         ]
+
+    def _advance(self, piece: Piece, deadline_ms: int, stage: Stage) -> None:
+        lease = piece[2]
+        advanced = replace(lease, deadline_ms=max(lease.deadline_ms, deadline_ms), stage=stage)
+        if advanced != lease:
+            self.grant(*self._end(piece), advanced)
 
     def _end(self, piece: Piece) -> Run:
         start, stop, _ = piece

@@ -36,6 +36,8 @@ REQUESTS = [
     (m.Ack(0, SUBSCRIPTION, 0, RUNS), "consume group t g"),
     (m.Nack(0, SUBSCRIPTION, 0, 0, 1, 0, ""), "consume group t g"),
     (m.Extend(0, SUBSCRIPTION, 0, RUNS, 1, 1), "consume group t g"),
+    (m.Release(0, SUBSCRIPTION, 0, RUNS, 1, "unstarted"), "consume group t g"),
+    (m.Claim(0, SUBSCRIPTION, 0, RUNS, 1), "consume group t g"),
     (m.Recall(0, SUBSCRIPTION, 1), "consume session"),
     (m.Unsubscribe(0, SUBSCRIPTION), "consume session"),
     (m.Replay(0, 1, "idle", 0, "offset", None, None, None, False, None, 99), "read topic idle"),
@@ -100,7 +102,7 @@ def test_every_public_session_method_is_a_declared_operation():
 def test_every_client_message_has_an_operation_and_a_row_here():
     messages = set(get_args(m.ClientMessage)) - {m.Hello, m.Ping, m.Pong, m.Closing}
     assert {operation.schema for operation in OPERATIONS.values()} == messages
-    without_response = {m.Credit, m.ReplayCredit, m.ReplayEnd}
+    without_response = {m.Credit, m.Idle, m.ReplayCredit, m.ReplayEnd}
     assert {type(request) for request, _ in REQUESTS} == messages - without_response
 
 

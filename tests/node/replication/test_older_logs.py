@@ -25,9 +25,13 @@ class _Member:
 
     id = 1
     subscription = 1
+    cooperative = idle = False
 
     def __init__(self) -> None:
         self.positions: list[int] = []
+
+    def reclaim(self, partition: int) -> None:
+        raise AssertionError(f"asked to release events of partition {partition}")
 
     def capacity(self) -> int:
         return 1000

@@ -53,12 +53,19 @@ from chronosdb.wire.messages.cluster import (
 from chronosdb.wire.messages.connection import Closing, Done, Failed, Hello, Ping, Pong, Welcome
 from chronosdb.wire.messages.consuming import (
     Ack,
+    Claim,
+    Claimed,
     Credit,
     Deliver,
+    DeliverSuspects,
     Extend,
+    Idle,
     Nack,
     Recall,
     Recalled,
+    Reclaim,
+    Release,
+    ReleaseCause,
     Subscribe,
     Unsubscribe,
 )
@@ -162,6 +169,9 @@ ClientMessage: TypeAlias = (
     | PreviewSchedule
     | Nack
     | Extend
+    | Release
+    | Claim
+    | Idle
     | ListGroups
     | DescribeGroup
     | ResetGroup
@@ -207,6 +217,9 @@ ServerMessage: TypeAlias = (
     | SchedulesPage
     | Preview
     | Deliver
+    | DeliverSuspects
+    | Claimed
+    | Reclaim
     | Recalled
     | GroupsReply
     | GroupReply
@@ -228,6 +241,7 @@ ServerMessage: TypeAlias = (
 #: clients decode.
 LARGE_TAGS: Final = frozenset(
     {13, 14, 20, 21, 23, 25, 33, 34, 36, 42, 46, 48, 51, 56, 57, 64, 71, 81, 101, 105}
+    | {120, 121, 122, 123}
 )
 
 encode = msgspec.msgpack.Encoder().encode
@@ -244,6 +258,8 @@ __all__ = [
     "CancelledWhere",
     "Change",
     "Changed",
+    "Claim",
+    "Claimed",
     "ClientMessage",
     "Closing",
     "ClusterReply",
@@ -260,6 +276,7 @@ __all__ = [
     "DeleteSchedule",
     "DeleteTopic",
     "Deliver",
+    "DeliverSuspects",
     "DescribeCluster",
     "DescribeGroup",
     "DescribeLog",
@@ -282,6 +299,7 @@ __all__ = [
     "GroupSummary",
     "GroupsReply",
     "Hello",
+    "Idle",
     "Key",
     "LeadersChanged",
     "ListDeadLetters",
@@ -320,6 +338,9 @@ __all__ = [
     "Rebalance",
     "Recall",
     "Recalled",
+    "Reclaim",
+    "Release",
+    "ReleaseCause",
     "RemoveNode",
     "Replay",
     "ReplayCredit",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
@@ -20,6 +20,10 @@ from chronosdb.wire.messages.base import (
     SubscriptionId,
 )
 
+#: Why events are released: an unhandled error ended the consumer, their handler was told to stop,
+#: or no handler had them.
+ReleaseCause: TypeAlias = Annotated[str, Meta(pattern=r"^(crashed|interrupted|unstarted)\Z")]
+
 
 class Subscribe(Message, frozen=True, array_like=True, tag=30):
     """Join a group. A new group begins at `start`: "earliest", "latest", or epoch ms.
@@ -27,6 +31,9 @@ class Subscribe(Message, frozen=True, array_like=True, tag=30):
     `subscription` is a client-chosen number, unique per connection. `credits` limits the events in
     flight. `member` identifies one member across its subscriptions on several nodes; if it is
     empty, this subscription is a member of its own.
+
+    A `cooperative` client reports the events that its handlers start, and obeys `DeliverSuspects`
+    and `Reclaim`. Events that only wait in its buffer use no delivery attempts.
     """
 
     request: RequestId
@@ -37,6 +44,7 @@ class Subscribe(Message, frozen=True, array_like=True, tag=30):
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     credits: Credits
     member: Annotated[str, Meta(max_length=MAX_MEMBER_CHARS)] = ""
+    cooperative: bool = False
 
 
 class Unsubscribe(Message, frozen=True, array_like=True, tag=31):
@@ -121,6 +129,8 @@ class Nack(Message, frozen=True, array_like=True, tag=35):
     attempt: Annotated[int, Meta(ge=1, lt=2**16)]
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None
     reason: Reason
+    #: Dead-letter the event instead. Nodes below feature level 1 ignore this.
+    final: bool = False
 
 
 class Extend(Message, frozen=True, array_like=True, tag=36):
@@ -136,3 +146,57 @@ class Extend(Message, frozen=True, array_like=True, tag=36):
     runs: memoryview
     attempt: Annotated[int, Meta(ge=1, lt=2**16)]
     extend_ms: Annotated[int, Meta(ge=0, le=MAX_EXTEND_MS)]
+    #: Whether a handler has the events, so that missing the deadline is a failure.
+    started: bool = False
+
+
+class Release(Message, frozen=True, array_like=True, tag=120):
+    """Return deliveries to the group for immediate redelivery. `runs` is as in `Ack`."""
+
+    request: RequestId
+    subscription: SubscriptionId
+    partition: PartitionId
+    runs: memoryview
+    attempt: Annotated[int, Meta(ge=1, lt=2**16)]
+    cause: ReleaseCause
+    since_ms: Millis = 0
+
+
+class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
+    """A `Deliver` with events that may have crashed a consumer, for cooperative clients only.
+
+    `suspicion` has one byte per event: 0 for an ordinary event, 1 if the client must `Claim` it
+    before starting it, and 2 if the client must also run it alone.
+    """
+
+    suspicion: bytes = b""
+
+
+class Claim(Message, frozen=True, array_like=True, tag=122):
+    """Announce that deliveries are about to be given to a handler. `runs` is as in `Ack`."""
+
+    request: RequestId
+    subscription: SubscriptionId
+    partition: PartitionId
+    runs: memoryview
+    attempt: Annotated[int, Meta(ge=1, lt=2**16)]
+    since_ms: Millis = 0
+
+
+class Claimed(Answer, frozen=True, array_like=True, tag=123):
+    """The response to `Claim`: the ranges of events that the client may start."""
+
+    runs: memoryview
+
+
+class Idle(Message, frozen=True, array_like=True, tag=124):
+    """Report a free handler and an empty buffer, until the next delivery. There is no response."""
+
+    subscription: SubscriptionId
+
+
+class Reclaim(Message, frozen=True, array_like=True, tag=125):
+    """Ask a cooperative client to release half of its buffered events for an idle member."""
+
+    subscription: SubscriptionId
+    partition: PartitionId

@@ -209,8 +209,11 @@ class Consumers:
         for member in [] if group is None else group.members.values():
             member.end(f"topic {key[0]!r} was deleted while being consumed")
 
-    def leave(self, member: Subscription) -> None:
-        """Remove a member from its group, so that its unacked events go to the other members."""
+    def leave(self, member: Subscription, *, orderly: bool = False) -> None:
+        """Remove a member from its group, so that its unacked events go to the other members.
+
+        `orderly` means that the member unsubscribed, and so has not crashed.
+        """
         member.gone = True
         key = (member.topic, member.group)
         group, name = self._groups.get(key), self._owners.name(member)
@@ -219,7 +222,7 @@ class Consumers:
         del group.members[name]
         self._members_changed(key, group)
         for partition in group.partitions.values():
-            partition.dispatcher.release(member.group, member)
+            partition.dispatcher.release(member.group, member, orderly=orderly)
         if not group.members:
             del self._groups[key]
 

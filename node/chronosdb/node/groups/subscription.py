@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 from typing_extensions import override
 
-from chronosdb.node.partition.dispatcher import Member
+from chronosdb.node.partition.members import Member
 from chronosdb.node.partition.partition import Partition
 from chronosdb.wire.limits import MAX_CREDITS
-from chronosdb.wire.messages import Closing, Deliver, Subscribe
+from chronosdb.wire.messages import Closing, Deliver, Reclaim, Subscribe
 
 
 class Subscription(Member):
@@ -20,7 +20,7 @@ class Subscription(Member):
         member_id: int,
         request: Subscribe,
         client: str,
-        send: Callable[[Deliver | Closing], None],
+        send: Callable[[Deliver | Reclaim | Closing], None],
         has_capacity: Callable[[], bool],
     ) -> None:
         self.id = member_id
@@ -32,6 +32,8 @@ class Subscription(Member):
         self.topic = request.topic
         self.group = request.group
         self.mode = request.mode
+        self.cooperative = request.cooperative
+        self.idle = False
         #: The start position, used if the group is new.
         self.start = request.start
         #: How many events may still be sent. Invariant: 0 … MAX_CREDITS.
@@ -53,7 +55,12 @@ class Subscription(Member):
     @override
     def deliver(self, message: Deliver, count: int) -> None:
         self.credits -= count
+        self.idle = False
         self._send(message)
+
+    @override
+    def reclaim(self, partition: int) -> None:
+        self._send(Reclaim(self.subscription, partition))
 
     def end(self, reason: str) -> None:
         """Close the connection because the topic or group was deleted; the client resubscribes.

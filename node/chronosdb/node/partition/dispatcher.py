@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final
 
 import trio
+from msgspec.structs import asdict
 
+from chronosdb.node.partition.members import Member, Reclaimer
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
@@ -29,7 +31,7 @@ from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import Failure, GroupQueue, RetryPolicy, RetryRows, RunSet
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
-from chronosdb.wire.messages import Deliver
+from chronosdb.wire.messages import Deliver, DeliverSuspects, ReleaseCause
 
 #: Events leased between two checks of a member's capacity.
 _STEP: Final = 256
@@ -45,23 +47,8 @@ _RETRY_ROWS: Final = 4096
 _STEP_MS: Final = 1000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
-
-
-class Member(Protocol):
-    """A consumer group member: one subscription of a connected client."""
-
-    #: Unique on this node, never reused.
-    id: int
-    #: The client's number for the subscription.
-    subscription: int
-
-    def capacity(self) -> int:
-        """Return how many events the member can accept now."""
-        ...
-
-    def deliver(self, message: Deliver, count: int) -> None:
-        """Send a frame of `count` events."""
-        ...
+#: The dead-letter reason of an event that kept crashing its consumers.
+_CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,14 +99,26 @@ class _Group:
     turn: int = 0
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
+    reclaimer: Reclaimer = field(default_factory=Reclaimer)
 
     def next_member(self) -> Member | None:
-        """Pick the next member with free capacity, round robin."""
-        for _ in range(len(self.members)):
-            self.turn = (self.turn + 1) % len(self.members)
-            if self.members[self.turn].capacity() > 0:
-                return self.members[self.turn]
+        """Pick the next member with free capacity, round robin. Idle members go first."""
+        for only_idle in (True, False):
+            for _ in range(len(self.members)):
+                self.turn = (self.turn + 1) % len(self.members)
+                member = self.members[self.turn]
+                if (member.idle or not only_idle) and member.capacity() > 0:
+                    return member
         return None
+
+    def send(self, member: Member, frame: Deliver, count: int) -> None:
+        """Send a frame of `count` events, marking those that may have crashed a consumer."""
+        if member.cooperative and self.queue.suspects:
+            levels = bytes(map(self.queue.suspects.level, frame.positions.cast("q")))
+            if any(levels):
+                frame = DeliverSuspects(**asdict(frame), suspicion=levels)
+        member.deliver(frame, count)
+        self.reclaimer.add(member)
 
 
 class Dispatcher:
@@ -255,12 +254,65 @@ class Dispatcher:
         self._prefetcher.wake()
         self.wake()
 
-    def release(self, name: str, member: Member) -> None:
-        """Release a departed member's leases for immediate redelivery."""
+    def release(self, name: str, member: Member, *, orderly: bool = True) -> None:
+        """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         group = self._groups.get(name)
-        if group is not None:
-            group.queue.release(member.id, self._env.clock.now_ms())
-            self.wake()
+        if group is None:
+            return
+        group.reclaimer.remove(member)
+        now_ms = self._env.clock.now_ms()
+        if orderly or not member.cooperative or self._stopping:
+            group.queue.release(member.id, now_ms)
+        else:
+            failures = group.queue.crash(member.id, now_ms, self._env.random.random())
+            with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
+                self._failed(name, failures, _CRASHED, _ignore)
+        self.wake()
+
+    def give_back(
+        self,
+        name: str,
+        member: Member,
+        runs: Sequence[Run],
+        attempt: int,
+        *,
+        cause: ReleaseCause,
+        since_ms: int,
+    ) -> None:
+        """Redeliver events that a member will not finish. Leases that it has lost are ignored.
+
+        Raises:
+            Overloaded: this node has not loaded the group yet.
+        """
+        group, now_ms = self._open(name), self._now_ms()
+        if since_ms not in {0, group.saved.since_ms}:
+            return
+        for run in runs:
+            if cause == "crashed":
+                unit = self._env.random.random()
+                failures = group.queue.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
+                self._failed(name, failures, _CRASHED, _ignore)
+            else:
+                started = cause == "interrupted"
+                group.queue.give_back(*run, member.id, attempt, now_ms=now_ms, started=started)
+        member.idle = False
+        group.reclaimer.add(member)
+        self.wake()
+
+    def claim(
+        self, name: str, member: Member, runs: Sequence[Run], attempt: int, since_ms: int
+    ) -> list[Run]:
+        """Record that a member is about to start events, and return those that it may start.
+
+        Raises:
+            Overloaded: this node has not loaded the group yet.
+        """
+        group, now_ms = self._open(name), self._now_ms()
+        if since_ms not in {0, group.saved.since_ms}:
+            return []
+        return [
+            held for run in runs for held in group.queue.claim(*run, member.id, attempt, now_ms)
+        ]
 
     def ack(self, name: str, runs: Iterable[Run], outcome: Outcome, since_ms: int = 0) -> None:
         """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
@@ -332,8 +384,9 @@ class Dispatcher:
         delay_ms: int | None,
         reason: str,
         outcome: Outcome,
+        final: bool = False,
     ) -> None:
-        """Record a failed delivery, and schedule a retry or a dead letter.
+        """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
 
         Raises:
             LeaseLost: the member no longer holds the lease.
@@ -347,26 +400,37 @@ class Dispatcher:
             now_ms=self._now_ms(),
             unit=self._env.random.random(),
             delay_ms=delay_ms,
+            final=final,
         )
         if not failures:
             raise _lease_lost(position, attempt)
         self._failed(name, failures, reason or "nack", outcome)
 
     def extend(
-        self, name: str, member: Member, runs: Sequence[Run], attempt: int, extend_ms: int
+        self,
+        name: str,
+        member: Member,
+        runs: Sequence[Run],
+        attempt: int,
+        extend_ms: int,
+        *,
+        started: bool = False,
     ) -> None:
         """Give a consumer more time to ack the given events, by extending its leases on them.
 
         Raises:
             LeaseLost: the member holds none of the leases, or the partition now belongs to another
-                member.
+                member and no handler has `started` on the events.
             Overloaded: this node has not loaded the group yet.
         """
         deadline_ms = self._now_ms() + extend_ms
         group = self._open(name)
-        if member not in group.members:
+        if not started and member not in group.members:
             raise LeaseLost(f"partition {self._partition} has moved to another member of {name!r}")
-        held = [group.queue.extend(*run, member.id, attempt, deadline_ms) for run in runs]
+        held = [
+            group.queue.extend(*run, member.id, attempt, deadline_ms, started=started)
+            for run in runs
+        ]
         if not any(held):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         self.wake()
@@ -387,10 +451,18 @@ class Dispatcher:
             for group in list(self._groups.values()):
                 failures = group.queue.expire(now_ms, self._env.random.random())
                 self._failed(group.name, failures, "ack timeout", _ignore)
-                if self._deliver(group, now_ms):
+                has_more = self._deliver(group, now_ms)
+                self._reclaim(group, now_ms)
+                if has_more:
                     # The group used up its turn: move it to the back and yield.
                     self._groups[group.name] = self._groups.pop(group.name)
                     break
+
+    def _reclaim(self, group: _Group, now_ms: int) -> None:
+        """Ask busy members for their buffered events if other members have stayed idle."""
+        for member in group.reclaimer.due(group.members, now_ms):
+            if group.queue.in_flight(member.id):
+                member.reclaim(self._partition)
 
     def _spawn(self, read: Callable[[], Awaitable[None]]) -> None:
         async def read_and_wake() -> None:
@@ -434,7 +506,8 @@ class Dispatcher:
         return group
 
     def _next_event_ms(self) -> int | None:
-        times = (group.queue.next_event_ms() for group in self._groups.values())
+        groups = self._groups.values()
+        times = [t for one in groups for t in (one.queue.next_event_ms(), one.reclaimer.due_ms)]
         return min((t for t in times if t is not None), default=None)
 
     def _deliver(self, group: _Group, now_ms: int) -> bool:
@@ -454,7 +527,8 @@ class Dispatcher:
                 self.wake()
                 return True
             expiry = ExpiryFilter(log_ms, now_ms)
-            grants = group.queue.take(member.id, min(step, member.capacity()), end, now_ms)
+            limit = min(step, member.capacity())
+            grants = group.queue.take(member.id, limit, end, now_ms, buffered=member.cooperative)
             upto = sum(grant.stop - grant.start for grant in grants)
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now_ms)
@@ -471,7 +545,7 @@ class Dispatcher:
                 expiry=expiry,
             )
             for frame, due_ms, handled in frames:
-                member.deliver(frame, len(due_ms))
+                group.send(member, frame, len(due_ms))
                 self._counters.sent(frame, due_ms)
                 if handled < upto and not member.capacity():
                     # Bound the bytes in flight to a client, however large the events are.

@@ -1,9 +1,13 @@
-"""Decodes runs: the ranges of delivery sequence numbers by which a client acks events.
+"""The encoding of runs: the ranges of delivery sequence numbers by which a client acks events.
 
 On the wire, each range is a half-open (start, stop) pair of 64-bit integers.
 """
 
 from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable
+from itertools import chain
 
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.limits import MAX_ACK_RUNS
@@ -29,3 +33,8 @@ def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
     if any(not 0 <= start < stop for start, stop in runs):
         raise ProtocolError("a range of delivery positions must not be empty or negative")
     return runs
+
+
+def encode_runs(runs: Iterable[tuple[int, int]]) -> bytes:
+    """Encode (start, stop) ranges for a response."""
+    return array("q", chain.from_iterable(runs)).tobytes()

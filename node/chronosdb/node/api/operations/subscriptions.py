@@ -13,7 +13,7 @@ from chronosdb.node.api.resources import (
     on_session,
 )
 from chronosdb.node.groups.subscription import Subscription
-from chronosdb.node.partition.runs import decode_runs
+from chronosdb.node.partition.runs import decode_runs, encode_runs
 from chronosdb.node.runtime.future import Future
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
@@ -58,6 +58,7 @@ class SubscriptionOperations(BaseSession):
         *,
         delay_ms: int | None = None,
         reason: str = "",
+        final: bool = False,
     ) -> None:
         """Reject a delivered event so that it is retried, and wait for the result."""
         nacked = Future[ChronosError | None]()
@@ -68,6 +69,7 @@ class SubscriptionOperations(BaseSession):
             attempt,
             delay_ms=delay_ms,
             reason=reason,
+            final=final,
             done=nacked.set,
         )
         await _succeeded(nacked)
@@ -131,17 +133,35 @@ class SubscriptionOperations(BaseSession):
         *,
         delay_ms: int | None = None,
         reason: str = "",
+        final: bool = False,
         done: Done[None],
     ) -> None:
-        """Reject a delivery, to be retried after `delay_ms` (default: the topic's backoff)."""
+        """Reject a delivery, to be retried after `delay_ms` (default: the topic's backoff).
+
+        With `final`, the event becomes a dead letter instead.
+        """
         member = self._member(subscription)
         self._broker.partition(member.topic, partition).dispatcher.nack(
-            member.group, member, position, attempt, delay_ms=delay_ms, reason=reason, outcome=done
+            member.group,
+            member,
+            position,
+            attempt,
+            delay_ms=delay_ms,
+            reason=reason,
+            outcome=done,
+            final=final,
         )
 
     @operation(Action.CONSUME, _joined_group, m.Extend)
     async def extend(
-        self, subscription: int, partition: int, runs: memoryview, attempt: int, extend_ms: int
+        self,
+        subscription: int,
+        partition: int,
+        runs: memoryview,
+        attempt: int,
+        extend_ms: int,
+        *,
+        started: bool = False,
     ) -> None:
         """Extend the ack deadline of delivered events.
 
@@ -150,7 +170,43 @@ class SubscriptionOperations(BaseSession):
         """
         member = self._member(subscription)
         dispatcher = self._broker.partition(member.topic, partition).dispatcher
-        dispatcher.extend(member.group, member, decode_runs(runs), attempt, extend_ms)
+        dispatcher.extend(
+            member.group, member, decode_runs(runs), attempt, extend_ms, started=started
+        )
+
+    @operation(Action.CONSUME, _joined_group, m.Release)
+    async def release(
+        self,
+        subscription: int,
+        partition: int,
+        runs: memoryview,
+        attempt: int,
+        *,
+        cause: m.ReleaseCause,
+        since_ms: int = 0,
+    ) -> None:
+        """Return delivered events to their group for immediate redelivery."""
+        member = self._member(subscription)
+        self._broker.partition(member.topic, partition).dispatcher.give_back(
+            member.group, member, decode_runs(runs), attempt, cause=cause, since_ms=since_ms
+        )
+
+    @operation(Action.CONSUME, _joined_group, m.Claim)
+    async def claim(
+        self, subscription: int, partition: int, runs: memoryview, attempt: int, since_ms: int = 0
+    ) -> memoryview:
+        """Announce the start of delivered events, and return the ranges that may be started."""
+        member = self._member(subscription)
+        dispatcher = self._broker.partition(member.topic, partition).dispatcher
+        claimed = dispatcher.claim(member.group, member, decode_runs(runs), attempt, since_ms)
+        return memoryview(encode_runs(claimed))
+
+    @operation(Action.CONSUME, on_session, m.Idle)
+    async def report_idle(self, subscription: int) -> None:
+        """Record that a subscription has a free handler. Do nothing if it has ended."""
+        if (member := self._subscriptions.get(subscription)) is not None:
+            member.idle = True
+            member.wake()
 
     @operation(Action.CONSUME, on_session, m.Credit)
     async def grant_credits(self, subscription: int, credits: int) -> None:  # noqa: A002
@@ -171,7 +227,7 @@ class SubscriptionOperations(BaseSession):
     async def unsubscribe(self, subscription: int) -> None:
         """End a subscription, if it exists, so that its unacked events can be redelivered."""
         if (member := self._subscriptions.pop(subscription, None)) is not None:
-            self._backend.consumers.leave(member)
+            self._backend.consumers.leave(member, orderly=True)
 
 
 async def _succeeded(result: Future[ChronosError | None]) -> None:

@@ -32,6 +32,8 @@ class Route(NamedTuple):
 #: Operations that never wait. They complete before the next request is read.
 _IMMEDIATE: Final[dict[type, Route]] = {
     m.Extend: Route(Session.extend),
+    m.Release: Route(Session.release),
+    m.Claim: Route(Session.claim, m.Claimed),
     m.Recall: Route(Session.recall_credits, m.Recalled),
     m.Unsubscribe: Route(Session.unsubscribe),
     m.ListTopics: Route(Session.list_topics, m.TopicsReply),
@@ -127,6 +129,8 @@ class Requests:
         match message:
             case m.Credit():
                 await self.session.grant_credits(message.subscription, message.credits)
+            case m.Idle():
+                await self.session.report_idle(message.subscription)
             case m.ReplayCredit():
                 await self.session.grant_replay_credit(message.stream, message.credit)
             case m.ReplayEnd():

@@ -1,0 +1,68 @@
+"""The dispatcher's view of group members, and the sharing of buffered events between them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from chronosdb.wire.messages import Deliver
+
+#: How long a member may keep events in its buffer while another member is idle.
+_RECLAIM_AFTER_MS: Final = 100
+
+
+class Member(Protocol):
+    """A consumer group member: one subscription of a connected client."""
+
+    #: Unique on this node, never reused.
+    id: int
+    #: The client's number for the subscription.
+    subscription: int
+    #: Whether the client tells buffered events from started ones; see `Subscribe`.
+    cooperative: bool = False
+    #: Whether the client has reported a free handler since its last delivery.
+    idle: bool = False
+
+    def capacity(self) -> int:
+        """Return how many events the member can accept now."""
+        ...
+
+    def deliver(self, message: Deliver, count: int) -> None:
+        """Send a frame of `count` events."""
+        ...
+
+    def reclaim(self, partition: int) -> None:
+        """Ask a cooperative member to release some of its buffered events of a partition."""
+        ...
+
+
+class Reclaimer:
+    """Decides when busy members are asked to release buffered events for idle members."""
+
+    def __init__(self) -> None:
+        #: When `due` must be called again; None while no member is idle.
+        self.due_ms: int | None = None
+        #: The members that may have buffered events, and were not asked for them yet.
+        self._holders: dict[int, Member] = {}
+
+    def add(self, member: Member) -> None:
+        """Record that a member may have events in its buffer."""
+        if member.cooperative:
+            self._holders[member.id] = member
+
+    def remove(self, member: Member) -> None:
+        """Forget a member that left the group."""
+        self._holders.pop(member.id, None)
+
+    def due(self, members: Sequence[Member], now_ms: int) -> list[Member]:
+        """Return the members to ask now, given the `members` that could take their events."""
+        if not self._holders or not any(one.idle and one.capacity() for one in members):
+            self.due_ms = None
+        elif self.due_ms is None or self.due_ms > now_ms + _RECLAIM_AFTER_MS:  # A clock step.
+            self.due_ms = now_ms + _RECLAIM_AFTER_MS
+        elif self.due_ms <= now_ms:
+            holders, self._holders, self.due_ms = self._holders, {}, None
+            # A member that reported being idle may have had a delivery in transit.
+            idle = [one for one in members if one.idle]
+            return [member for member in holders.values() if idle != [member]]
+        return []
