@@ -30,6 +30,7 @@ from chronosdb.wire.errors import (
     NotFound,
     NotLeader,
     Overloaded,
+    Timeout,
 )
 
 R = TypeVar("R")
@@ -172,11 +173,15 @@ class Cluster:
         requests: Iterable[tuple[Partition, RequestFactory, int]],
         expected: type[R],
         budget: int,
+        outcomes: list[R | ChronosError | None] | None = None,
     ) -> list[R]:
         """Pipeline requests to their partitions' leaders, and return the responses in order.
 
         At most `budget` bytes are in flight, except that a larger request is sent alone. Each
         request has its own deadline.
+
+        On failure, the list `outcomes` receives the response or error of each request begun so
+        far, or None for one that was not sent.
 
         Raises:
             ChronosError: the first failure. Later requests may have succeeded.
@@ -200,23 +205,29 @@ class Cluster:
             for partition, make_request, nbytes in requests:
                 while in_flight and size + nbytes > budget:
                     size -= await finish_oldest()
-                if self._nodes.clustered:
-                    connection = self.open(partition) or await self._try_connection(partition)
-                else:
-                    connection = self._nodes.some
-                sent_request = None
-                if connection is not None:
-                    sent_request = (
-                        connection,
-                        connection.send_deferred(partial(unless_abandoned, make_request)),
-                    )
+                sent_request = await self._queue(partition, partial(unless_abandoned, make_request))
                 in_flight.append((partition, make_request, sent_request, nbytes))
                 size += nbytes
             while in_flight:
                 await finish_oldest()
+        except ChronosError as error:
+            if outcomes is not None:
+                # A retryable error has already used up the timeout.
+                until_s = anyio.current_time() + (0 if error.retryable else self.retry.timeout_s)
+                outcomes += [*responses, error]
+                outcomes += [await _outcome(sent, expected, until_s) for _, _, sent, _ in in_flight]
+            raise
         finally:
             abandoned = True
         return responses
+
+    async def _queue(self, partition: Partition, request: RequestFactory) -> SentRequest | None:
+        """Queue a request for a partition's leader; return None if there is no connection."""
+        if self._nodes.clustered:
+            connection = self.open(partition) or await self._try_connection(partition)
+        else:
+            connection = self._nodes.some
+        return None if connection is None else (connection, connection.send_deferred(request))
 
     # ---- connections -------------------------------------------------------------------------
 
@@ -375,6 +386,20 @@ class Cluster:
             return hint
         leader = self.leaders.of(partition)
         return "" if leader == tried else leader
+
+
+async def _outcome(
+    sent_request: SentRequest | None, expected: type[R], until_s: float
+) -> R | ChronosError | None:
+    """Wait for a request's response or error without retrying it; None if it was not sent."""
+    if sent_request is None:
+        return None
+    with anyio.CancelScope(deadline=until_s):
+        try:
+            return await sent_request[1].wait(expected)
+        except ChronosError as error:
+            return error
+    return Timeout("no answer arrived in time; the outcome is unknown")
 
 
 def _send_on(connection: Connection, make_request: RequestFactory) -> SentRequest:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
+from chronosdb.client.publishing.partial_failure import OUTCOME_KEYS
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.wire import Event
@@ -31,6 +32,8 @@ async def publish_each(
     try:
         return [*await (first or publish(events))]
     except ChronosError as error:
+        for key in OUTCOME_KEYS:  # Indices into this batch mean nothing to one event's sender.
+            error.details.pop(key, None)
         # Retryable errors and a missing or recreated topic affect all events alike.
         if error.retryable or isinstance(error, NotFound) or len(events) == 1:
             return [to_error(to_failed(error)) for _ in events]

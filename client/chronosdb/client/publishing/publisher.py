@@ -14,11 +14,12 @@ from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import Columns, columns_of, picked
 from chronosdb.client.publishing.ids import IdGenerator
+from chronosdb.client.publishing.partial_failure import describe_failure
 from chronosdb.client.results import PublishResult
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Overloaded, ProtocolError, Timeout
+from chronosdb.wire.errors import ChronosError, ProtocolError
 
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
@@ -46,7 +47,7 @@ async def publish_events(
 
     Raises:
         NotFound: no such topic.
-        ChronosError: one request failed. The events of other requests may have been stored.
+        ChronosError: one request failed. Its details list the events that were stored.
     """
     if not events:
         return []
@@ -63,15 +64,12 @@ async def _publish(
         for indices in columns.cut(group)
     ]
     requests = _requests(topic, partitions, columns, pieces, acks)
+    outcomes: list[m.Published | ChronosError | None] = []
     try:
-        responses = await cluster.call_all(requests, m.Published, IN_FLIGHT_BYTES)
-    except Overloaded as error:
-        if len(pieces) == 1:
-            raise
-        # Overloaded promises that nothing was stored, but other frames may have been.
-        raise Timeout(
-            f"a batch was rejected: {error.message}; the outcome of the other events is unknown"
-        ) from None
+        responses = await cluster.call_all(requests, m.Published, IN_FLIGHT_BYTES, outcomes)
+    except ChronosError as error:
+        begun = zip((piece.indices for piece in pieces), outcomes, strict=False)
+        raise describe_failure(error, len(columns.ids), begun) from None
     return _in_order(columns, pieces, responses)
 
 
