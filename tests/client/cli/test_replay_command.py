@@ -79,6 +79,7 @@ def test_replay_text_and_json_output(chronos: Lines) -> None:
     assert event == {
         "topic": "orders",
         "message_id": "b",
+        "state": "fired",
         "partition": 0,
         "offset": 1,
         "position": 0,

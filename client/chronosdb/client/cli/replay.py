@@ -134,13 +134,16 @@ def _bound(by: str, option: str, text: str | None) -> int | None:
 
 
 def _as_json(topic: str, event: ReplayedEvent) -> dict[str, Any]:
+    moved = event.latest_schedule_ts != event.schedule_ts
     return {
         "topic": topic,
         "message_id": event.message_id,
+        "state": event.state,
         "partition": event.partition,
         "offset": event.offset,
         "position": event.position,
-        "schedule_ts": event.schedule_ts,
+        "schedule_ts": event.latest_schedule_ts,
+        **({"original_schedule_ts": event.schedule_ts} if moved else {}),
         "expires_ts": event.expires_ts,
         "published_ts": event.published_ts,
         "fired_ts": event.fired_ts,

@@ -9,13 +9,24 @@ from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.wire import messages as m
-from chronosdb.wire.messages.replay import ReplayBy
+from chronosdb.wire.messages.replay import STATES, ReplayBy
 
 
 class ReplayChunk:
     """A validated, read-only batch of events that a node sent for a replay."""
 
-    __slots__ = ("batch", "by", "fired", "offsets", "partition", "positions", "published", "times")
+    __slots__ = (
+        "batch",
+        "by",
+        "due",
+        "fired",
+        "offsets",
+        "partition",
+        "positions",
+        "published",
+        "states",
+        "times",
+    )
 
     def __init__(self, message: m.Replayed, by: ReplayBy, partition: int) -> None:
         """Parse a batch of replayed events; raise ProtocolError if the batch is malformed."""
@@ -28,6 +39,11 @@ class ReplayChunk:
         self.published = checked_column("published", message.published, count)
         self.positions = checked_column("positions", message.positions, known)
         self.fired = checked_column("fired", message.fired, known)
+        default = bytes([STATES.index("fired" if by == "fired" else "unknown")])
+        self.states = checked_column(
+            "states", memoryview(message.states or default * count), count, "B"
+        )
+        self.due = checked_column("due", memoryview(message.due), count if message.due else 0)
         #: The timestamps used for merging and pacing.
         self.times = {"scheduled": self.batch.due, "fired": self.fired}.get(by, self.published)
 
@@ -53,6 +69,20 @@ class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
     _first: m.ReplayPlace
     #: The resume points of the other partitions. Invariant: never mutated.
     _places: Mapping[int, m.ReplayPlace]
+
+    @property
+    def state(self) -> str:
+        """The event's state when the node sent it: "pending", "fired" or "cancelled".
+
+        It is "unknown" if the node runs an older release, or retention has just deleted the event.
+        """
+        code = self._chunk.states[self._index]
+        return STATES[code] if code < len(STATES) else "unknown"
+
+    @property
+    def latest_schedule_ts(self) -> int:
+        """The due time in epoch ms after any rescheduling, whatever the replay's order."""
+        return self._chunk.due[self._index] if self._chunk.due else self.schedule_ts
 
     @property
     def fired_ts(self) -> int | None:

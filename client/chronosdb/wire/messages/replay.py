@@ -35,6 +35,8 @@ ReplayBy: TypeAlias = Literal["offset", "published", "fired", "scheduled"]
 
 #: The `ReplayPlace.until` of a stream that follows new commits.
 NO_CUT: Final = -1
+#: The meaning of each value in `Replayed.states`.
+STATES: Final = ("unknown", "pending", "fired", "cancelled")
 
 
 class ReplayPlace(Struct, frozen=True, array_like=True):
@@ -96,7 +98,9 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
     `offsets` and `published` (epoch ms) hold one i64 per event. A replay in firing order also fills
     `positions` (sequence numbers in that order) and `fired` (epoch ms).
 
-    A rescheduled event shows its new due time only in a replay sorted by "scheduled" or "fired".
+    `batch` has a rescheduled event's new due time only in a replay by "scheduled" or "fired". In
+    the other orders, `due` holds each event's latest due time (i64), or is empty if none differs.
+    `states` holds one index into `STATES` per event. Older nodes send neither column.
     """
 
     stream: StreamId
@@ -105,6 +109,8 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
     positions: memoryview
     fired: memoryview
     batch: memoryview
+    states: bytes = b""
+    due: bytes = b""
 
 
 class ReplayCredit(Message, frozen=True, array_like=True, tag=43):

@@ -14,6 +14,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.replay.opening import deleted_error, first_place, scan_from
 from chronosdb.node.replay.reader import ReplayReader, Selection
 from chronosdb.node.replay.scans import Rows, Scan
+from chronosdb.node.replay.states import due_column, state_column
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
@@ -165,7 +166,7 @@ class _Stream:
         self._reader.want(rows.offsets)
         await self._wait_for_capacity()
         while (page := await self._reader.page(min(self.credit, _FRAME_BYTES))) is not None:
-            frame = _frame(self.number, rows, page)
+            frame = _frame(self.number, self._history, rows, page)
             self.credit -= len(frame.batch)
             self._send(frame)
             await trio.lowlevel.checkpoint()
@@ -185,9 +186,12 @@ class _Stream:
         return m.ReplayEnd(self.number, error.code, error.message, error.retryable, error.details)
 
 
-def _frame(stream: int, rows: Rows, page: Selection) -> m.Replayed:
+def _frame(stream: int, history: History, rows: Rows, page: Selection) -> m.Replayed:
     chosen, batch = page.chosen, page.events.batch
-    if rows.due_ms is not None:
+    offsets, due = rows.offsets[chosen], b""
+    if rows.due_ms is None:
+        due = due_column(history, offsets, batch)
+    else:
         batch = batch.with_due(rows.due_ms[chosen].tobytes())
     positions = fired = b""
     if rows.first_position is not None and rows.fired_ms is not None:
@@ -195,9 +199,11 @@ def _frame(stream: int, rows: Rows, page: Selection) -> m.Replayed:
         fired = rows.fired_ms[chosen].tobytes()
     return m.Replayed(
         stream,
-        memoryview(rows.offsets[chosen].tobytes()),
+        memoryview(offsets.tobytes()),
         memoryview(page.events.published_ms.tobytes()),
         memoryview(positions),
         memoryview(fired),
         memoryview(batch.blob),
+        state_column(history, offsets, in_publish_order=rows.due_ms is None),
+        due,
     )

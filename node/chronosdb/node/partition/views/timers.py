@@ -127,6 +127,17 @@ class Timers:
         raw = self._store.get(_ENDED + offset.to_bytes(8, "big"))
         return None if raw is None else int.from_bytes(raw, "little", signed=True)
 
+    def dues_between(self, start: int, stop: int) -> dict[int, int]:
+        """Map the rescheduled events with offsets in [start, stop) to their latest due times."""
+        rows = self._store.scan(_ENDED + start.to_bytes(8, "big"), _ENDED + stop.to_bytes(8, "big"))
+        dues = {
+            int.from_bytes(key[-8:], "big"): int.from_bytes(raw, "little", signed=True)
+            for key, raw in rows
+        }
+        for known in filter(None, (self._saving_ended, self._ended, self.moved)):
+            dues |= {offset: known[offset] for offset in known.keys() & range(start, stop)}
+        return dues
+
     def place(self) -> None:
         """Move buffered new timers into the due-time index and the timing wheel.
 
