@@ -29,6 +29,7 @@ from chronosdb.wire.errors import (
     Overloaded,
     ProtocolError,
     Timeout,
+    TlsError,
 )
 from chronosdb.wire.event import Event
 from chronosdb.wire.messages import (
@@ -76,6 +77,7 @@ __all__ = [
     "StreamFactory",
     "Subscription",
     "Timeout",
+    "TlsError",
     "TopicInfo",
     "TopicStats",
     "connect",

@@ -17,6 +17,7 @@ from chronosdb.client.network.dialer import Dialer
 from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.client.network.retry import Retry
+from chronosdb.client.network.tls import Tls, check_tls
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp, resolve_host
@@ -32,6 +33,7 @@ async def connect(
     addresses: str,
     *,
     token: str | None = None,
+    tls: Tls = False,
     timeout: float = 10.0,  # noqa: ASYNC109 - applies to each later request
     client_name: str | None = None,
     stream_factory: StreamFactory = open_tcp,
@@ -46,6 +48,8 @@ async def connect(
         addresses: One or more comma-separated addresses such as "host:9000". The client uses the
             first that responds and discovers the other nodes from it.
         token: The credential, if the node requires one.
+        tls: True to use TLS with the system's CAs, the path of a CA file to trust instead, or an
+            `ssl.SSLContext`, which may hold a client certificate. Host names are verified.
         timeout: The deadline of each request in seconds, including retries.
         client_name: A name that identifies this client in the node's log.
         stream_factory: A replacement for the TCP transport, for tests.
@@ -54,6 +58,7 @@ async def connect(
     Raises:
         InvalidArgument: an argument is invalid.
         ConnectionLost: no node could be reached.
+        TlsError: a certificate was rejected, or only one side uses TLS.
         AuthError: the node rejected the token.
         ProtocolError: the server is not a compatible ChronosDB node.
         Timeout: no connection was established within `timeout`.
@@ -67,7 +72,12 @@ async def connect(
     )
     resolve = resolve_host if stream_factory is open_tcp else None
     dialer = Dialer(
-        KnownAddresses(parse_addresses(addresses)), hello, stream_factory, seams, resolve
+        KnownAddresses(parse_addresses(addresses)),
+        hello,
+        stream_factory,
+        seams,
+        resolve,
+        check_tls(tls),
     )
     connection = await _first_connection(dialer, retry)
     async with background_tasks() as tasks:

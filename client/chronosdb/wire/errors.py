@@ -35,6 +35,15 @@ class ConnectionLost(ChronosError):
     retryable = True
 
 
+class TlsError(ConnectionLost):
+    """TLS failed: a certificate was rejected, or only one side uses TLS.
+
+    It is retryable, so that running clients recover when a certificate is replaced.
+    """
+
+    code = "tls"
+
+
 class Timeout(ChronosError):
     """No response arrived before the deadline. The request may have succeeded."""
 
@@ -99,6 +108,7 @@ _BY_CODE: dict[str, type[ChronosError]] = {
     cls.code: cls
     for cls in (
         ConnectionLost,
+        TlsError,
         Timeout,
         NotLeader,
         Overloaded,

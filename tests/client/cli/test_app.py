@@ -75,7 +75,8 @@ def test_completion_scripts(shell: str) -> None:
 
 def test_the_node_ignores_cli_environment_variables() -> None:
     ours = {str(param.envvar) for param in chronos.params if param.envvar}
-    assert ours == COMMAND_VARIABLES - {"CHRONOS_CONFIG"}
+    shared = {"CHRONOS_TLS_CA"}
+    assert ours - shared == COMMAND_VARIABLES - {"CHRONOS_CONFIG", "CHRONOS_TOKEN"}
 
 
 @pytest.mark.slow

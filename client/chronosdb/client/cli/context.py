@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 import anyio
 import click
 
 from chronosdb.client import Client, connect
+from chronosdb.client.cli.credentials import Credentials
 from chronosdb.client.cli.output import Output
 
 P = ParamSpec("P")
@@ -39,14 +40,16 @@ class App:
     server: str = DEFAULT_SERVER
     timeout_s: float = DEFAULT_TIMEOUT_S
     json: bool = False
+    credentials: Credentials = field(default_factory=Credentials)
     connect: Connect = connect
     output: Output = field(default_factory=Output)
 
     def run(self, task: Callable[[Client], Awaitable[T]]) -> T:
         """Connect to the server, run `task` with the client and return its result."""
+        credentials = self.credentials.connect_arguments()
 
         async def body() -> T:
-            async with self.connect(self.server, timeout=self.timeout_s) as client:
+            async with self.connect(self.server, timeout=self.timeout_s, **credentials) as client:
                 return await task(client)
 
         return anyio.run(body, backend="trio")
@@ -81,7 +84,7 @@ class Group(click.Group):
 
 
 def shared_options(*, environment: bool) -> list[click.Parameter]:
-    """Build the `--server`, `--timeout` and `--json` options.
+    """Build the `--server`, `--timeout` and `--json` options, and those for credentials.
 
     Only the root command reads environment variables. Otherwise a variable would override a flag
     given before the subcommand's name.
@@ -96,14 +99,28 @@ def shared_options(*, environment: bool) -> list[click.Parameter]:
             help=f"Timeout of each request.  [default: {DEFAULT_TIMEOUT_S:g}]",
         ),
         _shared(["--json"], environment, is_flag=True, default=None, help="Print JSON."),
+        *_credential_options(root=environment),
+    ]
+
+
+def _credential_options(*, root: bool) -> list[click.Option]:
+    """Build the token and TLS options. All commands take them; only the root's help lists them."""
+    option = functools.partial(_shared, environment=root, hidden=not root)
+    file = functools.partial(option, metavar="FILE")
+    return [
+        file(["--token-file"], help="Read the token from this file instead of CHRONOS_TOKEN."),
+        option(["--tls"], is_flag=True, default=None, help="Use TLS, trusting the system's CAs."),
+        file(["--tls-ca"], help="Use TLS, trusting the CAs in this file."),
+        file(["--tls-client-cert"], help="Use TLS, and authenticate with this certificate."),
+        file(["--tls-client-key"], help="The private key of --tls-client-cert."),
     ]
 
 
 def _shared(names: list[str], environment: bool, **details: Any) -> click.Option:
-    variable = "CHRONOS_" + names[0].removeprefix("--").upper() if environment else None
+    variable = "CHRONOS_" + names[0].removeprefix("--").upper().replace("-", "_")
     return click.Option(
         names,
-        envvar=variable,
+        envvar=variable if environment else None,
         show_envvar=environment,
         expose_value=False,
         callback=_remember,
@@ -122,4 +139,5 @@ def _app(context: click.Context) -> App:
         for key, value in context.meta.items()
         if key.startswith(_META)
     }
-    return App(**given, **(context.obj or {}))
+    named = {one.name: given.pop(one.name) for one in fields(Credentials) if one.name in given}
+    return App(**given, credentials=Credentials(**named), **(context.obj or {}))

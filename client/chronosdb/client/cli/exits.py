@@ -42,6 +42,7 @@ _ADVICE: Final[dict[str, tuple[Exit, str]]] = {
         Exit.UNREACHABLE,
         "start a node with chronos-node, or name a running one with --server HOST:PORT",
     ),
+    "tls": (Exit.UNREACHABLE, ""),
     "conflict": (Exit.CONFLICT, ""),
     "timeout": (Exit.TRY_AGAIN, "try again, or allow more time with --timeout SECONDS"),
     "overloaded": (Exit.TRY_AGAIN, "try again later"),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+import ssl
+from dataclasses import dataclass, field
 from typing import Final
 
 import anyio
@@ -12,11 +13,12 @@ from anyio.abc import ByteStream
 from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
 from chronosdb.client.network.connection import READ_BYTES, Connection
 from chronosdb.client.network.known_addresses import KnownAddresses
+from chronosdb.client.network.tls import start_tls
 from chronosdb.client.runtime.errors import stream_errors, to_error
 from chronosdb.client.runtime.seams import Resolver, Seams, StreamFactory
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, ConnectionLost, ProtocolError
+from chronosdb.wire.errors import ChronosError, ConnectionLost, ProtocolError, TlsError
 from chronosdb.wire.limits import PROTOCOL_VERSION
 
 #: The timeout for connecting to one address, including the handshake.
@@ -32,11 +34,12 @@ class Dialer:
     """A connection factory that holds the node addresses and the client's credentials."""
 
     known_addresses: KnownAddresses
-    hello: m.Hello
+    hello: m.Hello = field(repr=False)
     open_stream: StreamFactory
     seams: Seams
     #: If None, host names are passed to `open_stream` unresolved.
     resolve: Resolver | None = None
+    tls: ssl.SSLContext | None = None
 
     async def dial(self, within_s: float = math.inf) -> Connection:
         """Connect to the first known address that completes the handshake.
@@ -57,8 +60,8 @@ class Dialer:
             except ChronosError as error:
                 self.known_addresses.failed(address)
                 failures.append(error)
-        # Prefer a retryable error, since that node may recover.
-        raise max(failures, key=lambda error: error.retryable)
+        # Prefer a retryable error, since that node may recover, and then an informative one.
+        raise max(failures, key=lambda error: (error.retryable, isinstance(error, TlsError)))
 
     async def dial_one(self, address: Address, within_s: float = DIAL_S) -> Connection:
         """Connect to the node at `address`, or raise ChronosError."""
@@ -67,7 +70,7 @@ class Dialer:
                 hosts = [address.host] if self.resolve is None else await self.resolve(address.host)
                 if len(hosts) == 1:
                     stream = await self.open_stream(hosts[0], address.port)
-                    connection = await self._handshake(stream)
+                    connection = await self._handshake(stream, address)
                 else:
                     connection = await self._race(address, hosts[:MAX_ADDRESSES])
                 connection.dialled = address
@@ -87,7 +90,7 @@ class Dialer:
             try:
                 with stream_errors(f"connecting to {address}"):
                     stream = await self.open_stream(host, address.port)
-                    connected.append((stream, await self._handshake(stream)))
+                    connected.append((stream, await self._handshake(stream, address)))
             except ChronosError as error:
                 failures.append(error)
                 failed.set()
@@ -108,11 +111,13 @@ class Dialer:
                 for stream, _ in connected:
                     await anyio.aclose_forcefully(stream)
         # A rejection by a node is more informative than a failure to connect.
-        raise min(failures, key=lambda error: isinstance(error, ConnectionLost))
+        raise min(failures, key=lambda error: type(error) is ConnectionLost)
 
-    async def _handshake(self, stream: ByteStream) -> Connection:
+    async def _handshake(self, stream: ByteStream, address: Address) -> Connection:
         session = Session(Role.CLIENT)
         try:
+            if self.tls is not None:
+                stream = await start_tls(stream, self.tls, address)
             await stream.send(session.send(self.hello))
             welcome = _accepted(await _first_message(stream, session))
             return Connection(stream, session, welcome, self.seams.now_ms)

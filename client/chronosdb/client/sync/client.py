@@ -14,6 +14,7 @@ from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
+from chronosdb.client.network.tls import Tls
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.consuming import SyncSubscription
@@ -27,6 +28,7 @@ def connect(
     addresses: str,
     *,
     token: str | None = None,
+    tls: Tls = False,
     timeout: float = 10.0,
     client_name: str | None = None,
 ) -> Iterator[SyncClient]:
@@ -36,7 +38,9 @@ def connect(
     """
     with start_blocking_portal("asyncio") as portal:
         bridge = Bridge(portal)
-        client = connect_async(addresses, token=token, timeout=timeout, client_name=client_name)
+        client = connect_async(
+            addresses, token=token, tls=tls, timeout=timeout, client_name=client_name
+        )
         try:
             with bridge.enter(client) as db:
                 yield SyncClient(bridge, db)

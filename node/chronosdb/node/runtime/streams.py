@@ -25,8 +25,8 @@ class Stream(trio.abc.HalfCloseableStream):
     def send_now(self, data: bytes) -> int:
         """Send as much of `data` as possible without blocking; return the number of bytes sent.
 
-        Never raises: errors surface when `send_all` sends the rest. Must not be called while
-        `send_all` is running.
+        Never raises: errors surface when `send_all` sends the rest, which must be the next data
+        sent. Must not be called while `send_all` is running.
         """
         del data
         return 0
@@ -34,6 +34,14 @@ class Stream(trio.abc.HalfCloseableStream):
     def uses_reserved_descriptor(self) -> bool:
         """Return whether this connection took a file descriptor that is reserved for data files."""
         return False
+
+    def remote_host(self) -> str:
+        """Return the IP address of the other side, or "" if it is unknown."""
+        return ""
+
+    def certificate_name(self) -> str | None:
+        """Return the name in the client's verified TLS certificate, once data has been read."""
+        return None
 
 
 @final
@@ -56,6 +64,13 @@ class TcpStream(Stream):
     @override
     def uses_reserved_descriptor(self) -> bool:
         return open_files.is_reserved(self._socket.fileno())
+
+    @override
+    def remote_host(self) -> str:
+        try:
+            return str(self._socket.getpeername()[0])
+        except OSError:
+            return ""
 
     @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
