@@ -32,6 +32,7 @@ from chronosdb.raft import (
     ResumeSchedule,
     SetNodeState,
     SetReplication,
+    SwapAccount,
     UpdateTopic,
 )
 
@@ -88,6 +89,7 @@ def commands() -> st.SearchStrategy[Command]:
             _members,
             st.lists(st.integers(-1, 2), max_size=3).map(tuple),
         ),
+        st.builds(SwapAccount, _topics, *[st.sampled_from([b"", b"a", b"b"])] * 2),
         st.builds(UpdateTopic, _topics, st.integers(1, 2), st.just({}), _settings),
         st.builds(SetReplication, _topics, st.integers(-1, 9)),
         st.builds(RegisterIncarnation, _nodes, st.sampled_from(["h:1", ""]), st.integers(-1, 5)),

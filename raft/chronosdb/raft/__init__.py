@@ -44,6 +44,8 @@ from chronosdb.raft.machine.commands import (
     ResumeSchedule,
     SetNodeState,
     SetReplication,
+    SetScheduleOwner,
+    SwapAccount,
     UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode, encode
@@ -136,11 +138,13 @@ __all__ = [
     "ScheduleInfo",
     "SetNodeState",
     "SetReplication",
+    "SetScheduleOwner",
     "Settings",
     "Status",
     "Storage",
     "StorageCorruptError",
     "StorageDamagedError",
+    "SwapAccount",
     "TopicInfo",
     "Transport",
     "UpdateTopic",

@@ -35,6 +35,9 @@ SCHEDULE_BYTES_MAX = 24 * 1024
 SCHEDULE_BYTES_TOTAL_MAX = 64 * 1024 * 1024
 #: Schedule progress updates per command. This fits COMMAND_BYTES_MAX.
 SCHEDULE_MARKS_MAX = 256
+#: Users and roles together.
+ACCOUNTS_MAX = 10_000
+ACCOUNT_BYTES_TOTAL_MAX = 16 * 1024 * 1024
 CLIENT_ID_CHARS_MAX = 128
 
 #: The largest integer that survives a trip through JSON; bounds times, sequences and settings.

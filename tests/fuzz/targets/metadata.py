@@ -50,6 +50,8 @@ COMMANDS: tuple[c.Command, ...] = (
     c.AlterPartitions((c.PartitionChange("orders", 0, 1, "n1", ("n1",), ("n1",), unclean=True),)),
     c.PlanMoves((c.Move("orders", 1, ("n1", "n2")),)),
     c.SetReplication("orders", 3),
+    c.SetScheduleOwner("nightly", "alice"),
+    c.SwapAccount("user.alice", b"", b"record"),
     c.UpdateTopic("orders", 1, {}, {"max_attempts": 3}),
     c.PutClusterSettings({"replication": 3}),
     c.DeleteGroup("orders", "billing"),

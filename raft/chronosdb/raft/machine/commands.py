@@ -264,12 +264,37 @@ class AdvanceSchedules:
 
 
 @dataclass(frozen=True, slots=True)
+class SetScheduleOwner:
+    """Record the user on whose behalf a schedule publishes, until it is replaced or resumed."""
+
+    name: str
+    owner: str
+
+
+@dataclass(frozen=True, slots=True)
+class SwapAccount:
+    """Replace the record of a user or role, only if it still equals `expected` (compare-and-set).
+
+    Empty bytes stand for an absent record.
+    """
+
+    key: str
+    expected: bytes
+    record: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class Noop:
     """A read barrier: once it is applied, the local metadata includes every earlier commit."""
 
 
 ScheduleCommand: TypeAlias = (
-    PutSchedule | PauseSchedule | ResumeSchedule | DeleteSchedule | AdvanceSchedules
+    PutSchedule
+    | PauseSchedule
+    | ResumeSchedule
+    | DeleteSchedule
+    | AdvanceSchedules
+    | SetScheduleOwner
 )
 NodeCommand: TypeAlias = (
     RegisterNode | RegisterIncarnation | AdmitNode | EnrollNode | SetNodeState | RemoveNode
@@ -290,6 +315,7 @@ Command: TypeAlias = (
     | PutClusterSettings
     | BumpEpochs
     | ScheduleCommand
+    | SwapAccount
     | Noop
 )
 

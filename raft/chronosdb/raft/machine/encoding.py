@@ -42,6 +42,8 @@ from chronosdb.raft.machine.commands import (
     ResumeSchedule,
     SetNodeState,
     SetReplication,
+    SetScheduleOwner,
+    SwapAccount,
     UpdateTopic,
 )
 
@@ -117,6 +119,8 @@ _OPS: dict[str, tuple[type[Command], tuple[_Kind, ...]]] = {
     "resume_schedule": (ResumeSchedule, (str, int)),
     "delete_schedule": (DeleteSchedule, (str,)),
     "advance_schedules": (AdvanceSchedules, (dict,)),
+    "set_schedule_owner": (SetScheduleOwner, (str, str)),
+    "swap_account": (SwapAccount, (str, bytes, bytes)),
     "noop": (Noop, ()),
 }
 _OP_OF = {command: op for op, (command, _) in _OPS.items()}

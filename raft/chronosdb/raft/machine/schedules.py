@@ -19,6 +19,7 @@ from chronosdb.raft.machine.commands import (
     PutSchedule,
     ResumeSchedule,
     ScheduleCommand,
+    SetScheduleOwner,
 )
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
@@ -55,6 +56,8 @@ class Schedules:
                 return self._delete(command)
             case AdvanceSchedules():
                 return self._advance(command)
+            case SetScheduleOwner():
+                return self._set_owner(command)
         assert_never(command)
 
     def delete_of_topic(self, topic: str) -> None:
@@ -92,8 +95,18 @@ class Schedules:
             return _missing(c.name)
         if not known.paused:
             return Result(Status.OK, id=known.generation)
-        self._keep(replace(known, paused=False, generation=index, done_ms=c.now_ms))
+        self._keep(replace(known, paused=False, generation=index, done_ms=c.now_ms, owner=""))
         return Result(Status.OK, id=index)
+
+    def _set_owner(self, c: SetScheduleOwner) -> Result:
+        known = self._schedules.get(c.name)
+        if known is None:
+            return _missing(c.name)
+        if problem := name_problem("user", c.owner):
+            return Result(Status.INVALID, problem)
+        if known.owner != c.owner:
+            self._keep(replace(known, owner=c.owner))
+        return Result(Status.OK, id=known.generation)
 
     def _delete(self, c: DeleteSchedule) -> Result:
         known = self._schedules.pop(c.name, None)
@@ -120,6 +133,7 @@ class Schedules:
         """Serialize the schedules for a snapshot (FORMAT.md)."""
         return [
             [s.name, s.topic, s.definition, s.paused, s.generation, s.put_ms, s.done_ms]
+            + ([s.owner] if s.owner else [])
             for s in self._schedules.values()
         ]
 

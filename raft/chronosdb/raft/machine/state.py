@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from chronosdb.raft.errors import UnsupportedCommandError
+from chronosdb.raft.machine.accounts import Accounts
 from chronosdb.raft.machine.commands import (
     GROUP_COMMANDS,
     NODE_COMMANDS,
@@ -31,6 +32,7 @@ from chronosdb.raft.machine.commands import (
     Request,
     ScheduleCommand,
     SetReplication,
+    SwapAccount,
     UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode
@@ -71,6 +73,7 @@ class ClusterState:
         self._settings: Settings = frozen({})
         #: Invariant: every schedule's topic exists.
         self._schedules = Schedules()
+        self._accounts = Accounts({})
         self._sessions = Sessions()
         #: Handlers by command type. Unlisted types are schedule commands.
         self._appliers: dict[type, Callable[[Any], Result]] = {
@@ -85,6 +88,7 @@ class ClusterState:
             PlanMoves: lambda c: self._topics.plan(c, self._nodes.may_hold),
             PutClusterSettings: self._put_settings,
             BumpEpochs: self._bump_epochs,
+            SwapAccount: self._swap_account,
             Noop: lambda _: Result(Status.OK),
         }
         self._view: ClusterView | None = None
@@ -103,6 +107,7 @@ class ClusterState:
                 voters=self._voters.names,
                 voters_base=self._voters.index,
                 settings=self._settings,
+                accounts=self._accounts.view,
             )
         return self._view
 
@@ -117,6 +122,7 @@ class ClusterState:
         state._schedules = Schedules.from_view(view.schedules)
         state._voters = Voters(view.voters_base, view.voters)
         state._settings = frozen(view.settings)
+        state._accounts = Accounts(view.accounts)
         return state
 
     def result_of(self, request: Request) -> Result | None:
@@ -155,11 +161,11 @@ class ClusterState:
         return result
 
     def _parts(self) -> tuple[object, ...]:
-        """Return the current topics, groups, nodes, schedules, voters and settings.
+        """Return the current topics, groups, nodes, schedules, accounts, voters and settings.
 
         Each is an immutable object, so a caller can detect a change by comparing with `is`.
         """
-        parts = (self._topics, self._groups, self._nodes, self._schedules)
+        parts = (self._topics, self._groups, self._nodes, self._schedules, self._accounts)
         return (*(part.view for part in parts), self._voters, self._settings)
 
     def _dispatch(self, command: Command) -> Result:
@@ -219,6 +225,9 @@ class ClusterState:
             self._settings = frozen(settings)
         return Result(Status.OK)
 
+    def _swap_account(self, c: SwapAccount) -> Result:
+        return self._accounts.swap(c)
+
     def _bump_epochs(self, c: BumpEpochs) -> Result:
         if not self._nodes.may_hold(c.node):
             return Result(Status.NOT_FOUND, f"node {quoted(c.node)} is not registered")
@@ -244,6 +253,8 @@ class ClusterState:
             self._schedules.to_plain(),
             [self._voters.index, self._voters.names],
             dict(self._settings),
+            # Omitted when empty, so that an upgrade can be rolled back until it is finalized.
+            *([dict(self._accounts.view)] if self._accounts.view else []),
         ]
 
     def restore(self, plain: list[Any]) -> None:
@@ -256,7 +267,8 @@ class ClusterState:
             )
         rest += _EMPTY_SINCE[version]
         self.clock_ms, self._version, next_id, nodes, topics, groups, *rest = rest
-        sessions, schedules, (base, voters), cluster = rest
+        sessions, schedules, (base, voters), cluster, *accounts = rest
+        self._accounts = Accounts(accounts[0] if accounts else {})
         self._nodes = Nodes.from_plain(nodes)
         self._topics = Topics.from_plain(topics, next_id)
         self._groups = Groups.from_plain(groups)

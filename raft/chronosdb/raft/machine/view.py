@@ -137,6 +137,8 @@ class ScheduleInfo:
     put_ms: int
     #: Occurrences up to this time are complete. Never decreases within a generation.
     done_ms: int
+    #: The user who last defined or resumed the schedule; empty without authentication.
+    owner: str = ""
 
     def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
         """Return whether the schedule already has this topic, definition and paused state."""
@@ -161,6 +163,8 @@ class ClusterView:
     voters: tuple[str, ...] = ()
     voters_base: int = 0
     settings: Settings = field(default_factory=dict)
+    #: The encoded users and roles.
+    accounts: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @property
     def feature_level(self) -> int:
