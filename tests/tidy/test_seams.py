@@ -13,6 +13,7 @@ from tests.tidy.repository import EVERYTHING, SOURCES, pyproject, read
 #: The files that may touch the outside world, and why.
 SEAMS = {
     "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
+    "client/chronosdb/client/runtime/threads.py": "the client's threads",
     "node/chronosdb/node/runtime/clock.py": "the node's clock",
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
     "node/chronosdb/node/runtime/streams.py": "the node's sockets",
