@@ -50,6 +50,7 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.ListTopics(1),
     m.DeleteTopic(1, "orders"),
     m.Publish(1, "orders", 0, _BATCH),
+    m.Replace(1, "orders", 0, _BATCH, bytes(16)),
     m.Publish(1, "orders", 0, _BATCH, 1, 4),
     m.Get(1, "orders", 0, b"pay-42", 4),
     m.ListPending(1, "orders", 0, 0, 2**62, b"u7", (5, 6), 100, 65536),

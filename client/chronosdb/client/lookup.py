@@ -11,6 +11,7 @@ from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
+from chronosdb.wire.errors import AuthError
 
 #: Partitions queried concurrently.
 IN_FLIGHT: Final = 64
@@ -26,6 +27,17 @@ async def find_event(
         return found
     others = (partition for partition in range(partitions) if partition != routed)
     return await _find_in(cluster, topic, partitions, message_id, others)
+
+
+async def has_no_key(
+    cluster: Cluster, partition: Partition, partitions: int, message_id: bytes
+) -> bool:
+    """Tell whether a partition is known to hold an event with this id and without a key."""
+    try:
+        found = await _find_in(cluster, partition.topic, partitions, message_id, [partition.number])
+    except AuthError:  # A user may be allowed to change events but not to read them.
+        return False
+    return found is not None and found.key is None
 
 
 async def _find_in(

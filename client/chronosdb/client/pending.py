@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from chronosdb.client.checked_column import checked_column
-from chronosdb.client.lookup import IN_FLIGHT
+from chronosdb.client.lookup import IN_FLIGHT, has_no_key
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import RequestFactory
@@ -21,7 +21,8 @@ from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
 
 Outcome = Literal["cancelled", "rescheduled", "already_fired", "not_found"]
-_OUTCOMES: Final = ("cancelled", "rescheduled", "already_fired", "not_found")
+#: If partitions report different outcomes for one id, the first of these is the result.
+_OUTCOMES: Final = ("rescheduled", "cancelled", "already_fired", "not_found")
 #: Page sizes are divided among the partitions, down to the per-partition minimums.
 _PAGE_ROWS: Final = 1000
 _PAGE_ROWS_MIN: Final = 16
@@ -112,18 +113,22 @@ async def change_event(
 ) -> ChangeResult:
     """Reschedule an event, or cancel it if `due_ms` is None.
 
-    Without `key`, all partitions are searched.
+    Without `key`, this changes the event that has no key. If there is none, it changes the events
+    with this id in all partitions, because the id may have been published under several keys.
     """
-    routed = partition_for(key, message_id, partitions)
-    others = [] if key is not None else [p for p in range(partitions) if p != routed]
-    outcome: Outcome = "not_found"
-    for index in (routed, *others):
-        partition = Partition(topic, index)
-        make_request = _change(partition, partitions, message_id, due_ms)
-        reply = await cluster.call(make_request, m.Changed, partition)
-        outcome = _outcome(reply)
-        if outcome != "not_found":
-            break
+    routed = Partition(topic, partition_for(key, message_id, partitions))
+    reply = await cluster.call(_change(routed, partitions, message_id, due_ms), m.Changed, routed)
+    outcome = _outcome(reply)
+    is_complete = (
+        key is not None
+        or partitions == 1
+        or (outcome != "not_found" and await has_no_key(cluster, routed, partitions, message_id))
+    )
+    if not is_complete:
+        others = (Partition(topic, index) for index in range(partitions) if index != routed.number)
+        requests = ((one, _change(one, partitions, message_id, due_ms), 1) for one in others)
+        replies = await cluster.call_all(requests, m.Changed, IN_FLIGHT)
+        outcome = min(outcome, *map(_outcome, replies), key=_OUTCOMES.index)
     return ChangeResult(text_id(message_id), outcome)
 
 

@@ -15,7 +15,7 @@ from chronosdb.wire.json_payload import decode_json
 
 
 # One is created per event, so use a cheap msgspec struct without GC tracking.
-class PublishResult(msgspec.Struct, frozen=True, gc=False):
+class PublishResult(msgspec.Struct, frozen=True, eq=False, gc=False):
     """The result of a publish: the event's message id, partition and offset.
 
     If `duplicate` is true, the event was already stored and `offset` is that of the original.
@@ -25,6 +25,19 @@ class PublishResult(msgspec.Struct, frozen=True, gc=False):
     partition: int
     offset: int
     duplicate: bool
+    #: For a duplicate, the state of the original: "pending", "fired" or "cancelled".
+    state: str | None = None
+
+    def __eq__(self, other: object) -> bool:
+        """Compare all fields but `state`, which changes over time."""
+        return isinstance(other, PublishResult) and self._identity == other._identity
+
+    def __hash__(self) -> int:
+        return hash(self._identity)
+
+    @property
+    def _identity(self) -> tuple[str, int, int, bool]:
+        return self.message_id, self.partition, self.offset, self.duplicate
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -147,4 +147,5 @@ class Session:
 def _may_be_large(body: bytes) -> bool:
     # The second byte is the tag only after a one-byte array header, which all messages use. With a
     # longer header, a small message could pose as a large one.
-    return body[0] & 0xF0 == 0x90 and body[1] in m.LARGE_TAGS
+    tag = body[2] if body[1] == 0xCC else body[1]  # From 128 on, a marker byte precedes it.
+    return body[0] & 0xF0 == 0x90 and tag in m.LARGE_TAGS

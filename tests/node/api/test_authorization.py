@@ -27,6 +27,7 @@ SPEC = m.ScheduleSpec("idle", b"", None, b"", DAILY, "all")
 #: Each request that has a response, and the permissions that it needs.
 REQUESTS = [
     (m.Publish(0, "idle", 0, BATCH), "publish topic idle"),
+    (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
     (m.Get(0, "idle", 0, b"a"), "read topic idle"),
     (m.Change(0, "idle", 0, b"a", None), "change topic idle"),
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),

@@ -36,8 +36,12 @@ def session_not_on(nodes, name):
 async def check_event_operations(session, partition):
     """Exercise an empty partition of topic "t", whose max_pending is 3."""
     where = ("t", partition)
-    assert await session.publish(*where, batch("a", "b")) == PublishResult([0, 1], [False, False])
-    assert await session.publish(*where, batch("c", "b")) == PublishResult([2, 1], [False, True])
+    assert await session.publish(*where, batch("a", "b")) == PublishResult(
+        [0, 1], [False, False], [None, None]
+    )
+    assert await session.publish(*where, batch("c", "b")) == PublishResult(
+        [2, 1], [False, True], [None, "pending"]
+    )
     with pytest.raises(Overloaded, match="max_pending"):
         await session.publish(*where, batch("d"))
     assert await session.cancel(*where, b"c") == "cancelled"
@@ -85,7 +89,7 @@ async def test_a_forwarded_publish_can_be_retried_after_a_failover(autojump_cloc
         await nodes.wait_for_leaders()
         await trio.sleep(1)
         result = await session.publish("t", 0, batch("a", "b"))
-        assert result == PublishResult([0, 1], [True, False])
+        assert result == PublishResult([0, 1], [True, False], ["pending", None])
 
 
 async def test_only_changes_are_forwarded_before_the_upgrade_is_finalized(autojump_clock):

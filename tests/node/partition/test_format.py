@@ -53,6 +53,7 @@ def example_records() -> list[Draft]:
         records.cancel(moved.offsets, second, 1),
         carried(),
         records.groups([billing()], second, 1),
+        records.atomic([records.receipt(b"t", 3, second, 1)]),
     ]
 
 
@@ -119,7 +120,8 @@ def test_each_kind_is_documented(kind):
 
 
 def test_no_kind_is_left_out_of_the_example():
-    assert {draft.kind for draft in example_records()} == set(Kind)
+    written = list(example_log().scan())
+    assert {record.kind for record in [*written, *records.flatten(written)]} == set(Kind)
 
 
 def test_the_views_hold_the_rows_that_are_listed():

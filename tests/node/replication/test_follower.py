@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any, Final
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -356,7 +357,7 @@ async def test_an_incomplete_replica_becomes_a_witness_after_an_unclean_election
         w.change(FIRST, epoch=4, leader="")
         await w["a"].start()
         assert await w.elect() == "a"
-        assert await publish(await w.leader(), "one") == Placement(0, [0], [True])
+        assert await publish(await w.leader(), "one") == Placement(0, [0], [True], ANY)
 
 
 async def test_a_new_empty_replica_is_a_witness(autojump_clock: MockClock) -> None:

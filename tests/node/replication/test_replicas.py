@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -44,7 +45,7 @@ async def test_the_next_leader_has_all_acknowledged_events_and_ids(
         leader = await w.leader()
         again = await publish(leader, "id-3")
         assert isinstance(again, Placement)
-        assert again == Placement(3, [3], [True])
+        assert again == Placement(3, [3], [True], ANY)
         assert await publish(leader, "new") == Placement(20)
         assert trio.current_time() - began < 0.5
         await w["a"].start()
@@ -135,10 +136,10 @@ async def test_a_duplicate_publish_waits_for_its_acks_too(autojump_clock: MockCl
         leader.publish(batch("one"), outcomes.append, Acks.ALL)
         await trio.sleep(1)
         assert outcomes == []
-        assert await publish(leader, "one") == Placement(0, [0], [True])
+        assert await publish(leader, "one") == Placement(0, [0], [True], ANY)
         w.hosts.heal()
         await w.settled()
-        assert outcomes == [Placement(0), Placement(0, [0], [True])]
+        assert outcomes == [Placement(0), Placement(0, [0], [True], ANY)]
 
 
 async def test_a_publisher_can_override_the_topics_default_acks(autojump_clock: MockClock) -> None:
@@ -350,7 +351,7 @@ async def test_acknowledged_events_survive_a_power_cut_of_all_nodes(
             await host.start()
         assert await w.elect()
         leader = await w.leader()
-        assert await publish(leader, "id-4") == Placement(4, [4], [True])
+        assert await publish(leader, "id-4") == Placement(4, [4], [True], ANY)
         assert await publish(leader, "next") == Placement(5)
         await w.settled()
 
@@ -392,7 +393,7 @@ async def test_a_follower_syncs_before_it_acknowledges(autojump_clock: MockClock
         await w["a"].crash()
         w.hosts.heal()
         assert await w.elect() == "b"
-        assert await publish(await w.leader(), "one") == Placement(0, [0], [True])
+        assert await publish(await w.leader(), "one") == Placement(0, [0], [True], ANY)
 
 
 async def test_records_of_earlier_epochs_commit_only_with_the_epoch_record(

@@ -25,3 +25,7 @@ class IdGenerator:
         first = max(self._next, self._seams.now_ms() << 8 * _RANDOM_BYTES | random)
         self._next = first + count
         return [f"{value:032x}" for value in range(first, self._next)]
+
+    def token(self) -> bytes:
+        """Return 16 unique bytes that identify a request across its retries."""
+        return bytes.fromhex(self.take(1)[0])

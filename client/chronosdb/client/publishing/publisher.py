@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import repeat
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import RequestFactory
@@ -19,10 +20,13 @@ from chronosdb.client.results import PublishResult
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, ProtocolError
+from chronosdb.wire.errors import ChronosError, InvalidArgument, ProtocolError
+from chronosdb.wire.messages.events import states_of
 
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
+#: The tokens of replace requests, by partition count and index of the request's first event.
+_Tokens: TypeAlias = Mapping[tuple[int, int], bytes]
 
 
 class _Piece(NamedTuple):
@@ -40,6 +44,7 @@ async def publish_events(
     new_ids: IdGenerator,
     *,
     acks: int | None,
+    replace: bool = False,
 ) -> list[PublishResult]:
     """Publish `events` to their partitions, and return one result per event, in order.
 
@@ -52,21 +57,38 @@ async def publish_events(
     if not events:
         return []
     columns = columns_of(events, new_ids)
-    return await topics.routed(topic, partial(_publish, cluster, topic, columns, acks))
+    tokens: _Tokens | None = None
+    if replace:
+        if any(event.message_id is None for event in events):
+            raise InvalidArgument("replace=True needs the message_id of every event to replace")
+        tokens = defaultdict(new_ids.token)
+    return await topics.routed(
+        topic, partial(_publish, cluster, topic, columns, acks, tokens=tokens)
+    )
 
 
 async def _publish(
-    cluster: Cluster, topic: str, columns: Columns, acks: int | None, partitions: int
+    cluster: Cluster,
+    topic: str,
+    columns: Columns,
+    acks: int | None,
+    partitions: int,
+    *,
+    tokens: _Tokens | None,
 ) -> list[PublishResult]:
     pieces = [
         _Piece(partition, indices)
         for partition, group in columns.by_partition(partitions).items()
         for indices in columns.cut(group)
     ]
-    requests = _requests(topic, partitions, columns, pieces, acks)
+    requests = _requests(topic, partitions, columns, pieces, acks, tokens=tokens)
+    # A retry can overtake a pipelined request, and the last replacement of an id must win.
+    one_by_one = tokens is not None and len(set(columns.ids)) < len(columns.ids)
     outcomes: list[m.Published | ChronosError | None] = []
     try:
-        responses = await cluster.call_all(requests, m.Published, IN_FLIGHT_BYTES, outcomes)
+        responses = await cluster.call_all(
+            requests, m.Published, 0 if one_by_one else IN_FLIGHT_BYTES, outcomes
+        )
     except ChronosError as error:
         begun = zip((piece.indices for piece in pieces), outcomes, strict=False)
         raise describe_failure(error, len(columns.ids), begun) from None
@@ -93,23 +115,37 @@ async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Call
 
 
 def _requests(
-    topic: str, partitions: int, columns: Columns, pieces: Sequence[_Piece], acks: int | None
+    topic: str,
+    partitions: int,
+    columns: Columns,
+    pieces: Sequence[_Piece],
+    acks: int | None,
+    *,
+    tokens: _Tokens | None,
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """Yield publish requests, encoding each only when it can be sent."""
     for piece in pieces:
         partition = Partition(topic, piece.partition)
         batch = memoryview(columns.encode(piece.indices))
-        yield partition, publish_request(partition, partitions, batch, acks), len(batch)
+        token = b"" if tokens is None else tokens[partitions, piece.indices[0]]
+        yield partition, publish_request(partition, partitions, batch, acks, token), len(batch)
 
 
 def publish_request(
-    partition: Partition, partitions: int, batch: memoryview, acks: int | None = None
+    partition: Partition,
+    partitions: int,
+    batch: memoryview,
+    acks: int | None = None,
+    token: bytes = b"",
 ) -> RequestFactory:
     """Return a function that builds a publish request for a batch, given a request id.
 
-    `partitions` is the number of partitions that the client believes the topic has.
+    `partitions` is the number of partitions that the client believes the topic has. With a `token`,
+    the request replaces events.
     """
     topic, number = partition
+    if token:
+        return lambda request: m.Replace(request, topic, number, batch, token, acks, partitions)
     return lambda request: m.Publish(request, topic, number, batch, acks, partitions)
 
 
@@ -142,4 +178,8 @@ def results(names: Sequence[str], partition: int, response: m.Published) -> list
             )
         offsets = array("q", response.offsets)
         duplicates = [flag != 0 for flag in response.duplicates]
-    return list(map(PublishResult, names, repeat(partition), offsets, duplicates))
+    return list(
+        map(
+            PublishResult, names, repeat(partition), offsets, duplicates, states_of(response, count)
+        )
+    )

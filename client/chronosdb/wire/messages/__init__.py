@@ -75,7 +75,7 @@ from chronosdb.wire.messages.dead_letters import (
     ListDeadLetters,
     SettleDeadLetters,
 )
-from chronosdb.wire.messages.events import Get, GetReply, Publish, Published
+from chronosdb.wire.messages.events import Get, GetReply, Publish, Published, Replace
 from chronosdb.wire.messages.groups import (
     DeleteGroup,
     DescribeGroup,
@@ -151,6 +151,7 @@ ClientMessage: TypeAlias = (
     | DescribeTopic
     | ListTopics
     | Publish
+    | Replace
     | Get
     | ListPending
     | CountPending
@@ -240,9 +241,11 @@ ServerMessage: TypeAlias = (
 #: Messages that may exceed MAX_CONTROL_FRAME_BYTES: those with columns, and listings that only
 #: clients decode.
 LARGE_TAGS: Final = frozenset(
-    {13, 14, 20, 21, 23, 25, 33, 34, 36, 42, 46, 48, 51, 56, 57, 64, 71, 81, 101, 105}
+    {13, 14, 20, 21, 23, 25, 33, 34, 36, 42, 46, 48, 51, 56, 57, 64, 71, 81, 101, 105, 140}
     | {120, 121, 122, 123}
 )
+#: Requests that a node below feature level 1 cannot decode, and the feature that each belongs to.
+NEEDS_LEVEL_1: Final[dict[type[Message], str]] = {Replace: "replacing events"}
 
 encode = msgspec.msgpack.Encoder().encode
 decode_from_client = msgspec.msgpack.Decoder(ClientMessage).decode
@@ -250,6 +253,7 @@ decode_from_server = msgspec.msgpack.Decoder(ServerMessage).decode
 
 __all__ = [
     "LARGE_TAGS",
+    "NEEDS_LEVEL_1",
     "REDRIVE_GROUP",
     "Ack",
     "AddNode",
@@ -342,6 +346,7 @@ __all__ = [
     "Release",
     "ReleaseCause",
     "RemoveNode",
+    "Replace",
     "Replay",
     "ReplayCredit",
     "ReplayEnd",

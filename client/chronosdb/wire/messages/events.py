@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
+from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import (
     Answer,
@@ -20,6 +21,10 @@ from chronosdb.wire.messages.base import (
 
 #: The replicas that must store a write: 0 the leader, 1 a quorum, 2 all in-sync replicas.
 Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
+#: Identifies a request across its retries.
+RequestToken: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
+#: The states of an event, by their code in `Published.states`.
+STATES: Final = ("pending", "fired", "cancelled")
 
 
 class Publish(Message, frozen=True, array_like=True, tag=20):
@@ -33,16 +38,41 @@ class Publish(Message, frozen=True, array_like=True, tag=20):
     partitions: ChosenOf = 0
 
 
+class Replace(Message, frozen=True, array_like=True, tag=140):
+    """Store a batch, and atomically cancel the pending events that have the same ids."""
+
+    request: RequestId
+    topic: Name
+    partition: PartitionId
+    batch: memoryview
+    token: RequestToken
+    acks: Acks | None = None
+    partitions: ChosenOf = 0
+
+
 class Published(Answer, frozen=True, array_like=True, tag=21):
     """Confirmation that a published batch is durable.
 
     If `offsets` is empty, there were no duplicates and event i has offset `first_offset` + i.
-    Otherwise `offsets` holds an i64 and `duplicates` a byte (0 or 1) per event.
+    Otherwise `offsets` holds an i64 and `duplicates` a byte (0 or 1) per event, and `states` holds
+    a byte per duplicate.
     """
 
     first_offset: Count
     offsets: bytes = b""
     duplicates: bytes = b""
+    states: bytes = b""
+
+
+def states_of(response: Published, count: int) -> list[str | None]:
+    """Return the state of each of a batch's `count` events that is a duplicate, or else None."""
+    if not response.states:
+        return [None] * count
+    codes = iter(response.states)
+    try:
+        return [STATES[next(codes)] if flag else None for flag in response.duplicates]
+    except (IndexError, StopIteration):
+        raise ProtocolError("invalid response: a duplicate has no known state") from None
 
 
 class Get(Message, frozen=True, array_like=True, tag=22):

@@ -22,6 +22,7 @@ from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import BatchBuilder, EventBatch
 from chronosdb.wire import messages as m
+from chronosdb.wire.messages.events import STATES, states_of
 
 NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
 #: A page of pending events ends once it reaches this size, or the smaller size requested.
@@ -34,6 +35,8 @@ class PublishResult:
 
     offsets: list[int]
     duplicates: list[bool]
+    #: The state of each duplicate's original; None for a new event.
+    states: list[str | None]
 
 
 class Forwarder:
@@ -48,23 +51,31 @@ class Forwarder:
         self._router = broker.router
         self._metadata = metadata
         fanout.serve(ForwardPublish, self._serve_publish)
+        fanout.serve(m.Replace, self._serve_publish)
         fanout.serve(m.Get, self._serve_get)
 
-    async def publish(self, request: ForwardPublish, batch: EventBatch) -> PublishResult:
+    async def publish(
+        self, request: ForwardPublish | m.Replace, batch: EventBatch
+    ) -> PublishResult:
         """Store a batch of events on the partition's leader, forwarding the request if needed.
 
         `batch` holds the request's events, already decoded.
         """
         if (partition := await self._local(request)) is not None:
-            response = await _publish(partition, batch, request.acks)
+            response = await _publish(partition, batch, request)
         else:
             require_level(self._metadata.view, FeatureLevel.V1, "forwarding a publish")
             response = await self._router.forward(request, m.Published)
+        states = states_of(response, batch.count)
         if response.offsets:
             offsets = array("q", response.offsets).tolist()
-            return PublishResult(offsets, list(map(bool, response.duplicates)))
+            return PublishResult(offsets, list(map(bool, response.duplicates)), states)
         first = response.first_offset
-        return PublishResult(list(range(first, first + batch.count)), [False] * batch.count)
+        return PublishResult(list(range(first, first + batch.count)), [False] * batch.count, states)
+
+    def require_upgraded(self, action: str) -> None:
+        """Raise Conflict, naming `action`, while some node may be unable to read ATOMIC records."""
+        require_level(self._metadata.view, FeatureLevel.V1, action)
 
     async def get(self, request: m.Get) -> m.GetReply:
         """Look up an event by message id."""
@@ -83,27 +94,32 @@ class Forwarder:
             return await await_callback_in_time(submit)
         return cast("Change", (await self._router.forward(request, m.Changed)).outcome)
 
-    async def _local(self, request: ForwardPublish | m.Get | m.Change) -> Partition | None:
+    async def _local(
+        self, request: ForwardPublish | m.Replace | m.Get | m.Change
+    ) -> Partition | None:
         await self._broker.ensure_open(request.topic, request.partition)
         return await self._broker.lookup(
             partial(self._router.here, request.topic, request.partition, request.partitions)
         )
 
-    async def _led(self, request: ForwardPublish | m.Get) -> Partition:
+    async def _led(self, request: ForwardPublish | m.Replace | m.Get) -> Partition:
         return await self._broker.lookup(
             partial(self._broker.partition, request.topic, request.partition, request.partitions)
         )
 
-    async def _serve_publish(self, _peer: str, request: ForwardPublish) -> m.Published:
-        return await _publish(await self._led(request), EventBatch(request.batch), request.acks)
+    async def _serve_publish(self, _peer: str, request: ForwardPublish | m.Replace) -> m.Published:
+        return await _publish(await self._led(request), EventBatch(request.batch), request)
 
     async def _serve_get(self, _peer: str, request: m.Get) -> m.GetReply:
         return await _get(await self._led(request), request.message_id)
 
 
-async def _publish(partition: Partition, batch: EventBatch, acks: int | None) -> m.Published:
+async def _publish(
+    partition: Partition, batch: EventBatch, request: ForwardPublish | m.Replace
+) -> m.Published:
+    token = request.token if isinstance(request, m.Replace) else b""
     placement: Placement = await await_callback_in_time(
-        partial(partition.publish, batch, acks=acks)
+        partial(partition.publish, batch, acks=request.acks, token=token)
     )
     return encode_placement(placement)
 
@@ -121,7 +137,8 @@ def encode_placement(placement: Placement) -> m.Published:
         return m.Published(NO_REQUEST, placement.first_offset)
     assert placement.duplicates is not None
     offsets = array("q", placement.offsets).tobytes()
-    return m.Published(NO_REQUEST, placement.first_offset, offsets, bytes(placement.duplicates))
+    duplicates, states = bytes(placement.duplicates), bytes(map(STATES.index, placement.states))
+    return m.Published(NO_REQUEST, placement.first_offset, offsets, duplicates, states)
 
 
 def encode_event(found: Found, event: Slice) -> m.GetReply:

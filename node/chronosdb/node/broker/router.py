@@ -120,7 +120,9 @@ class Router:
         async with self._internal:
             return await self._fanout.request(leader, message, response)
 
-    async def forward(self, message: f.ForwardPublish | m.Get | m.Change, response: type[A]) -> A:
+    async def forward(
+        self, message: f.ForwardPublish | m.Replace | m.Get | m.Change, response: type[A]
+    ) -> A:
         """Send a client's request to a remote leader. The timeout includes time spent queued."""
         leader = self._remote_leader(message.topic, message.partition)
         with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):

@@ -257,9 +257,9 @@ def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Recor
 def _described(record: Record, *, payload: bool, text: bool) -> dict[str, Any]:
     """Return a record's header and body fields in display order."""
     body = describe(record)
-    if payload and record.kind == records.Kind.PUBLISH:
+    if payload and record.offsets:
         batch = records.read_batch(record)
-        for i, event in enumerate(body["events"]):
+        for i, event in enumerate(body.get("parts", [body])[0]["events"]):
             raw = batch.payload(i)
             event.update({"payload": bytes_text(raw)} if text else bytes_fields("payload", raw))
     return {

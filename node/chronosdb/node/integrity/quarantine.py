@@ -32,7 +32,7 @@ _MANIFEST: Final = "quarantine.json"
 #: An empty file, so that the node need not be able to read what another user created.
 _REPUBLISHED: Final = "republished"
 _COPY_BYTES: Final = 1024 * 1024
-_REPUBLISHABLE: Final = frozenset({Kind.PUBLISH, Kind.CANCEL, Kind.MOVE})
+_REPUBLISHABLE: Final = frozenset({Kind.PUBLISH, Kind.CANCEL, Kind.MOVE, Kind.ATOMIC})
 
 
 class Manifest(msgspec.Struct, frozen=True):

@@ -56,6 +56,8 @@ class Republisher:
         self._first_lost = self._start.offset if from_lsn >= log.start_lsn else 0
         #: The last due time of each changed event, by offset; None: cancelled.
         self._changes: dict[int, int | None] = {}
+        #: The last offset of each id that may have been replaced. Its earlier events are obsolete.
+        self._newest: dict[bytes, int] = {}
         self._report = Report()
 
     async def run(self, advance: Callable[[int], None]) -> Report:
@@ -76,11 +78,19 @@ class Republisher:
         for record in self._log.scan(from_lsn):
             for offset, batch, index, logged_due_ms in _events_in(record):
                 due_ms = self._changes.get(offset, logged_due_ms)
+                if self._newest.get(batch.message_id(index), offset) > offset:
+                    unmatched.discard(offset)
+                    continue
                 if offset in unmatched:
                     unmatched.remove(offset)
                     await self._change(batch, index, due_ms)
                 if offset >= self._first_lost and (event := _event(batch, index, due_ms)):
-                    events.append(event)
+                    if batch.message_id(index) in self._newest:
+                        await self._publish(events)
+                        await self._replace(event, record.ts_ms)
+                        events = []
+                    else:
+                        events.append(event)
             nbytes += record.nbytes
             if len(events) >= _BATCH_EVENTS or nbytes >= _BATCH_BYTES:
                 await self._publish(events)
@@ -94,6 +104,9 @@ class Republisher:
 
     def _read_changes(self) -> None:
         for record in self._log.scan(self._start.lsn):
+            if record.kind == Kind.ATOMIC:
+                self._newest.update((b.message_id(i), at) for at, b, i, _ in _events_in(record))
+        for record in records.flatten(self._log.scan(self._start.lsn)):
             if record.kind == Kind.CANCEL:
                 self._changes.update(dict.fromkeys(records.read_cancel(record).tolist()))
             elif record.kind == Kind.MOVE:
@@ -112,10 +125,17 @@ class Republisher:
         else:
             self._report.changed += result.outcome in {"cancelled", "rescheduled"}
 
-    async def _publish(self, events: Sequence[Event]) -> None:
+    async def _replace(self, event: Event, published_ms: int) -> None:
+        """Publish an event that may be a replacement, unless the cluster has a newer version."""
+        current = await self._client.get(self._topic, str(event.message_id), key=event.key)
+        await self._publish([event], replace=bool(current and current.published_ts < published_ms))
+
+    async def _publish(self, events: Sequence[Event], *, replace: bool = False) -> None:
         """Publish events, splitting a rejected batch in half until the bad events are isolated."""
         try:
-            results = await self._client.publish_many(self._topic, events, acks="quorum")
+            results = await self._client.publish_many(
+                self._topic, events, acks="quorum", replace=replace
+            )
         except (Conflict, InvalidArgument) as error:
             if len(events) == 1:
                 self._report.reject(str(events[0].message_id), error)
@@ -130,7 +150,7 @@ class Republisher:
 
 def _events_in(record: Record) -> Iterator[tuple[int, EventBatch, int, int]]:
     """Yield the offset, batch, index in the batch and due time of each event in a record."""
-    if record.kind == Kind.PUBLISH:
+    if record.offsets:
         batch = records.read_batch(record)
         for index in range(batch.count):
             yield record.offset + index, batch, index, batch.due[index]

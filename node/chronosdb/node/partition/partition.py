@@ -37,6 +37,7 @@ from chronosdb.node.partition.writing.proposals import (
     PublishOutcome,
     PublishProposal,
 )
+from chronosdb.node.partition.writing.replace import ReplaceProposal
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import PolicyError, RetryPolicy
 from chronosdb.wal import KeyValue, Log, LogOptions
@@ -248,17 +249,27 @@ class Partition:
         self.dispatcher.stop()
         self.committer.depose(error)
 
-    def publish(self, batch: EventBatch, outcome: PublishOutcome, acks: int | None = None) -> None:
+    def publish(
+        self,
+        batch: EventBatch,
+        outcome: PublishOutcome,
+        acks: int | None = None,
+        token: bytes = b"",
+    ) -> None:
         """Store a batch, and call `outcome` once it is as durable as `acks` requires.
+
+        With a `token`, which identifies the request, the events replace those with the same ids.
 
         Raises:
             InvalidArgument: the batch does not fit into a log record.
             Overloaded: the write queue is full.
             NotLeader: this node no longer leads the partition.
         """
-        if len(batch.blob) > self._max_batch_bytes:
+        # A replacement also logs its token and the offsets that it cancels.
+        nbytes = len(batch.blob) + (128 + 8 * batch.count if token else 0)
+        if nbytes > self._max_batch_bytes:
             raise InvalidArgument(
-                f"a batch of {len(batch.blob)} bytes exceeds the {self._max_batch_bytes} bytes that"
+                f"a batch of {nbytes} bytes exceeds the {self._max_batch_bytes} bytes that"
                 " this node's segment_bytes allows: publish fewer events at a time"
             )
 
@@ -268,7 +279,11 @@ class Partition:
 
         try:
             wanted = self._acks if acks is None else Acks(acks)
-            self.committer.submit(PublishProposal(batch, on_outcome, wanted))
+            self.committer.submit(
+                ReplaceProposal(batch, on_outcome, wanted, token)
+                if token
+                else PublishProposal(batch, on_outcome, wanted)
+            )
         except (Overloaded, NotLeader) as error:
             self._counters.record_outcome(error)
             raise

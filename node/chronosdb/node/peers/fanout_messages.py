@@ -174,6 +174,7 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
 PeerRequest: TypeAlias = (
     m.Publish
     | m.Get  # Needs feature level 1.
+    | m.Replace  # Needs feature level 1.
     | m.Change
     | m.DescribeGroup
     | m.PutSchedule

@@ -129,8 +129,8 @@ class ScheduleScan(Scan):
         for record, due in self._assignments(start_lsn, stop_lsn):
             region.stop_lsn = record.next_lsn
             region.due.add(self._inside(due).due_ms)
-            if record.kind == Kind.MOVE:
-                region.moved.add(due.offsets)
+            if record.kind in {Kind.MOVE, Kind.ATOMIC}:
+                region.moved.add(due.offsets[record.offsets :])
             if record.next_lsn >= start_lsn + nbytes:
                 break
         return region
@@ -175,7 +175,7 @@ class ScheduleScan(Scan):
                 return region.file.moves()
             except UnusableIndex as error:
                 self._history.state.index.reject(region.file, error)
-        scan = self._history.log.scan(region.start_lsn, region.stop_lsn)
+        scan = records.flatten(self._history.log.scan(region.start_lsn, region.stop_lsn))
         return joined([records.read_due(record) for record in scan if record.kind == Kind.MOVE])
 
     async def _select(self, regions: list[_Region]) -> Due:
@@ -244,6 +244,8 @@ def _assigned_by(record: Record) -> Due:
         case Kind.CARRY:
             carry = Carry(record)
             return Due(carry.due_ms, carry.offsets)
+        case Kind.ATOMIC:
+            return joined([_assigned_by(part) for part in records.parts(record)])
     return NOTHING
 
 

@@ -7,6 +7,7 @@ from functools import partial
 from chronosdb.node.api import events
 from chronosdb.node.api.access import (
     Action,
+    Permission,
 )
 from chronosdb.node.api.base_session import BaseSession, Done, Work
 from chronosdb.node.api.operation import client_error, operation
@@ -25,6 +26,10 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.limits import MAX_TIME_MS
 
 
+def _also_change(session: object, topic: str, *_: object, **__: object) -> tuple[Permission]:
+    return (Permission(Action.CHANGE, on_topic(session, topic)),)
+
+
 class EventOperations(BaseSession):
     """The `Session` methods that publish, look up, cancel and reschedule events."""
 
@@ -41,6 +46,26 @@ class EventOperations(BaseSession):
         """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
         checked = _checked_batch(batch)
         request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
+        return await self._backend.forwarder.publish(request, checked)
+
+    @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
+    async def replace(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        token: bytes,
+        *,
+        acks: int | None = None,
+        partitions: int = 0,
+    ) -> events.PublishResult:
+        """Store a batch, and atomically cancel the pending events that have the same ids.
+
+        `token` must be unique to the request. Repeating it returns the first result.
+        """
+        self._backend.forwarder.require_upgraded("replacing events")
+        checked = _checked_batch(batch)
+        request = m.Replace(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
         return await self._backend.forwarder.publish(request, checked)
 
     @operation(Action.READ, on_topic, m.Get)
@@ -80,12 +105,25 @@ class EventOperations(BaseSession):
         done: Done[m.Published],
     ) -> None:
         """Queue a batch of events for writing to a partition that this node leads."""
-
-        def stored(result: Placement | ChronosError) -> None:
-            done(result if isinstance(result, ChronosError) else events.encode_placement(result))
-
-        checked = _checked_batch(batch)
+        checked, stored = _checked_batch(batch), partial(_report, done)
         (await self._partition(topic, partition, partitions)).publish(checked, stored, acks)
+
+    @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
+    async def submit_replace(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        token: bytes,
+        *,
+        acks: int | None = None,
+        partitions: int = 0,
+        done: Done[m.Published],
+    ) -> None:
+        """Queue a `replace` for a partition that this node leads."""
+        self._backend.forwarder.require_upgraded("replacing events")
+        checked, stored = _checked_batch(batch), partial(_report, done)
+        (await self._partition(topic, partition, partitions)).publish(checked, stored, acks, token)
 
     @operation(Action.READ, on_topic, m.Get)
     async def submit_get(
@@ -184,6 +222,10 @@ class EventOperations(BaseSession):
             offsets, due_ms = page.rows.offsets.tolist(), range(start_ms, end_ms)
             count = await await_callback(partial(leader.cancel_many, offsets, due_ms))
         return m.CancelledWhere(NO_REQUEST, count, page.next)
+
+
+def _report(done: Done[m.Published], result: Placement | ChronosError) -> None:
+    done(result if isinstance(result, ChronosError) else events.encode_placement(result))
 
 
 def _checked_batch(blob: bytes | memoryview) -> EventBatch:

@@ -146,7 +146,7 @@ class Requests:
 
     async def _start(self, number: int, message: m.Message) -> Work | None:
         work: Work | None = None
-        if isinstance(message, m.Publish):
+        if isinstance(message, (m.Publish, m.Replace)):
             await self._publish(message)
         elif route := _PIPELINED.get(type(message)):
             done = partial(self._respond, number, route.response)
@@ -169,14 +169,17 @@ class Requests:
             self.unanswered -= 1  # A response to the node's own ping.
         return work
 
-    async def _publish(self, message: m.Publish) -> None:
+    async def _publish(self, message: m.Publish | m.Replace) -> None:
         nbytes = len(message.batch)
 
         def done(result: m.Published | ChronosError) -> None:
             self.inflight_bytes -= nbytes
             self._respond(message.request, None, result)
 
-        await self.session.submit_publish(
+        submit = self.session.submit_publish
+        if isinstance(message, m.Replace):
+            submit = partial(self.session.submit_replace, token=message.token)
+        await submit(
             message.topic,
             message.partition,
             message.batch,

@@ -98,6 +98,7 @@ class Builder:
         return record.end.offset - published, record
 
     def _add(self, step: list[Record]) -> None:
+        step = list(records.flatten(step))
         if published := [record for record in step if record.kind == Kind.PUBLISH]:
             self._add_published(published)
         if moves := [records.read_due(record) for record in step if record.kind == Kind.MOVE]:

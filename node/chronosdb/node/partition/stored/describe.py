@@ -13,7 +13,7 @@ from chronosdb.wal import Record
 
 def describe(record: Record) -> dict[str, Any]:
     """Describe a record's kind and contents as a JSON-compatible dict."""
-    details = _describe_events(record) or _describe_control(record)
+    details = _describe_events(record) or _describe_control(record) or _describe_atomic(record)
     return details or {"kind": f"unknown ({record.kind})"}
 
 
@@ -64,6 +64,16 @@ def _describe_control(record: Record) -> dict[str, Any] | None:
             }
         case Kind.EPOCH:
             return {"kind": "epoch", "node_id": records.read_epoch(record).node_id}
+    return None
+
+
+def _describe_atomic(record: Record) -> dict[str, Any] | None:
+    match record.kind:
+        case Kind.ATOMIC:
+            return {"kind": "atomic", "parts": [describe(part) for part in records.parts(record)]}
+        case Kind.RECEIPT:
+            receipt = records.read_receipt(record)
+            return {"kind": "receipt", "token": receipt.token.hex(), "result": receipt.result}
     return None
 
 

@@ -327,19 +327,24 @@ class EventReader:
         For sequential reads, this is cheaper than searching the whole log.
         """
         last = self._small
-        if last is None or last.kind != kind or not self._may_scan:
+        if last is None or not _holds(last, kind) or not self._may_scan:
             return None
         if at != (last.end.position if kind == Kind.FIRE else last.end.offset):
             return None
         with suppress(OutOfRange, CorruptRecord):  # the lookup may not have to pass there
             self._scan = self._scan or self._log.scan(last.next_lsn, read_bytes=_SMALL_BYTES)
             for record in self._scan:
-                if record.kind == kind:
+                if _holds(record, kind):
                     return record
                 if record.next_lsn - last.next_lsn > _SMALL_BYTES:
                     self._may_scan = False
                     break
         return None
+
+
+def _holds(record: Record, kind: Kind) -> bool:
+    """Tell whether a record is of the given kind, FIRE or PUBLISH, or has a part that is."""
+    return bool(record.positions if kind == Kind.FIRE else record.offsets)
 
 
 def _slices(find: Callable[[int], Stored | None], offsets: list[int]) -> Iterator[Slice]:
@@ -368,7 +373,7 @@ def _dues(find: Callable[[int], Fired | None], runs: Iterable[Run]) -> Iterator[
 
 def decode(record: Record) -> Stored | Fired:
     """Decode a log record that stores new events (PUBLISH) or marks events as due (FIRE)."""
-    if record.kind == Kind.PUBLISH:
+    if record.offsets:
         return Stored(records.read_batch(record), record.offset, record.ts_ms)
     assert record.kind == Kind.FIRE, f"a record of kind {record.kind} holds no events"
     return Fired(records.read_due(record), record.position)

@@ -15,6 +15,8 @@ CANCEL   7    i64 offsets: they will not fire
 MOVE     8    i64 offsets, then i64 due times: rescheduled
 CARRY    9    events carried forward, see carry.py
 GROUPS   10   msgpack [[retries as in RETRY, cursor, since_ms], …]: a snapshot of all groups
+ATOMIC   13   other records that apply together, see `atomic`              offsets = events
+RECEIPT  14   msgpack [token, result]: a request was carried out
 ======== ==== ============================================================ =====================
 
 A record's `ts_ms` is the leader's clock when it was appended: the `published_ts` of its events, the
@@ -23,8 +25,9 @@ fire time of its positions.
 
 from __future__ import annotations
 
+import struct
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from itertools import chain
 from typing import Final, NamedTuple
@@ -58,6 +61,8 @@ class Kind(IntEnum):
     MOVE = 8
     CARRY = 9
     GROUPS = 10
+    ATOMIC = 13
+    RECEIPT = 14
 
 
 class SettleReason(IntEnum):
@@ -140,12 +145,23 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True):
     node_id: str
 
 
+class Receipt(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a RECEIPT record, which lets a repeated request get its original result."""
+
+    token: bytes
+    #: The first offset of a replacement, or the commit time of a transaction.
+    result: int
+
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode_settle = msgspec.msgpack.Decoder(Settle).decode
 _decode_retries = msgspec.msgpack.Decoder(Retries).decode
 _decode_group = msgspec.msgpack.Decoder(Group).decode
 _decode_groups = msgspec.msgpack.Decoder(list[GroupSnapshot]).decode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
+_decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
+#: Precedes each part of an ATOMIC record: its kind and the length of its body.
+_PART: Final = struct.Struct("<HI")
 
 
 def publish(batch: EventBatch, ts_ms: int, epoch: int) -> Draft:
@@ -205,9 +221,66 @@ def epoch_start(node_id: str, ts_ms: int, epoch: int) -> Draft:
     return _draft(Kind.EPOCH, Epoch(node_id), ts_ms, epoch)
 
 
+def receipt(token: bytes, result: int, ts_ms: int, epoch: int) -> Draft:
+    """Build a RECEIPT record."""
+    return _draft(Kind.RECEIPT, Receipt(token, result), ts_ms, epoch)
+
+
+def atomic(drafts: Sequence[Draft]) -> Draft:
+    """Combine records into one, so that a crash keeps all of them or none.
+
+    Only the first may be a PUBLISH. The parts are stored in reverse, because the event index
+    locates event bodies from the end of their record.
+    """
+    body: list[bytes | memoryview] = []
+    for draft in reversed(drafts):
+        body += (_PART.pack(draft.kind, sum(map(len, draft.body))), *draft.body)
+    first = drafts[0]
+    return Draft(Kind.ATOMIC, first.ts_ms, body, offsets=first.offsets, epoch=first.epoch)
+
+
+def parts(record: Record) -> list[Record]:
+    """Return the parts of an ATOMIC record in the order of application, or else the record itself.
+
+    A part has the `end` of the whole record. Its `lsn` is not a record boundary.
+    """
+    if record.kind != Kind.ATOMIC:
+        return [record]
+    found = []
+    at = 0
+    while at < len(record.body):
+        kind, length = _PART.unpack_from(record.body, at)
+        at += _PART.size + length
+        offsets = record.offsets if kind == Kind.PUBLISH else 0
+        part = Record(
+            lsn=record.lsn + len(record.body) - length,
+            synced_lsn=record.synced_lsn,
+            kind=kind,
+            epoch=record.epoch,
+            ts_ms=record.ts_ms,
+            offset=record.offset + record.offsets - offsets,
+            offsets=offsets,
+            position=record.position,
+            positions=0,
+            body=record.body[at - length : at],
+        )
+        found.append(part)
+    return found[::-1]
+
+
+def flatten(scan: Iterable[Record]) -> Iterator[Record]:
+    """Iterate over records, with each ATOMIC record replaced by its parts."""
+    return chain.from_iterable(map(parts, scan))
+
+
 def read_batch(record: Record) -> EventBatch:
-    """Decode the events of a PUBLISH record."""
-    return EventBatch(record.body)
+    """Decode the events of a PUBLISH record, or of an ATOMIC record that contains one."""
+    return EventBatch(parts(record)[0].body)
+
+
+def read_receipt(record: Record) -> Receipt:
+    """Decode a RECEIPT record."""
+    return _decode_receipt(record.body)
 
 
 def read_due(record: Record) -> Due:

@@ -158,7 +158,7 @@ class Prefix:
         After every STEP_BYTES bytes, also yield None to give the caller a chance to pause.
         """
         nbytes = 0
-        for record in self._log.scan(self._log.start_lsn, self._stop_lsn):
+        for record in records.flatten(self._log.scan(self._log.start_lsn, self._stop_lsn)):
             yield record
             nbytes += record.next_lsn - record.lsn
             if nbytes >= STEP_BYTES:
@@ -244,7 +244,7 @@ def find_obsolete_entries(log: Log, stop_lsn: int) -> ObsoleteEntries:
     cancels, carries = PendingSet(), []
     # Corruption in segments that are about to be deleted only leaves harmless stale rows.
     with suppress(CorruptRecord):
-        for record in log.scan(log.start_lsn, stop_lsn):
+        for record in records.flatten(log.scan(log.start_lsn, stop_lsn)):
             if record.kind == Kind.CANCEL:
                 cancels.add_many(records.read_cancel(record))
             elif record.kind == Kind.CARRY:

@@ -49,18 +49,26 @@ class ExpiredIds(NamedTuple):
     ended: Iterator[bytes]
     #: Ids of events that have left the window since the last checkpoint.
     passed: Iterator[bytes]
+    #: Tokens of the receipts that have left the window. Complete once `passed` is exhausted.
+    receipts: list[bytes]
 
 
 class DedupExpiry:
     """Selects the message ids that each checkpoint of a partition deletes."""
 
     def __init__(
-        self, index: EventIndex, dedup: DedupIndex, timers: Timers, carried: CarryIndex
+        self,
+        index: EventIndex,
+        dedup: DedupIndex,
+        receipts: DedupIndex,
+        timers: Timers,
+        carried: CarryIndex,
     ) -> None:
         self._log = index.log
         self._carried = carried
         self._lookup = Lookup(index)
         self._dedup = dedup
+        self._receipts = receipts
         self._timers = timers
         self.begin_at(Place(0, 0))
 
@@ -96,9 +104,9 @@ class DedupExpiry:
         # A lengthened window can start before ids that have already expired.
         start, self.reached = self.reached, max(self.reached, self._within_reach(window))
         kept = self._timers.pending.between(start.offset, self.reached.offset)
-        return ExpiredIds(
-            self._ended_ids(ended), self._passed_ids(start.lsn, self.reached.lsn, kept)
-        )
+        receipts: list[bytes] = []
+        passed = self._passed_ids(start.lsn, self.reached.lsn, kept, receipts)
+        return ExpiredIds(self._ended_ids(ended), passed, receipts)
 
     def _within_reach(self, window: Place) -> Place:
         """Return the point in the log up to which this checkpoint deletes expired message ids.
@@ -121,10 +129,17 @@ class DedupExpiry:
                     self._read_ids(offsets[first : first + _LOOKUP_BATCH])
                 )
 
-    def _passed_ids(self, start_lsn: int, stop_lsn: int, kept: PendingSet) -> Iterator[bytes]:
-        for record in self._log.scan(max(start_lsn, self._log.start_lsn), stop_lsn):
+    def _passed_ids(
+        self, start_lsn: int, stop_lsn: int, kept: PendingSet, receipts: list[bytes]
+    ) -> Iterator[bytes]:
+        for record in records.flatten(
+            self._log.scan(max(start_lsn, self._log.start_lsn), stop_lsn)
+        ):
             if record.kind == Kind.PUBLISH:
                 yield from self._dedup.obsolete(_rows(record, kept))
+            elif record.kind == Kind.RECEIPT:
+                receipt = records.read_receipt(record)
+                receipts += self._receipts.obsolete([(receipt.token, receipt.result)])
 
     def _read_ids(self, offsets: Int64s) -> list[tuple[bytes, int]]:
         """Read the (id, offset) pairs of the events at `offsets`."""

@@ -40,6 +40,7 @@ _EXPIRED_KEY: Final = b"forgotten"
 _AGE_KEY: Final = b"age"
 _GROUPS: Final = b"group:"
 _IDS: Final = b"id:"
+_RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
 _SAVE_EVERY: Final = 16 * 1024 * 1024
@@ -122,9 +123,13 @@ class PartitionState:
         self._store = store
         self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory or TimerMemory())
         self.dedup = DedupIndex(store.namespaced(_IDS), lambda o: o in self.timers.pending)
+        #: The results of replacements and transactions by token, for at least the dedup window.
+        self.receipts = DedupIndex(store.namespaced(_RECEIPTS), lambda _: False)
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.index = EventIndex(log)
-        self._dedup_expiry = DedupExpiry(self.index, self.dedup, self.timers, self.carried)
+        self._dedup_expiry = DedupExpiry(
+            self.index, self.dedup, self.receipts, self.timers, self.carried
+        )
         self.groups: dict[str, GroupState] = {}
         #: Groups deleted since the last checkpoint began; the store may still have their rows.
         self._ended: set[str] = set()
@@ -166,17 +171,25 @@ class PartitionState:
         if record.epoch > self.epoch:
             self.epoch = record.epoch
             self.epochs.note(record.epoch, record.lsn)
-        if record.kind in {Kind.PUBLISH, Kind.FIRE}:
-            self._apply_events(value or decode(record), ids)
-        elif record.kind in {Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS}:
-            self._apply_to_groups(record)
-        else:
-            self._apply_change(record)
+        self._apply_body(record, value, ids)
         if record.offsets or record.kind == Kind.CARRY:
             self.index.grow(record.next_lsn)
         self.applied_lsn = record.next_lsn
         self.applied_ms = record.ts_ms
         self._applied_offset = record.offset + record.offsets
+
+    def _apply_body(
+        self, record: Record, value: Stored | Fired | None, ids: Mapping[bytes, int] | None
+    ) -> None:
+        if record.kind in {Kind.PUBLISH, Kind.FIRE}:
+            self._apply_events(value or decode(record), ids)
+        elif record.kind in {Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS}:
+            self._apply_to_groups(record)
+        elif record.kind == Kind.ATOMIC:
+            for part in records.parts(record):
+                self._apply_body(part, value, ids)
+        else:
+            self._apply_change(record)
 
     def _apply_to_groups(self, record: Record) -> None:
         """Apply a log record that changes the state of consumer groups.
@@ -216,6 +229,9 @@ class PartitionState:
                 self.timers.move(records.read_due(record))
             case Kind.CARRY:
                 self._apply_carry(Carry(record))
+            case Kind.RECEIPT:
+                receipt = records.read_receipt(record)
+                self.receipts.add({receipt.token: receipt.result})
             case Kind.EPOCH:
                 pass
             case _:
@@ -334,6 +350,7 @@ class PartitionState:
         )
         puts = chain(
             _prefixed(_IDS, self.dedup.begin_checkpoint()),
+            _prefixed(_RECEIPTS, self.receipts.begin_checkpoint()),
             _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
             _prefixed(_CARRIED, self.carried.begin_checkpoint()),
             self._saved_groups(),
@@ -350,7 +367,7 @@ class PartitionState:
             self._store,
             puts,
             chain(map(_IDS.__add__, forgotten.ended), ended),
-            map(_IDS.__add__, forgotten.passed),
+            chain(map(_IDS.__add__, forgotten.passed), map(_RECEIPTS.__add__, forgotten.receipts)),
             reached,
             stale,
             self.applied_lsn,
@@ -359,6 +376,7 @@ class PartitionState:
     def end_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Mark a checkpoint as saved, and free the in-memory copies of the data that it wrote."""
         self.dedup.end_checkpoint()
+        self.receipts.end_checkpoint()
         self.timers.end_checkpoint()
         self.carried.end_checkpoint()
         self.saved_lsn = checkpoint.applied_lsn

@@ -100,7 +100,7 @@ class ChangeProposal:
         if due_ms == NOW:
             due_ms = staging.now_ms
         staging.limits.check_due(due_ms, staging.now_ms)
-        _check_expiry(self._expiry(staging, offset), due_ms)
+        check_reschedule(self._expiry(staging, offset), due_ms)
         self._change = "rescheduled"
         staging.move(offset, due_ms)
         due = Due(np.array([due_ms], np.int64), np.array([offset], np.int64))
@@ -147,10 +147,10 @@ class CancelManyProposal:
         return moved_ms is None or moved_ms in self._due_ms
 
 
-def _check_expiry(expires_ms: int | None, due_ms: int) -> None:
+def check_reschedule(expires_ms: int | None, due_ms: int) -> None:
     """Raise InvalidArgument if the event would have expired by `due_ms`."""
     if expires_ms is not None and due_ms >= expires_ms:
         raise InvalidArgument(
             f"the event expires at {expires_ms}, so it would never be delivered if due at {due_ms}."
-            " Choose an earlier time, or cancel it and publish a new event"
+            " Choose an earlier time, or publish it again with replace=True"
         )

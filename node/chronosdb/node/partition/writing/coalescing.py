@@ -34,7 +34,10 @@ def coalesce(
     waiting = iter(published)
     for publishes, adjacent in groupby(drafts, lambda draft: draft.kind == Kind.PUBLISH):
         if not publishes:
-            joined_drafts += adjacent
+            for draft in adjacent:
+                joined_drafts.append(draft)
+                if draft.offsets:  # An ATOMIC record with events.
+                    joined.append(next(waiting))
             continue
         for run in _runs([(draft, next(waiting)) for draft in adjacent]):
             draft, one = run[0] if len(run) == 1 else _merge(run)

@@ -488,7 +488,7 @@ class Committer:
         for record in written:
             value: Stored | Fired | None = None
             ids: Mapping[bytes, int] | None = None
-            if record.kind == Kind.PUBLISH:
+            if record.offsets:
                 value, ids = next(published)
                 value = value._replace(published_ms=record.ts_ms)
             elif record.kind == Kind.FIRE:

@@ -94,6 +94,9 @@ class Counters:
                 self.cancelled += len(records.read_cancel(record))
             case Kind.MOVE:
                 self.rescheduled += records.read_due(record).size
+            case Kind.ATOMIC:
+                for part in records.parts(record):
+                    self.committed(part)
 
     def record_outcome(self, outcome: Placement | ChronosError) -> None:
         """Count the duplicates or the error in a publish result."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -13,6 +14,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
+from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.state import GroupState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
@@ -44,6 +46,8 @@ class Placement(NamedTuple):
     first_offset: int
     offsets: Sequence[int] | None = None
     duplicates: Sequence[bool] | None = None
+    #: The state of each duplicate's original, in the order of the duplicates.
+    states: Sequence[EventState] = ()
 
 
 class PublishProposal:
@@ -81,13 +85,22 @@ class PublishProposal:
         else:
             batch, ids = self._without_duplicates(staging, ids, known or [None] * len(ids))
             if not ids:
+                self._note_states(staging)
                 return None
             offsets = dict(zip(ids, range(start, start + len(ids)), strict=True))
         if np.frombuffer(batch.due, np.int64).min() == NOW:
             batch = _stamped(batch, staging.now_ms)
             batch.check_expiries()
         staging.add(Stored(batch, start, staging.now_ms), offsets)
+        self._note_states(staging)
         return records.publish(batch, staging.now_ms, staging.epoch)
+
+    def _note_states(self, staging: Staging) -> None:
+        assert self._placement is not None
+        _, offsets, duplicates, _ = self._placement
+        if offsets and duplicates:
+            states = list(map(staging.event_state, compress(offsets, duplicates)))
+            self._placement = self._placement._replace(states=states)
 
     def committed(self) -> None:
         assert self._placement is not None

@@ -15,6 +15,7 @@ from typing import Protocol
 import numpy as np
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
+from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState, event_state
@@ -60,6 +61,22 @@ class Staging:
     moved: dict[int, int] = field(default_factory=dict)
     #: This group's change to the number of pending events, not counting timers that fire.
     waiting: int = 0
+    _receipts: dict[bytes, int] = field(default_factory=dict)
+
+    @property
+    def pending(self) -> int:
+        """The number of pending events, including staged changes."""
+        return len(self.state.timers.pending) + self.waiting
+
+    def receipt(self, token: bytes) -> int | None:
+        """Return the result of the request with this token, or None if the request is new."""
+        known = self.state.receipts.find([token])
+        return self._receipts.get(token) if known is None else known[0]
+
+    def add_receipt(self, token: bytes, result: int) -> Draft:
+        """Stage the result of a request, and return the RECEIPT record for it."""
+        self._receipts[token] = result
+        return records.receipt(token, result, self.now_ms, self.epoch)
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
         """Look up ids in the dedup index and in this group commit. Return None if all are new."""
@@ -122,20 +139,20 @@ class Staging:
         self.withdrawn.update(dict.fromkeys(offsets, EventState.CANCELLED))
         self.waiting -= len(offsets)
 
-    def add(self, stored: Stored, ids: Mapping[bytes, int]) -> None:
+    def add(self, stored: Stored, ids: Mapping[bytes, int], *, limited: bool = True) -> None:
         """Stage a batch of new events at the next offset, with its map from message id to offset.
 
         Raises:
-            InvalidArgument, Overloaded: the batch exceeds the topic's limits.
+            InvalidArgument, Overloaded: `limited` is set, and the batch exceeds the topic's limits.
         """
         assert stored.start == self.next_offset
         due_ms = np.frombuffer(stored.batch.due, np.int64)
         past = np.flatnonzero(due_ms <= self.now_ms)
         waiting = stored.batch.count - len(past)
-        if waiting and self.limits.max_delay_ms:
+        if waiting and self.limits.max_delay_ms and limited:
             self.limits.check_due(int(due_ms.max()), self.now_ms)
-        if waiting and self.limits.max_pending:
-            self.limits.check_pending(len(self.state.timers.pending) + self.waiting, waiting)
+        if waiting and self.limits.max_pending and limited:
+            self.limits.check_pending(self.pending, waiting)
         self.waiting += waiting
         self.published.append((stored, ids))
         self.next_offset = stored.stop

@@ -1,0 +1,45 @@
+"""Effects: publishes, replacements, cancels and reschedules, in one columnar encoding."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from chronosdb.wire.batch import BatchBuilder, EventBatch
+
+
+class Verb(IntEnum):
+    """The action of an effect. The numbers are stored on disk and must never change."""
+
+    PUBLISH = 0
+    #: Cancel the pending event with this id, if any, and publish regardless of deduplication.
+    REPLACE = 1
+    CANCEL = 2
+    RESCHEDULE = 3
+
+
+class Effects(NamedTuple):
+    """Effects on one topic, in order: one `Verb` byte and one batch row each.
+
+    The row of a cancel has only an id and a key. That of a reschedule also has the new due time.
+    """
+
+    verbs: bytes
+    batch: EventBatch
+
+    def select(self, indices: Sequence[int]) -> Effects:
+        """Return the effects at `indices`, which must be ascending."""
+        if len(indices) == len(self.verbs):
+            return self
+        return Effects(bytes(map(self.verbs.__getitem__, indices)), self.batch.select(indices))
+
+    @classmethod
+    def joined(cls, parts: Sequence[Effects]) -> Effects:
+        """Concatenate one or more lists of effects."""
+        if len(parts) == 1:
+            return parts[0]
+        builder = BatchBuilder()
+        for part in parts:
+            builder.add(part.batch, 0, part.batch.count)
+        return cls(b"".join(part.verbs for part in parts), EventBatch(builder.build()))

@@ -1,0 +1,146 @@
+"""Turns a sequence of effects on one partition into the parts of a single ATOMIC record."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+import numpy as np
+
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.reader import Stored
+from chronosdb.node.partition.views.event_state import EventState
+from chronosdb.node.partition.writing.changes import check_reschedule
+from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
+from chronosdb.wal import Draft
+from chronosdb.wire import EventBatch
+from chronosdb.wire.batch import NOW
+from chronosdb.wire.effects import Effects, Verb
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, ids_taken
+from chronosdb.wire.event import check_expiry
+
+
+class Existing(NamedTuple):
+    """The facts that an effect needs about the event that already has its message id."""
+
+    same_content: bool
+    expires_ms: int | None
+
+
+#: Results of disk reads, by the effect's index and the existing event's offset. A proposal keeps
+#: them from one `decide` call to the next.
+Reads: TypeAlias = dict[tuple[int, int], Existing]
+
+
+class EffectPlan:
+    """The combined result of applying effects in order. Nothing changes until `stage` is called."""
+
+    def __init__(self, staging: Staging, effects: Effects, reads: Reads) -> None:
+        """Evaluate the effects. Raises ReadNeeded if existing events must first be read."""
+        self._staging = staging
+        self._verbs, self._batch = effects
+        self._reads = reads
+        self._ids = self._batch.ids()
+        self._due_ms = [staging.now_ms if due == NOW else due for due in self._batch.due]
+        self._first_offset = staging.next_offset
+        #: The indices of the effects that add an event, in offset order.
+        self._new: list[int] = []
+        self._new_ids: dict[bytes, int] = {}
+        self._cancelled: set[int] = set()
+        self._moved: dict[int, int] = {}
+        #: The effects that cannot be applied, by index. The plan leaves them out.
+        self.rejected: dict[int, ChronosError] = {}
+        known = staging.find(self._ids) or [None] * len(self._ids)
+        self._read_existing(known)
+        for i, offset in enumerate(known):
+            try:
+                self._apply(i, self._new_ids.get(self._ids[i], offset))
+            except (Conflict, InvalidArgument) as error:
+                self.rejected[i] = error
+
+    @property
+    def added_pending(self) -> int:
+        """The change in the number of pending events."""
+        now_ms = self._staging.now_ms
+        return sum(self._due_ms[i] > now_ms for i in self._new) - len(self._cancelled)
+
+    def stage(self) -> list[Draft]:
+        """Stage the changes, and return their records in the order in which they apply."""
+        staging = self._staging
+        now_ms, epoch = staging.now_ms, staging.epoch
+        parts = []
+        if self._new:
+            batch = self._batch.with_due(np.array(self._due_ms, np.int64).tobytes())
+            if len(self._new) < batch.count:
+                batch = batch.select(self._new)
+            staging.add(Stored(batch, self._first_offset, now_ms), self._new_ids, limited=False)
+            parts.append(records.publish(batch, now_ms, epoch))
+        if self._moved:
+            for offset, due_ms in self._moved.items():
+                staging.move(offset, due_ms)
+            offsets, times = np.array(list(self._moved.items()), np.int64).T
+            parts.append(records.move(Due(times, offsets), now_ms, epoch))
+        if cancelled := sorted(self._cancelled):
+            staging.cancel(cancelled)
+            parts.append(records.cancel(np.array(cancelled, np.int64), now_ms, epoch))
+        return parts
+
+    def _apply(self, i: int, offset: int | None) -> None:
+        """Add effect `i` to the plan. `offset` is that of the newest event with its id."""
+        verb, due_ms, staging = self._verbs[i], self._due_ms[i], self._staging
+        if verb == Verb.PUBLISH and offset is not None:
+            if not self._existing(i, offset).same_content:
+                raise ids_taken([self._ids[i].decode(errors="replace")])
+            return
+        if verb <= Verb.REPLACE:
+            staging.limits.check_due(due_ms, staging.now_ms)
+            if (expires_ms := self._batch.expires(i)) is not None:
+                check_expiry(expires_ms, due_ms)
+            self._new_ids[self._ids[i]] = self._first_offset + len(self._new)
+            self._new.append(i)
+        if offset is None or not self._is_pending(offset):
+            return
+        if verb == Verb.RESCHEDULE:
+            staging.limits.check_due(due_ms, staging.now_ms)
+            check_reschedule(self._existing(i, offset).expires_ms, due_ms)
+            self._moved[offset] = due_ms
+        else:
+            self._cancelled.add(offset)
+
+    def _is_pending(self, offset: int) -> bool:
+        if offset in self._cancelled:
+            return False
+        if offset >= self._first_offset:
+            return self._due_ms[self._new[offset - self._first_offset]] > self._staging.now_ms
+        return self._staging.event_state(offset) is EventState.PENDING
+
+    def _existing(self, i: int, offset: int) -> Existing:
+        if offset >= self._first_offset:
+            return self._compare(i, self._batch, self._new[offset - self._first_offset])
+        if (stored := self._staging.in_memory(offset)) is not None:
+            return self._compare(i, stored.batch, offset - stored.start)
+        return self._reads[i, offset]
+
+    def _compare(self, i: int, batch: EventBatch, row: int) -> Existing:
+        return Existing(self._batch.same_content(i, batch, row), batch.expires(row))
+
+    def _read_existing(self, known: list[int | None]) -> None:
+        """Raise one ReadNeeded for all the existing events that are needed and not in memory."""
+        cold = [
+            (i, offset)
+            for i, offset in enumerate(known)
+            if offset is not None
+            and self._verbs[i] in {Verb.PUBLISH, Verb.RESCHEDULE}
+            and (i, offset) not in self._reads
+            and self._staging.in_memory(offset) is None
+        ]
+
+        def compare(first: int, page: Page) -> None:
+            for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
+                self._reads[i, offset] = self._compare(i, page.batch, row)
+
+        if cold:
+            offsets = np.array([offset for _, offset in cold], np.int64)
+            raise ReadNeeded(partial(self._staging.events.visit, offsets, compare))
