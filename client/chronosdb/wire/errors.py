@@ -87,7 +87,7 @@ class LeaseLost(ChronosError):
 
 
 class AuthError(ChronosError):
-    """The node rejected the credentials."""
+    """The node rejected the credentials, or the user lacks the grant in `details["needs"]`."""
 
     code = "auth"
 

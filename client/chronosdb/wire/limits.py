@@ -26,6 +26,9 @@ NAME_PATTERN: Final = r"^(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,249}\Z"
 
 MAX_CLIENT_NAME_CHARS: Final = 128
 MAX_TOKEN_CHARS: Final = 1024
+#: The name, and the encoded size, of one user or role.
+MAX_ACCOUNT_NAME_CHARS: Final = 128
+MAX_ACCOUNT_BYTES: Final = 24 * 1024
 MAX_PARTITIONS_PER_TOPIC: Final = 1024
 MAX_CREDITS: Final = 1_000_000
 #: Length of the name that identifies a group member across nodes.

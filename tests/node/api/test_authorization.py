@@ -54,12 +54,16 @@ REQUESTS = [
     (m.DeleteGroup(0, "idle", "g"), "administer group idle g"),
     (m.ListDeadLetters(0, "t.dlq", 0, 0, 1), "read topic t.dlq"),
     (m.SettleDeadLetters(0, "t.dlq", 0, RUNS, "purged"), "change topic t.dlq"),
-    (m.PutSchedule(0, "s", SPEC, False), "administer schedule s, publish topic idle"),
-    (m.GetSchedule(0, "s"), "read schedule s"),
+    (
+        m.PutSchedule(0, "s", SPEC, False),
+        "administer schedule idle, administer topic idle, publish topic idle",
+    ),
+    (m.GetSchedule(0, "s"), "read schedule idle"),
     (m.ListSchedules(0, ""), "read session"),
-    (m.PauseSchedule(0, "s", True), "administer schedule s"),
-    (m.DeleteSchedule(0, "s"), "administer schedule s"),
-    (m.PreviewSchedule(0, "s", None, 1), "describe schedule s"),
+    (m.PauseSchedule(0, "s", True), "administer schedule idle"),
+    (m.PauseSchedule(0, "s", False), "administer schedule idle, publish schedule idle"),
+    (m.DeleteSchedule(0, "s"), "administer schedule idle"),
+    (m.PreviewSchedule(0, "s", None, 1), "describe schedule idle"),
     (m.PreviewSchedule(0, DAILY, None, 1), "describe session"),
     (m.Stats(0), "describe cluster"),
     (m.DescribeCluster(0, "idle"), "describe cluster, describe topic idle"),
@@ -70,9 +74,20 @@ REQUESTS = [
     (m.Rebalance(0, False), "operate cluster"),
     (m.DescribeUpgrade(0), "describe cluster"),
     (m.FinalizeUpgrade(0), "operate cluster"),
-    (m.ReadMetadata(0, None, 0), "operate cluster"),
+    (m.CreateUser(0, "u", ["read:t"], bytes(32), None, "", 0, 0), "administer accounts"),
+    (m.UpdateUser(0, "u", ["read:t"], None, 1, None), "administer accounts"),
+    (m.RevokeGrants(0, "u", ["read:t"]), "administer accounts"),
+    (m.RotateToken(0, "u", bytes(32), None, 0), "administer accounts"),
+    (m.DeleteUser(0, "u"), "administer accounts"),
+    (m.ListUsers(0, ""), "describe accounts"),
+    (m.PutRole(0, "r", ["read:t"]), "administer accounts"),
+    (m.DeleteRole(0, "r"), "administer accounts"),
+    (m.ListRoles(0, ""), "describe accounts"),
+    (m.CheckAccess(0, "u", "read:t"), "describe accounts"),
+    (m.CheckAccess(0, None, "read:t"), "describe session"),
+    (m.ReadMetadata(0, None, 0), "operate cluster, read topic *"),
     (m.DescribeLog(0, LOG), "operate cluster"),
-    (m.ReadLog(0, LOG, m.LogPoint(0, 0, 0, 0, 0), 1, 0), "operate cluster"),
+    (m.ReadLog(0, LOG, m.LogPoint(0, 0, 0, 0, 0), 1, 0), "operate cluster, read topic *"),
 ]
 
 
@@ -116,6 +131,7 @@ def test_every_argument_has_a_schema_field_that_validates_it():
 async def test_a_denied_request_has_no_effect(autojump_clock):
     async with topic_broker(autojump_clock) as (node, admin):
         await admin.create_topic("idle")
+        await admin.call(m.PutSchedule, "s", SPEC, True)
         await admin.publish(event("a"), event("b"))
         node.node.service.policy = policy = Recorder()
         client = await node.connect()
@@ -155,7 +171,8 @@ async def test_listings_and_statistics_are_filtered(autojump_clock):
         await admin.subscribe("g")
         await admin.subscribe("secret")
         for name in [*(f"secret{n}" for n in range(100)), "visible"]:  # The first page is hidden.
-            await admin.call(m.PutSchedule, name, replace(SPEC, topic="t"), True)
+            topic = "t" if name == "visible" else "secret"
+            await admin.call(m.PutSchedule, name, replace(SPEC, topic=topic), True)
         node.node.service.policy = HideSecrets()
         session = node.node.service.session(ANONYMOUS)
         assert [topic.name for topic in await session.list_topics()] == ["t"]

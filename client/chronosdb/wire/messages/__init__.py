@@ -11,6 +11,26 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from chronosdb.wire.messages.accounts import (
+    Access,
+    AccessReply,
+    CheckAccess,
+    CreateUser,
+    DeleteRole,
+    DeleteUser,
+    ListRoles,
+    ListUsers,
+    PutRole,
+    RevokeGrants,
+    RoleInfo,
+    RolesPage,
+    RotateToken,
+    TokenInfo,
+    UpdateUser,
+    UserInfo,
+    UserReply,
+    UsersPage,
+)
 from chronosdb.wire.messages.backup import (
     DescribeLog,
     LogName,
@@ -194,6 +214,16 @@ ClientMessage: TypeAlias = (
     | UpdateTopic
     | DescribeUpgrade
     | FinalizeUpgrade
+    | CreateUser
+    | UpdateUser
+    | RevokeGrants
+    | RotateToken
+    | DeleteUser
+    | ListUsers
+    | PutRole
+    | DeleteRole
+    | ListRoles
+    | CheckAccess
     | ReadMetadata
     | DescribeLog
     | ReadLog
@@ -233,6 +263,10 @@ ServerMessage: TypeAlias = (
     | ClusterReply
     | Moves
     | UpgradeReply
+    | UserReply
+    | UsersPage
+    | RolesPage
+    | AccessReply
     | MetadataPage
     | LogRange
     | LogPage
@@ -255,6 +289,8 @@ __all__ = [
     "LARGE_TAGS",
     "NEEDS_LEVEL_1",
     "REDRIVE_GROUP",
+    "Access",
+    "AccessReply",
     "Ack",
     "AddNode",
     "Answer",
@@ -262,6 +298,7 @@ __all__ = [
     "CancelledWhere",
     "Change",
     "Changed",
+    "CheckAccess",
     "Claim",
     "Claimed",
     "ClientMessage",
@@ -273,12 +310,15 @@ __all__ = [
     "CountPending",
     "Counted",
     "CreateTopic",
+    "CreateUser",
     "Credit",
     "Credits",
     "DeadLettersPage",
     "DeleteGroup",
+    "DeleteRole",
     "DeleteSchedule",
     "DeleteTopic",
+    "DeleteUser",
     "Deliver",
     "DeliverSuspects",
     "DescribeCluster",
@@ -309,8 +349,10 @@ __all__ = [
     "ListDeadLetters",
     "ListGroups",
     "ListPending",
+    "ListRoles",
     "ListSchedules",
     "ListTopics",
+    "ListUsers",
     "LogName",
     "LogPage",
     "LogPoint",
@@ -335,6 +377,7 @@ __all__ = [
     "Problem",
     "Publish",
     "Published",
+    "PutRole",
     "PutSchedule",
     "ReadLog",
     "ReadMetadata",
@@ -355,6 +398,10 @@ __all__ = [
     "Replayed",
     "RequestId",
     "ResetGroup",
+    "RevokeGrants",
+    "RoleInfo",
+    "RolesPage",
+    "RotateToken",
     "Schedule",
     "ScheduleReply",
     "ScheduleSpec",
@@ -367,6 +414,7 @@ __all__ = [
     "Subscribe",
     "SubscriptionId",
     "Timetable",
+    "TokenInfo",
     "TopicInfo",
     "TopicReply",
     "TopicStats",
@@ -374,8 +422,12 @@ __all__ = [
     "TransferLeader",
     "Unsubscribe",
     "UpdateTopic",
+    "UpdateUser",
     "UpgradeReply",
     "UpgradeStatus",
+    "UserInfo",
+    "UserReply",
+    "UsersPage",
     "Welcome",
     "decode_from_client",
     "decode_from_server",

@@ -2,19 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum, auto
-from typing import Final
+from typing import Final, TypeAlias
 
 from msgspec import Struct
+from typing_extensions import override
+
+from chronosdb.wire.errors import AuthError
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """A client's proof of identity. A token takes precedence over a certificate."""
+
+    token: str | None = field(default=None, repr=False)
+    #: The name in a client certificate that the TLS layer has verified.
+    certificate_name: str | None = None
+    #: The client's IP address, for the audit log and for limiting failed logins.
+    address: str = ""
+    #: The user that the client claims to be, if its protocol sends one.
+    user: str | None = None
 
 
 class Principal(Struct, frozen=True):
     """The identity on whose behalf a session acts."""
 
     name: str
+    address: str = ""
 
 
+#: The principal of every session on a node that does not require authentication.
 ANONYMOUS: Final = Principal("anonymous")
 
 
@@ -42,12 +60,14 @@ class Kind(StrEnum):
     GROUP = auto()
     SCHEDULE = auto()
     CLUSTER = auto()
+    #: All users and roles.
+    ACCOUNTS = auto()
     #: The caller's own session: flow control, ending a stream, or a listing that is then filtered.
     SESSION = auto()
 
 
 class Resource(Struct, frozen=True):
-    """The target of an operation. For a consumer group, `name` is the group's topic."""
+    """The target of an operation. For a consumer group or a schedule, `name` is its topic."""
 
     kind: Kind
     name: str = ""
@@ -55,6 +75,7 @@ class Resource(Struct, frozen=True):
 
 
 CLUSTER: Final = Resource(Kind.CLUSTER)
+ACCOUNTS: Final = Resource(Kind.ACCOUNTS)
 SESSION: Final = Resource(Kind.SESSION)
 
 
@@ -65,15 +86,37 @@ class Permission(Struct, frozen=True):
     resource: Resource
 
 
+#: The permissions of one operation, starting with that of its declared action.
+Needs: TypeAlias = tuple[Permission, ...]
+
+
 class Policy:
     """The default authorization policy, which allows everything.
 
-    A restrictive policy overrides both methods. They run on the event loop and must not block.
+    A restrictive policy overrides the methods. They run on the event loop and must not block.
     """
 
-    def authorize(self, principal: Principal, operation: str, needs: Sequence[Permission]) -> None:
+    def authorize(self, principal: Principal, operation: str, needs: Needs) -> None:
         """Raise AuthError unless the principal has every permission. Called once per operation."""
 
     def allows(self, principal: Principal, permission: Permission) -> bool:  # noqa: ARG002
         """Return whether the principal has a permission. Filters listings without raising."""
         return True
+
+    def charge(self, events: int) -> None:
+        """Count events that are about to be published; raise Overloaded above the allowed rate."""
+
+    def close(self) -> None:
+        """Release what the policy holds for a session. May be called more than once."""
+
+
+class LoginRequired(Policy):
+    """The policy of unauthenticated sessions on a node that requires authentication."""
+
+    @override
+    def authorize(self, principal: Principal, operation: str, needs: Needs) -> None:
+        raise AuthError("this node requires authentication")
+
+    @override
+    def allows(self, principal: Principal, permission: Permission) -> bool:
+        return False

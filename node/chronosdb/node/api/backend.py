@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from chronosdb.node.api.auth.accounts import Accounts
+from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.events import Forwarder
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
@@ -38,3 +40,5 @@ class Backend:
     stats: Stats
     admin: Administration
     exporter: Exporter
+    accounts: Accounts
+    schedule_owners: ScheduleOwners

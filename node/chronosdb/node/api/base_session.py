@@ -79,6 +79,7 @@ class BaseSession:
 
     def close(self) -> None:
         """End all subscriptions and replays. Leased events become available to other consumers."""
+        self.policy.close()
         for subscription in self._subscriptions.values():
             self._backend.consumers.leave(subscription)
         self._subscriptions.clear()

@@ -11,7 +11,8 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from chronosdb.node.api.access import Action, Permission, Resource
+from chronosdb.node.api.access import ACCOUNTS, ANONYMOUS, Action, Permission, Resource
+from chronosdb.node.api.auth import audit
 from chronosdb.node.runtime import errors
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
@@ -39,6 +40,8 @@ def operation(
     resource: Callable[..., Resource],
     schema: type[m.Message],
     also: Callable[..., tuple[Permission, ...]] | None = None,
+    *,
+    audited: bool | None = None,
 ) -> Callable[[Method], Method]:
     """Declare a `Session` method as a client operation.
 
@@ -50,12 +53,16 @@ def operation(
         schema: The wire request that defines the bounds. Each argument is checked against the
             field of the same name; an argument named `request` against the whole message.
         also: Returns any further permissions needed, given the method's arguments.
+        audited: Whether calls go to the audit log. Default: for `ADMINISTER` and `OPERATE`.
     """
+    if audited is None:
+        audited = action in {Action.ADMINISTER, Action.OPERATE}
 
     def declare(method: Method) -> Method:
         name = method.__name__
         OPERATIONS[name] = Operation(action, schema)
-        validate = _validator(method, schema)
+        signature = inspect.signature(method)
+        validate = _validator(signature, schema)
 
         @wraps(method)
         async def guarded(session: Any, *args: Any, **kwargs: Any) -> Any:
@@ -68,6 +75,12 @@ def operation(
                 needs += also(session, *args, **kwargs)
             session.policy.authorize(session.principal, name, needs)
             try:
+                if audited and (
+                    session.principal is not ANONYMOUS or needs[0].resource is ACCOUNTS
+                ):
+                    _, *given = signature.bind(session, *args, **kwargs).arguments.items()
+                    with audit.change(session.principal, name, dict(given)):
+                        return await method(session, *args, **kwargs)
                 return await method(session, *args, **kwargs)
             except WalError as error:
                 raise client_error(error) from error
@@ -85,8 +98,7 @@ def client_error(error: ChronosError | WalError) -> ChronosError:
     return errors.from_log_error(error)
 
 
-def _validator(method: Callable[..., object], schema: type[m.Message]) -> Callable[..., None]:
-    signature = inspect.signature(method)
+def _validator(signature: inspect.Signature, schema: type[m.Message]) -> Callable[..., None]:
     types = {field.name: field.type for field in msgspec.structs.fields(schema)}
     types["request"] = schema
     decoders = {

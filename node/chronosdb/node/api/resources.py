@@ -25,11 +25,6 @@ def on_group(_: object, topic: str, group: str, *_args: object, **_kwargs: objec
     return Resource(Kind.GROUP, topic, group)
 
 
-def on_schedule(_: object, name: str, *_args: object, **_kwargs: object) -> Resource:
-    """Return the schedule in the `name` argument."""
-    return Resource(Kind.SCHEDULE, name)
-
-
 def on_cluster(*_args: object, **_kwargs: object) -> Resource:
     """Return the resource that stands for the whole cluster."""
     return CLUSTER

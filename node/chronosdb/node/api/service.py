@@ -14,12 +14,19 @@ partition count that the caller routed with: a mismatch raises `NotFound`, and 0
 
 from __future__ import annotations
 
+import trio
+
 from chronosdb.node.api.access import (
+    ANONYMOUS,
+    Credentials,
+    LoginRequired,
     Policy,
     Principal,
 )
+from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import Sink
+from chronosdb.node.api.operations.accounts import AccountOperations
 from chronosdb.node.api.operations.cluster import ClusterOperations
 from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
@@ -27,6 +34,8 @@ from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
+from chronosdb.node.monitoring.metric import Metric
+from chronosdb.wire import messages as m
 
 
 class Session(
@@ -37,21 +46,61 @@ class Session(
     GroupOperations,
     ScheduleOperations,
     ClusterOperations,
+    AccountOperations,
 ):
     """Every client operation, performed on behalf of one principal."""
 
 
 class Service:
-    """Creates the sessions of one node."""
+    """Creates the sessions of one node. Without an authenticator, every client may do anything."""
 
-    def __init__(self, backend: Backend, policy: Policy) -> None:
+    def __init__(self, backend: Backend, authenticator: Authenticator | None) -> None:
         self._backend = backend
-        self.policy = policy
+        self._authenticator = authenticator
+        self.requires_login = authenticator is not None
+        #: The policy of sessions that have not logged in.
+        self.policy = LoginRequired() if self.requires_login else Policy()
+
+    async def run(self) -> None:
+        """Apply revocations to open sessions and running schedules until cancelled."""
+        if self._authenticator is not None:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._authenticator.run)
+                nursery.start_soon(self._backend.schedule_owners.run)
+
+    def metrics(self) -> list[Metric]:
+        """Return the metrics of authentication, if the node requires it."""
+        return [] if self._authenticator is None else [self._authenticator.refusals.metric()]
+
+    async def login(
+        self, credentials: Credentials, sink: Sink | None = None, *, prevalidated: bool = False
+    ) -> Session:
+        """Authenticate a client and open its session, which the caller must close.
+
+        If the credentials expire or access is revoked, the session closes itself and sends
+        `Closing` to the sink. See `session` for the other arguments.
+
+        Raises:
+            AuthError: the credentials are missing, wrong or expired.
+            Overloaded: the address has failed too often, or the user has too many sessions.
+        """
+        if self._authenticator is None:
+            return self.session(ANONYMOUS, sink, prevalidated=prevalidated)
+        policy = await self._authenticator.login(credentials)
+        session = Session(self._backend, policy, policy.principal, sink, prevalidated=prevalidated)
+
+        def revoked(reason: str) -> None:
+            if sink is not None:
+                sink.send(m.Closing(reason))
+            session.close()
+
+        policy.on_revoked = revoked
+        return session
 
     def session(
         self, principal: Principal, sink: Sink | None = None, *, prevalidated: bool = False
     ) -> Session:
-        """Open a client session. `sink` receives the events of its subscriptions and replays.
+        """Open an unauthenticated session. `sink` receives its delivered and replayed events.
 
         `prevalidated` skips argument checks. Set it only if the wire decoder has already made them.
         """

@@ -9,7 +9,9 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.api.access import Policy
+from chronosdb.node.api.auth.accounts import Accounts
+from chronosdb.node.api.auth.authenticator import Authenticator
+from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.events import Forwarder
 from chronosdb.node.api.service import Service
@@ -23,6 +25,7 @@ from chronosdb.node.broker.opener import PartitionDefaults, PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks
 from chronosdb.node.broker.retention import Retention
 from chronosdb.node.configuration.config import Config
+from chronosdb.node.datadir.admin_token import read_admin_token
 from chronosdb.node.datadir.bootstrap import bootstrap
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.markers import check_complete
@@ -88,6 +91,7 @@ class Node:
         self._stop = trio.Event()
         self._health = http.NodeEndpoints()
         self._http_address: str | None = None
+        self._admin_token: str | None = None
         #: None until startup has determined whether the node is standalone.
         self.mode: NodeMode | None = None
         #: The client operations; None until startup has built them.
@@ -113,6 +117,7 @@ class Node:
             OSError: an address or directory is unavailable.
         """
         env, config = self._env, self._config
+        self._admin_token = read_admin_token(env.disk, config.admin_token_file)
         data_dir = DataDir(config.data_dir)
         for directory in (data_dir.path, data_dir.partitions, data_dir.raft):
             env.disk.mkdir(directory)
@@ -160,13 +165,14 @@ class Node:
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
         server = self._server(identity, "" if mode.fanout.standalone else address)
         backend = self._backend(identity, mode, broker, server)
-        self.service = Service(backend, Policy())
+        self.service = Service(backend, self._authenticator(mode, backend))
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
         scrubber = self._scrubber(mode, overview)
         retention = Retention(self._env, broker)
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
         _install_hooks(broker.hooks, backend, settings, server)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.service.run)
             nursery.start_soon(retention.run)
             nursery.start_soon(settings.run)
             if config.http is not None:
@@ -215,6 +221,7 @@ class Node:
             return [
                 *await mode.metrics(),
                 *scrubber.metrics(),
+                *(self.service.metrics() if self.service else ()),
                 problem_metric(await overview.problems()),
             ]
 
@@ -228,6 +235,15 @@ class Node:
             extra_metrics=extra_metrics,
         )
         await loop_lag.run()
+
+    def _authenticator(self, mode: NodeMode, backend: Backend) -> Authenticator | None:
+        if self._admin_token is not None:
+            return Authenticator(
+                self._admin_token, backend.accounts, mode.metadata, self._env.clock
+            )
+        if backend.accounts.directory.users:
+            logger.warning("users exist, but without admin_token_file any client may do anything")
+        return None
 
     def _scrubber(self, mode: NodeMode, overview: Overview) -> Scrubber:
         scrubber = Scrubber(
@@ -246,15 +262,19 @@ class Node:
         env, metadata, fanout = self._env, mode.metadata, mode.fanout
         consumers = Consumers(broker, mode.owners)
         details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
+        schedules = Schedules(env, metadata, broker, fanout, mode.scheduler_leadership)
+        accounts = Accounts(metadata, env.clock)
         return Backend(
             broker,
             Forwarder(broker, metadata, fanout),
             consumers,
             GroupAdmin(broker, consumers, fanout, env.clock),
-            Schedules(env, metadata, broker, fanout, mode.scheduler_leadership),
+            schedules,
             Stats(env, broker, details, server.traffic),
             mode.administration(),
             Exporter(identity.cluster_id, metadata, broker, env.threads),
+            accounts,
+            ScheduleOwners(metadata, broker, schedules, accounts),
         )
 
     def _server(self, identity: Identity, address: str) -> Server:

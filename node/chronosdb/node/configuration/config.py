@@ -89,6 +89,12 @@ class Config:
         "Allow listening on non-loopback addresses. There is no authentication or encryption yet: "
         "anyone who reaches the port can read, publish and cancel any event.",
     )
+    admin_token_file: str = setting(
+        "",
+        PATH_OR_NOTHING,
+        "File with the token of the built-in user admin: at least 16 random characters, identical "
+        "on all nodes. Setting it makes every client authenticate; see `chronos auth`.",
+    )
     node_id: str = setting(
         "", NAME_OR_NOTHING, "This node's name. Empty: generated at the first start and kept."
     )

@@ -26,6 +26,11 @@ def _describe_topic(_: BaseSession, topic: str | None = None) -> tuple[Permissio
     return () if topic is None else (Permission(Action.DESCRIBE, Resource(Kind.TOPIC, topic)),)
 
 
+def _read_all(*_args: object, **_kwargs: object) -> tuple[Permission, ...]:
+    """Return the permission to read every topic, because a backup contains all payloads."""
+    return (Permission(Action.READ, Resource(Kind.TOPIC, "*")),)
+
+
 class ClusterOperations(BaseSession):
     """The `Session` methods that inspect, change and back up the cluster."""
 
@@ -45,6 +50,9 @@ class ClusterOperations(BaseSession):
         problems = [
             p for p in cluster.problems or () if not p.topic or self._may_describe_topic(p.topic)
         ]
+        if not self._may_describe_topic("*"):  # A node's problem may name any topic in its text.
+            hidden = "the details need the grant describe:*"
+            problems = [p if p.topic else replace(p, message=hidden) for p in problems]
         return m.ClusterReply(NO_REQUEST, replace(cluster, problems=problems), partitions)
 
     @operation(Action.OPERATE, on_cluster, m.AddNode)
@@ -102,7 +110,7 @@ class ClusterOperations(BaseSession):
         await self._backend.admin.finalizer.finalize()
         return self._backend.admin.finalizer.status()
 
-    @operation(Action.OPERATE, on_cluster, m.ReadMetadata)
+    @operation(Action.OPERATE, on_cluster, m.ReadMetadata, also=_read_all)
     async def read_metadata(self, version: int | None = None, skip: int = 0) -> m.MetadataPage:
         """Return part of a serialized metadata snapshot, starting at byte `skip`.
 
@@ -110,7 +118,7 @@ class ClusterOperations(BaseSession):
         """
         return await self._backend.exporter.read_metadata(m.ReadMetadata(NO_REQUEST, version, skip))
 
-    @operation(Action.OPERATE, on_cluster, m.DescribeLog)
+    @operation(Action.OPERATE, on_cluster, m.DescribeLog, audited=False)
     async def describe_log(self, log: m.LogName) -> m.LogRange:
         """Return the start and end of a partition's committed log.
 
@@ -118,7 +126,7 @@ class ClusterOperations(BaseSession):
         """
         return await self._backend.exporter.describe_log(m.DescribeLog(NO_REQUEST, log))
 
-    @operation(Action.OPERATE, on_cluster, m.ReadLog)
+    @operation(Action.OPERATE, on_cluster, m.ReadLog, also=_read_all, audited=False)
     async def read_log(
         self, log: m.LogName, start: m.LogPoint, max_bytes: int, skip: int = 0
     ) -> m.LogPage:

@@ -45,6 +45,7 @@ class EventOperations(BaseSession):
     ) -> events.PublishResult:
         """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
         checked = _checked_batch(batch)
+        self.policy.charge(checked.count)
         request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
         return await self._backend.forwarder.publish(request, checked)
 
@@ -65,6 +66,7 @@ class EventOperations(BaseSession):
         """
         self._backend.forwarder.require_upgraded("replacing events")
         checked = _checked_batch(batch)
+        self.policy.charge(checked.count)
         request = m.Replace(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
         return await self._backend.forwarder.publish(request, checked)
 
@@ -201,7 +203,7 @@ class EventOperations(BaseSession):
         leader = await self._partition(topic, partition)
         return await pending.count(leader, pending.Range(start_ms, end_ms, key))
 
-    @operation(Action.CHANGE, on_topic, m.CancelWhere)
+    @operation(Action.CHANGE, on_topic, m.CancelWhere, audited=True)
     async def cancel_where(
         self,
         topic: str,

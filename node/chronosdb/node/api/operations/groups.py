@@ -66,7 +66,7 @@ class GroupOperations(BaseSession):
         await self._open(topic, partition)
         return await self._redrive.page(NO_REQUEST, topic, partition, position, limit)
 
-    @operation(Action.CHANGE, on_topic, m.SettleDeadLetters)
+    @operation(Action.CHANGE, on_topic, m.SettleDeadLetters, audited=True)
     async def settle_dead_letters(
         self, topic: str, partition: int, runs: memoryview, outcome: str
     ) -> None:

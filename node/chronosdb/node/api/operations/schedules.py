@@ -2,51 +2,64 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from chronosdb.node.api.access import (
     SESSION,
     Action,
     Kind,
+    Needs,
     Permission,
     Resource,
 )
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import (
-    on_schedule,
     on_session,
 )
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.wire import messages as m
 
 
-def _previewed(_: BaseSession, what: str | m.Timetable, **_kwargs: object) -> Resource:
-    return Resource(Kind.SCHEDULE, what) if isinstance(what, str) else SESSION
+def _schedule(session: BaseSession, name: str, **_kwargs: object) -> Resource:
+    """Return the resource of a schedule: grants on its topic decide, not its name."""
+    topic = session._backend.schedule_owners.topic_of(name)  # noqa: SLF001
+    return SESSION if topic is None else Resource(Kind.SCHEDULE, topic)
 
 
-def _publish_to_topic(
-    *_args: object, spec: m.ScheduleSpec, **_kwargs: object
-) -> tuple[Permission, ...]:
-    return (Permission(Action.PUBLISH, Resource(Kind.TOPIC, spec.topic)),)
+def _previewed(session: BaseSession, what: str | m.Timetable, **_kwargs: object) -> Resource:
+    return _schedule(session, what) if isinstance(what, str) else SESSION
+
+
+def _new_topic(*_args: object, spec: m.ScheduleSpec, **_kwargs: object) -> Needs:
+    topic = Resource(Kind.TOPIC, spec.topic)
+    return Permission(Action.ADMINISTER, topic), Permission(Action.PUBLISH, topic)
+
+
+def _publish_if_resumed(session: BaseSession, name: str, *, paused: bool) -> Needs:
+    return () if paused else (Permission(Action.PUBLISH, _schedule(session, name)),)
 
 
 class ScheduleOperations(BaseSession):
     """The `Session` methods that manage recurring schedules."""
 
-    @operation(Action.ADMINISTER, on_schedule, m.PutSchedule, also=_publish_to_topic)
+    @operation(Action.ADMINISTER, _schedule, m.PutSchedule, also=_new_topic)
     async def put_schedule(
         self, name: str, *, spec: m.ScheduleSpec, paused: bool = False, resume: bool = False
     ) -> m.ScheduleReply:
         """Create or replace a schedule. A paused one stays paused unless `resume` is true."""
-        schedule, created = await self._backend.schedules.put(
-            name, spec, paused=paused, resume=resume
-        )
+        owners = self._backend.schedule_owners
+        await owners.confirm(self.principal, name, creating=True)
+        put = partial(self._backend.schedules.put, name, spec, paused=paused, resume=resume)
+        schedule, created = await owners.start(self.principal, name, put)
         return m.ScheduleReply(NO_REQUEST, schedule, created)
 
-    @operation(Action.READ, on_schedule, m.GetSchedule)
+    @operation(Action.READ, _schedule, m.GetSchedule)
     async def get_schedule(self, name: str) -> m.Schedule:
         """Return a schedule, including its payload."""
+        await self._require_schedule(name)
         return await self._backend.schedules.get(name)
 
     @operation(Action.READ, on_session, m.ListSchedules)
@@ -57,21 +70,25 @@ class ScheduleOperations(BaseSession):
         """
         while True:
             page, more = self._backend.schedules.page(after)
-            visible = [s for s in page if self._may(Action.READ, Kind.SCHEDULE, s.name)]
+            visible = [s for s in page if self._may(Action.READ, Kind.SCHEDULE, s.spec.topic)]
             # Clients continue from the last name, so only the final page may be empty.
             if visible or not more:
                 return m.SchedulesPage(NO_REQUEST, visible, more)
             after = page[-1].name
             await trio.lowlevel.checkpoint()
 
-    @operation(Action.ADMINISTER, on_schedule, m.PauseSchedule)
+    @operation(Action.ADMINISTER, _schedule, m.PauseSchedule, also=_publish_if_resumed)
     async def pause_schedule(self, name: str, *, paused: bool) -> m.Schedule:
         """Pause or resume a schedule."""
-        return await self._backend.schedules.pause(name, paused=paused)
+        owners = self._backend.schedule_owners
+        await owners.confirm(self.principal, name)
+        change = partial(self._backend.schedules.pause, name, paused=paused)
+        return await (change() if paused else owners.start(self.principal, name, change))
 
-    @operation(Action.ADMINISTER, on_schedule, m.DeleteSchedule)
+    @operation(Action.ADMINISTER, _schedule, m.DeleteSchedule)
     async def delete_schedule(self, name: str) -> None:
         """Delete a schedule and cancel its pending events."""
+        await self._backend.schedule_owners.confirm(self.principal, name)
         await self._backend.schedules.delete(name)
 
     @operation(Action.DESCRIBE, _previewed, m.PreviewSchedule)
@@ -79,4 +96,11 @@ class ScheduleOperations(BaseSession):
         self, what: str | m.Timetable, *, after_ms: int | None = None, count: int
     ) -> list[int]:
         """Return the next occurrence times of a stored schedule or an unsaved recurrence rule."""
+        if isinstance(what, str):
+            await self._require_schedule(what)
         return await self._backend.schedules.preview(what, after_ms, count)
+
+    async def _require_schedule(self, name: str) -> None:
+        """Refuse to read a schedule that was unknown to this node when it checked the request."""
+        if self._backend.schedule_owners.topic_of(name) is None:
+            await self._backend.schedule_owners.confirm(self.principal, name)

@@ -62,7 +62,10 @@ class Connection:
         self._protocol = Session(Role.SERVER)
         self._outbox = Outbox(stream)
         self._requests = Requests(
-            service, welcome, Sink(self._send, lambda: self._outbox.has_capacity, self._spawn)
+            service,
+            welcome,
+            Sink(self._send, lambda: self._outbox.has_capacity, self._spawn),
+            stream,
         )
         self._nursery: trio.Nursery | None = None
         #: Set after each write, when paused reading may be able to resume.
@@ -116,6 +119,8 @@ class Connection:
         """Read and handle messages until the client disconnects or violates the protocol."""
         try:
             while data := await self._receive():
+                if self._outbox.closing:
+                    continue  # Do not buffer input that will never be handled.
                 self._protocol.receive_data(data)
                 while (message := self._protocol.next_message()) is not None:
                     await self._handle(nursery, message)

@@ -9,9 +9,10 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from chronosdb.node.api.access import ANONYMOUS
+from chronosdb.node.api.access import ANONYMOUS, Credentials
 from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.service import Service, Session
+from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, ProtocolError
 from chronosdb.wire.limits import PROTOCOL_VERSION
@@ -79,14 +80,29 @@ _CONCURRENT: Final[dict[type, Route]] = {
     m.ReadMetadata: Route(Session.read_metadata),
     m.DescribeLog: Route(Session.describe_log),
     m.ReadLog: Route(Session.read_log),
+    m.CreateUser: Route(Session.create_user, m.UserReply),
+    m.UpdateUser: Route(Session.update_user, m.UserReply),
+    m.RevokeGrants: Route(Session.revoke_grants),
+    m.RotateToken: Route(Session.rotate_token, m.UserReply),
+    m.DeleteUser: Route(Session.delete_user),
+    m.ListUsers: Route(Session.list_users, m.UsersPage),
+    m.PutRole: Route(Session.put_role),
+    m.DeleteRole: Route(Session.delete_role),
+    m.ListRoles: Route(Session.list_roles, m.RolesPage),
+    m.CheckAccess: Route(Session.check_access, m.AccessReply),
 }
 
 
 class Requests:
     """The request handler of one connection."""
 
-    def __init__(self, service: Service, welcome: Callable[[], m.Welcome], sink: Sink) -> None:
-        self.session = service.session(ANONYMOUS, sink, prevalidated=True)
+    def __init__(
+        self, service: Service, welcome: Callable[[], m.Welcome], sink: Sink, stream: Stream
+    ) -> None:
+        #: Replaced by the client's own session during the handshake.
+        self.session = service.session(ANONYMOUS)
+        self._login = partial(service.login, sink=sink, prevalidated=True)
+        self._stream = stream
         self._welcome = welcome
         self._send = sink.send
         self._client_name = ""
@@ -142,7 +158,19 @@ class Requests:
                         f" {PROTOCOL_VERSION}"
                     )
                 self._client_name = message.client
-                self._send(self._welcome())
+                await self._authenticate(message.token)
+
+    async def _authenticate(self, token: str | None) -> None:
+        credentials = Credentials(
+            token, self._stream.certificate_name(), self._stream.remote_host()
+        )
+        try:
+            self.session = await self._login(credentials)
+        except ChronosError as error:
+            self._send(m.Failed(0, error.code, error.message, error.retryable, error.details))
+            self._send(m.Closing(error.message))
+        else:
+            self._send(self._welcome())
 
     async def _start(self, number: int, message: m.Message) -> Work | None:
         work: Work | None = None
