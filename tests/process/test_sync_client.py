@@ -54,7 +54,8 @@ def test_sync_classes_have_the_same_methods_and_parameters(kind: type, twin: typ
         members = inspect.getmembers(kind, inspect.isfunction)
         return {n: list(inspect.signature(f).parameters) for n, f in members if n[0] != "_"}
 
-    assert surface(twin) == surface(kind)
+    extra = {"close": ["self"]} if twin is SyncClient else {}
+    assert surface(twin) == surface(kind) | extra
 
 
 async def test_publish_consume_and_settle_without_await(start_node: StartNode) -> None:
@@ -141,27 +142,6 @@ async def test_an_unfinished_iterator_does_not_block_closing(
     for use in left:
         with pytest.raises(ConnectionLost, match="closed"):
             use()
-
-
-async def test_an_inherited_client_raises_in_a_forked_process(start_node: StartNode) -> None:
-    """Pre-fork servers create their workers after loading the application."""
-
-    def work(db: SyncClient, _: str) -> None:
-        reader, writer = os.pipe()
-        if not os.fork():
-            try:
-                db.topics()
-            except ConnectionLost as error:
-                os.write(writer, str(error).encode())
-            finally:
-                os._exit(0)
-        os.close(writer)
-        with os.fdopen(reader) as answer:
-            assert "forked" in answer.read()
-        os.wait()
-        assert [topic.name for topic in db.topics()] == ["t"]
-
-    await in_thread(start_node, work)
 
 
 #: Runs in a subprocess, because signals interrupt only the main thread.

@@ -68,6 +68,7 @@ class Connection:
         #: The address that was dialled; None in tests.
         self.dialled: Address | None = None
         self.lost = anyio.Event()
+        self.closed_by_client = False
         #: Called with the name of a topic whose leaders changed.
         self.on_leaders_changed: Callable[[str], None] = lambda _topic: None
         self._stream = stream
@@ -221,6 +222,7 @@ class Connection:
         """
         if self._loss is not None:
             return
+        self.closed_by_client = True
         if self._pending and anyio.current_time() > self._received_s + FLUSH_S:
             discard_unsent_on_close(self._stream)
         queued = self._outbox.take_nowait()

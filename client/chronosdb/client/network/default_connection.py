@@ -8,6 +8,7 @@ from typing import Final
 import anyio
 
 from chronosdb.client.network.connection import Connection
+from chronosdb.client.network.connection_log import ConnectionLog
 from chronosdb.client.network.dialer import Dialer
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
@@ -34,6 +35,7 @@ class DefaultConnection:
     ) -> None:
         self._dialer = dialer
         self._retry = retry
+        self._log = ConnectionLog()
         self._on_connect = on_connect
         #: Invariant: None only while `_failure` is set.
         self.current: Connection | None = connection
@@ -52,6 +54,7 @@ class DefaultConnection:
             while connection is not None:
                 started_s = anyio.current_time()
                 await connection.run()
+                self._log.lost(connection)
                 self._change(None, connection.loss())
                 if connection.welcome.address and connection.dialled is not None:
                     self._dialer.known_addresses.failed(connection.dialled)
@@ -87,9 +90,11 @@ class DefaultConnection:
             try:
                 connection = await self._dialer.dial()
             except ChronosError as error:
+                self._log.failed(error)
                 self._ended = not error.retryable
                 self._change(None, error)
             else:
+                self._log.connected(connection)
                 self._on_connect(connection)
                 self._change(connection, None)
                 return connection

@@ -9,6 +9,7 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.network.connection import Connection
+from chronosdb.client.network.connection_log import ConnectionLog
 from chronosdb.client.network.default_connection import STABLE_S
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.errors import to_error, to_failed
@@ -32,6 +33,7 @@ class NodeConnection:
     ) -> None:
         self._dial = dial
         self._retry = retry
+        self._log = ConnectionLog()
         self._tasks = tasks
         #: Fires when the connection opens or fails.
         self._changed = changed
@@ -82,11 +84,14 @@ class NodeConnection:
             try:
                 connection = await self._dial()
             except ChronosError as error:
+                self._log.failed(error)
                 self._back_off(error)
                 return
+            self._log.connected(connection)
             self._current = connection
             self._changed.fire()
             await connection.run()
+            self._log.lost(connection)
             if anyio.current_time() - began_s >= STABLE_S:
                 self._delays_s = self._retry.delays_s()
             self._back_off(connection.loss())

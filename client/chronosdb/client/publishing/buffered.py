@@ -9,12 +9,15 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from typing import Final
 
 import anyio
+import anyio.lowlevel
 from anyio.abc import TaskGroup
 
 from chronosdb.client.arguments import as_seconds
+from chronosdb.client.publishing.failures import UnseenFailures
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.outcomes import Outcome, PublishMany, publish_each
@@ -37,15 +40,18 @@ class Sent:
         self.event = event
         self._done = anyio.Event()
         self._outcome: Outcome | None = None
+        #: Tells the publisher that the application has seen this event's error.
+        self._on_seen: Callable[[], None] | None = None
 
     @property
     def done(self) -> bool:
         """Whether the publish has succeeded or failed."""
         return self._outcome is not None
 
-    def settle(self, outcome: Outcome) -> None:
+    def settle(self, outcome: Outcome, on_seen: Callable[[], None] | None = None) -> None:
         """Store the result or error of this event's publish, and wake the tasks waiting for it."""
         self._outcome = outcome
+        self._on_seen = on_seen
         self._done.set()
 
     async def settled(self) -> None:
@@ -56,6 +62,9 @@ class Sent:
         """Wait until the event is on disk and return its result, or raise its `ChronosError`."""
         await self.settled()
         if isinstance(self._outcome, ChronosError):
+            if self._on_seen is not None:
+                self._on_seen()
+                self._on_seen = None
             raise self._outcome
         assert self._outcome is not None
         return self._outcome
@@ -104,6 +113,7 @@ class BufferedPublisher:
         self._queues: defaultdict[int, _Queue] = defaultdict(_Queue)
         #: Events without a result, oldest first.
         self._unsettled: dict[Sent, None] = {}
+        self._failures = UnseenFailures()
         self._closed = False
 
     async def send(
@@ -157,12 +167,20 @@ class BufferedPublisher:
         return sent
 
     async def flush(self) -> None:
-        """Send all buffered events, and wait until each has succeeded or failed."""
+        """Send all buffered events, and wait until each has succeeded or failed.
+
+        Raises:
+            ChronosError: events failed, and neither their handles nor an earlier flush raised the
+                errors. `details["failed"]` counts them and `details["message_ids"]` lists them.
+        """
         for queue in self._queues.values():
             queue.full.set()
         for sent in list(self._unsettled):
             if not sent.done:
                 await sent.settled()
+        await anyio.lowlevel.checkpoint()  # Let tasks that await a handle see its error first.
+        failures, self._failures = self._failures, UnseenFailures()
+        failures.check()
 
     def close(self) -> None:
         """Reject further events. Buffered events are still sent while the client is open."""
@@ -193,7 +211,11 @@ class BufferedPublisher:
                 self._settle(sent, outcome)
 
     def _settle(self, sent: Sent, outcome: Outcome) -> None:
-        sent.settle(outcome)
+        if isinstance(outcome, ChronosError):
+            number = self._failures.add(sent.event.message_id, outcome)
+            sent.settle(outcome, partial(self._failures.remove, number))
+        else:
+            sent.settle(outcome)
         self._capacity.release()
         del self._unsettled[sent]
 

@@ -7,6 +7,7 @@ iterations and system calls to each request.
 from __future__ import annotations
 
 import asyncio
+import os
 from asyncio.trsock import TransportSocket
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -109,6 +110,9 @@ async def on_asyncio(stream: ByteStream) -> ByteStream:
     held: object = stream.extra(SocketAttribute.raw_socket)  # noqa: S610 - not Django's extra()
     if not isinstance(held, TransportSocket):
         return stream
+    loop = asyncio.get_running_loop()
+    if os.name == "nt" and not isinstance(loop, asyncio.SelectorEventLoop):
+        return stream  # A socket can be registered with a completion port only once.
     try:
         connected = held.dup()
     except OSError:  # Out of file descriptors: do not leak the original socket.
@@ -116,7 +120,6 @@ async def on_asyncio(stream: ByteStream) -> ByteStream:
         raise
     try:
         await anyio.aclose_forcefully(stream)
-        loop = asyncio.get_running_loop()
         return (await loop.create_connection(AsyncioStream, sock=connected))[1]
     except BaseException:
         connected.close()

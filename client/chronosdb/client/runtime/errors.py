@@ -62,9 +62,10 @@ def client_closed(what: str = "client") -> ConnectionLost:
 
 
 def client_forked() -> ConnectionLost:
-    """Build the non-retryable error for using a client after a fork."""
+    """Build the non-retryable error for using an inherited subscription or publisher after a fork."""
     return _permanent_loss(
-        "this process was forked from the one that connected: connect after the fork"
+        "this object belongs to the process from which this one was forked:"
+        " get a new one from the client after the fork"
     )
 
 

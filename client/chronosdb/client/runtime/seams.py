@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from threading import get_ident
 from typing import Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
@@ -31,6 +32,9 @@ Resolver: TypeAlias = Callable[[str], Awaitable[list[str]]]
 
 #: Returns the id of the current thread.
 this_thread: Final[Callable[[], int]] = get_ident
+
+#: The sockets that this process has opened to nodes.
+_sockets: Final[WeakKeyDictionary[ByteStream, socket.socket]] = WeakKeyDictionary()
 
 
 def _system_now_ms() -> int:
@@ -60,7 +64,26 @@ async def resolve_host(host: str) -> list[str]:
 
 async def open_tcp(host: str, port: int) -> ByteStream:
     """Open a TCP connection, trying every IPv6 and IPv4 address of `host`."""
-    return await on_asyncio(await anyio.connect_tcp(host, port))
+    stream = await on_asyncio(await anyio.connect_tcp(host, port))
+    _sockets[stream] = stream.extra(SocketAttribute.raw_socket)  # noqa: S610 - not Django's extra()
+    return stream
+
+
+def _drop_inherited_sockets() -> None:
+    """Give up a forked child's share of its parent's connections.
+
+    Otherwise a node would not notice the parent's death while the child lives. The descriptors are
+    replaced, not closed, because the inherited socket objects still own their numbers.
+    """
+    for inherited in list(_sockets.values()):
+        with suppress(OSError), socket.socket() as placeholder:
+            if inherited.fileno() >= 0:
+                os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
+    _sockets.clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork.
+    os.register_at_fork(after_in_child=_drop_inherited_sockets)
 
 
 def discard_unsent_on_close(stream: ByteStream) -> None:

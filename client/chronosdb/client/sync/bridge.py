@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import CancelledError, Future
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
-    ExitStack,
+    asynccontextmanager,
     contextmanager,
-    suppress,
 )
+from functools import cached_property
 from typing import Final, Generic, TypeVar
 
 import anyio
-from anyio.from_thread import BlockingPortal
 
-from chronosdb.client.runtime.errors import client_closed, client_forked
+from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.errors import client_closed
+from chronosdb.client.runtime.signal import Signal
+from chronosdb.client.sync.portal import Call, Portal
 
 T = TypeVar("T")
 
@@ -29,84 +29,120 @@ _AHEAD_BYTES: Final = 4 * 1024 * 1024
 class Bridge:
     """A bridge that runs operations on the client's event loop for other threads.
 
-    Operations raise ConnectionLost after `close` and in a forked process.
+    Operations raise ConnectionLost after the client is closed, and in a forked process.
     """
 
-    def __init__(self, portal: BlockingPortal) -> None:
+    def __init__(self, portal: Portal) -> None:
         self._portal = portal
-        self._process = os.getpid()
-        self._closed = False
 
-    def close(self) -> None:
-        """Stop the event loop, cancelling remaining tasks such as abandoned iterations."""
-        self._closed = True
-        if self._forked:
-            # The loop's thread did not survive the fork, so only mark the portal as stopped.
-            with suppress(StopIteration, RuntimeError):
-                self._portal.stop().send(None)
-        else:
-            self._portal.call(self._portal.stop, True)
-
-    @property
-    def _forked(self) -> bool:
-        return self._process != os.getpid()
-
-    @property
-    def _live_portal(self) -> BlockingPortal:
-        if self._forked:
-            raise client_forked()
-        if self._closed:
-            raise client_closed()
-        return self._portal
+    def soon(self, callback: Callable[[], object]) -> None:
+        """Schedule `callback` on the event loop without waiting. Safe in a signal handler."""
+        self._portal.soon(callback)
 
     def call(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run `function` on the event loop, and return its result or raise its exception."""
-        future = self._live_portal.start_task_soon(function)
+        call = Call(function)
         try:
-            return _result(future)
+            self._portal.start(call)
+            return call.result.wait()
         finally:
-            # Cancel the task if the caller was interrupted, for example by a signal.
-            future.cancel()
+            if not call.result.done:  # The caller was interrupted, for example by a signal.
+                self.soon(call.cancel)
 
     @contextmanager
-    def enter(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
-        """Wrap an async context manager as a blocking one."""
-        with ExitStack() as stack:
-            entered = stack.enter_context(self._live_portal.wrap_async_context_manager(manager))
-            try:
-                yield entered
-            finally:
-                if self._forked or self._closed:
-                    stack.pop_all()  # The parent process or `close` handles the exit.
+    def enter(
+        self, manager: AbstractAsyncContextManager[T], *, complete_on_close: bool = False
+    ) -> Iterator[T]:
+        """Wrap an async context manager as a blocking one.
+
+        If the client closes first, the manager exits as if its block had raised ConnectionLost, or
+        with `complete_on_close`, as if its block had completed.
+        """
+        block = _Block(self._portal, manager, None if complete_on_close else client_closed())
+        try:
+            self._portal.start(block.call)
+            value = self.call(block.value)
+        except BaseException:
+            self.soon(block.call.cancel)
+            raise
+        try:
+            yield value
+        except BaseException as error:
+            if not block.exit(error):
+                raise
+        else:
+            block.exit(None)
 
     def iterate(self, items: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
-        """Wrap an async iterator as a blocking one, closing it if the caller stops early.
-
-        One task runs the whole iteration, because a cancel scope must stay within one task.
-        """
-        portal = self._live_portal  # May raise, so do this before opening anything.
-        reader = _ReadAhead(items)
-        pump = portal.start_task_soon(reader.pump)
-        try:
+        """Wrap an async iterator as a blocking one, closing it if the caller stops early."""
+        with self.enter(_read_ahead(items)) as reader:
             while ready := self.call(reader.take):
                 yield from ready
+
+
+class _Block(Generic[T]):
+    """An `async with` block that one task holds open, because cancel scopes belong to a task."""
+
+    def __init__(
+        self, portal: Portal, manager: AbstractAsyncContextManager[T], on_close: Exception | None
+    ) -> None:
+        self.call = Call(self._hold)
+        self._portal = portal
+        self._manager = manager
+        self._value: T
+        #: The exception with which the block exits.
+        self._error: BaseException | None = on_close
+
+    @cached_property
+    def _changed(self) -> Signal:
+        return Signal()  # Created on first use, which is on the event loop.
+
+    async def value(self) -> T:
+        """Wait until the block is entered, and return its target or raise the manager's error."""
+        while self.call not in self._portal.finishers:
+            if self.call.result.error is not None:
+                raise self.call.result.error
+            await self._changed.wait()
+        return self._value
+
+    def exit(self, error: BaseException | None) -> bool:
+        """Exit the block from any thread, and return whether the manager suppressed `error`."""
+        self._error = error
+        can_wait = self._portal.can_wait
+        self._portal.soon(self._changed.fire)
+        return can_wait and self.call.result.wait()
+
+    async def _finish(self) -> None:
+        self._changed.fire()
+        while not self.call.result.done:
+            await self._changed.wait()
+
+    async def _hold(self) -> bool:
+        try:
+            async with AsyncExitStack() as stack:
+                self._value = await stack.enter_async_context(self._manager)
+                self._portal.finishers[self.call] = self._finish
+                self._changed.fire()
+                await self._changed.wait()
+                if (error := self._error) is not None:
+                    return bool(await stack.__aexit__(type(error), error, error.__traceback__))
+            return False
         finally:
-            if not self._forked:
-                if not self._closed:
-                    # Raises if the garbage collector runs this in the event loop's thread.
-                    with suppress(RuntimeError):
-                        self._portal.call(reader.receive.aclose)
-                reader.receive.close()
-                pump.cancel()
-        _result(pump)
+            self._portal.finishers.pop(self.call, None)
+            self._changed.fire()
 
 
-def _result(future: Future[T]) -> T:
-    """Return a task's result, or raise ConnectionLost if closing the client cancelled it."""
-    try:
-        return future.result()
-    except CancelledError:
-        raise client_closed() from None
+@asynccontextmanager
+async def _read_ahead(items: Callable[[], AsyncIterator[T]]) -> AsyncIterator[_ReadAhead[T]]:
+    """Read an iterator in a background task, and raise its error after its items were taken."""
+    reader = _ReadAhead(items)
+    pump = Call(reader.pump)
+    with reader.send, reader.receive:
+        async with background_tasks() as tasks:
+            tasks.start_soon(pump.run)
+            yield reader
+    if pump.result.error is not None:
+        raise pump.result.error
 
 
 class _ReadAhead(Generic[T]):
@@ -114,7 +150,7 @@ class _ReadAhead(Generic[T]):
 
     def __init__(self, items: Callable[[], AsyncIterator[T]]) -> None:
         self._items = items
-        self._send, self.receive = anyio.create_memory_object_stream[T](_AHEAD)
+        self.send, self.receive = anyio.create_memory_object_stream[T](_AHEAD)
         #: Payload bytes of the buffered items.
         self._nbytes = 0
         #: Set when the buffer is drained; created when `pump` has to wait.
@@ -122,14 +158,14 @@ class _ReadAhead(Generic[T]):
 
     async def pump(self) -> None:
         """Read the iterator into the buffer until it is exhausted."""
-        async with self._send, AsyncExitStack() as ends:
+        async with self.send, AsyncExitStack() as ends:
             reader = self._items()
             if hasattr(reader, "aclose"):  # Other iterators hold no resources.
                 ends.push_async_callback(reader.aclose)
             async for item in reader:
                 # Count before sending, or `pump` could wait for an item already taken.
                 self._nbytes += len(getattr(item, "payload", b""))
-                await self._send.send(item)
+                await self.send.send(item)
                 if self._nbytes >= _AHEAD_BYTES:
                     self._taken = anyio.Event()
                     await self._taken.wait()

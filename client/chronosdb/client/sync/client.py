@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import datetime as dt
+import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from typing import NamedTuple, Self
 
-from anyio.from_thread import start_blocking_portal
+from typing_extensions import override
 
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
@@ -16,14 +18,16 @@ from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.network.tls import Tls
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
+from chronosdb.client.runtime.errors import client_closed
+from chronosdb.client.runtime.threads import new_lock
 from chronosdb.client.sync.bridge import Bridge
+from chronosdb.client.sync.client_thread import ClientThread, Connect
 from chronosdb.client.sync.consuming import SyncSubscription
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.wire.event import Event, Meta
 from chronosdb.wire.messages import TopicInfo
 
 
-@contextmanager
 def connect(
     addresses: str,
     *,
@@ -31,21 +35,19 @@ def connect(
     tls: Tls = False,
     timeout: float = 10.0,
     client_name: str | None = None,
-) -> Iterator[SyncClient]:
-    """Connect to a node or cluster, and yield a blocking client.
+) -> SyncClient:
+    """Connect to a node or cluster, and return a blocking client.
 
-    Use in a `with` statement. See `chronosdb.client.connect` for the arguments and errors.
+    The client stays open until `close`, the end of its `with` block or interpreter exit. In a
+    forked child, it opens new connections on first use.
+
+    See `chronosdb.client.connect` for the arguments and errors.
     """
-    with start_blocking_portal("asyncio") as portal:
-        bridge = Bridge(portal)
-        client = connect_async(
-            addresses, token=token, tls=tls, timeout=timeout, client_name=client_name
+    return _OwningClient(
+        partial(
+            connect_async, addresses, token=token, tls=tls, timeout=timeout, client_name=client_name
         )
-        try:
-            with bridge.enter(client) as db:
-                yield SyncClient(bridge, db)
-        finally:
-            bridge.close()
+    )
 
 
 class SyncDeadLetters(SyncWrapper[DeadLetters]):
@@ -154,6 +156,21 @@ class SyncClient(SyncWrapper[Client]):
     reset_group = blocking(Client.reset_group)
     delete_group = blocking(Client.delete_group)
 
+    def close(self) -> None:
+        """Flush open publishers, leave consumer groups and disconnect. Idempotent.
+
+        This does nothing for the client that a `Worker` lends to a handler.
+
+        Raises:
+            ChronosError: see `BufferedPublisher.flush`.
+        """
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
     @property
     def dlq(self) -> SyncDeadLetters:
         """The API for listing, redriving and purging dead letters."""
@@ -228,7 +245,7 @@ class SyncClient(SyncWrapper[Client]):
         publisher = self._wrapped.publisher(
             topic, linger=linger, max_batch=max_batch, max_buffered=max_buffered, acks=acks
         )
-        with self._bridge.enter(publisher) as sends:
+        with self._bridge.enter(publisher, complete_on_close=True) as sends:
             yield SyncPublisher(self._bridge, sends)
 
     @contextmanager
@@ -247,3 +264,48 @@ class SyncClient(SyncWrapper[Client]):
         )
         with self._bridge.enter(subscription) as events:
             yield SyncSubscription(self._bridge, events)
+
+
+class _Connected(NamedTuple):
+    thread: ClientThread
+    bridge: Bridge
+    client: Client
+
+
+class _OwningClient(SyncClient):
+    """A blocking client that has its own thread and connections in each process that uses it."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._connect = connect
+        self._closed = False
+        #: Both are keyed by process id, because a fork loses threads and can copy a held lock.
+        self._connected: dict[int, _Connected] = {}
+        self._locks: dict[int, AbstractContextManager[object]] = {}
+        self._in_this_process()
+
+    @property
+    @override
+    def _bridge(self) -> Bridge:
+        return self._in_this_process().bridge
+
+    @property
+    @override
+    def _wrapped(self) -> Client:
+        return self._in_this_process().client
+
+    @override
+    def close(self) -> None:
+        self._closed = True
+        if connected := self._connected.get(os.getpid()):
+            connected.thread.close()
+
+    def _in_this_process(self) -> _Connected:
+        process = os.getpid()
+        if process not in self._connected:
+            with self._locks.setdefault(process, new_lock()):
+                if self._closed:
+                    raise client_closed()
+                if process not in self._connected:
+                    thread = ClientThread(self._connect)
+                    self._connected = {process: _Connected(thread, *thread.start())}
+        return self._connected[process]

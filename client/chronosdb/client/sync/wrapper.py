@@ -17,8 +17,16 @@ class SyncWrapper(Generic[C]):
     """Base class for blocking wrappers of async client objects."""
 
     def __init__(self, bridge: Bridge, wrapped: C) -> None:
-        self._bridge = bridge
-        self._wrapped = wrapped
+        self.__bridge = bridge
+        self.__wrapped = wrapped
+
+    @property
+    def _bridge(self) -> Bridge:
+        return self.__bridge
+
+    @property
+    def _wrapped(self) -> C:
+        return self.__wrapped
 
 
 def blocking(

@@ -1,0 +1,160 @@
+"""The client's use of threads, with and without gevent's monkey patching."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, closing, suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final, Generic, TypeVar
+
+from anyio.lowlevel import current_token
+from typing_extensions import override
+
+T = TypeVar("T")
+
+#: Waits are cut into intervals. Windows handles Ctrl-C only between them, and gevent reports a
+#: wait without a timeout as a deadlock.
+_WAIT_S: Final = 0.5
+
+
+def _gevent() -> Any:
+    """Return the gevent package if it has replaced threads with greenlets, or else None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["gevent"] if monkey and monkey.is_module_patched("threading") else None
+
+
+def start_daemon(function: Callable[[], None], name: str) -> None:
+    """Run `function` in an operating system thread that does not delay interpreter exit."""
+    if gevent := _gevent():
+        gevent.get_hub()  # Two threads that create the first hub at once deadlock on an import.
+        # An event loop in a greenlet would count as running in every other greenlet too.
+        gevent.monkey.get_original("_thread", "start_new_thread")(
+            _run_with_own_hub, (gevent, function)
+        )
+    else:
+        threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def _run_with_own_hub(gevent: Any, function: Callable[[], None]) -> None:
+    try:
+        function()
+    finally:
+        gevent.get_hub().destroy(destroy_loop=True)  # Closes the hub's file descriptors.
+
+
+def new_lock() -> AbstractContextManager[object]:
+    """Return a lock for threads, or for greenlets under gevent."""
+    return threading.Lock()
+
+
+def new_queue() -> SimpleQueue[Any]:
+    """Return a queue between operating system threads, also under gevent."""
+    gevent = _gevent()
+    kind = gevent.monkey.get_original("queue", "SimpleQueue") if gevent else SimpleQueue
+    return kind()
+
+
+def forget_async_library() -> None:
+    """Let code in a context copied from an async task start an event loop of its own."""
+    if sniffio := sys.modules.get("sniffio"):
+        sniffio.current_async_library_cvar.set(None)
+
+
+class _EventLoop(asyncio.SelectorEventLoop):
+    """An event loop that resolves host names in daemon threads.
+
+    The default thread pool rejects work once the main thread has ended, and under gevent it blocks
+    interpreter exit.
+    """
+
+    @override
+    async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
+        addresses: Promise[Any] = Promise()
+        done, schedule = asyncio.Event(), loop_scheduler()
+
+        def resolve() -> None:
+            try:
+                addresses.resolve(socket.getaddrinfo(*args, **kwargs))
+            except Exception as error:  # noqa: BLE001 - raised in the waiting task
+                addresses.fail(error)
+            schedule(done.set)
+
+        start_daemon(resolve, "chronosdb-resolver")
+        await done.wait()
+        return addresses.wait()
+
+
+def run_event_loop(main: Coroutine[Any, Any, None]) -> None:
+    """Run `main` on a private asyncio loop, in a thread that serves no other purpose."""
+    if sniffio := sys.modules.get("sniffio"):
+        # Tasks inherit their callers' context variables, which may name another async library.
+        sniffio.thread_local.name = "asyncio"
+    with closing(_EventLoop()) as loop:
+        try:
+            loop.run_until_complete(main)
+        finally:
+            loop.run_until_complete(loop.shutdown_asyncgens())
+
+
+def loop_scheduler() -> Callable[[Callable[[], object]], None]:
+    """Return a function that schedules a callback on the running event loop.
+
+    The function is safe in any thread and in signal handlers. It does nothing once the loop ends.
+    """
+    loop: Any = current_token().native_token
+    native = getattr(loop, "call_soon_threadsafe", None) or loop.run_sync_soon
+
+    def schedule(callback: Callable[[], object]) -> None:
+        with suppress(RuntimeError):
+            native(callback)
+
+    return schedule
+
+
+class Promise(Generic[T]):
+    """A result that one thread provides and other threads wait for. The first outcome counts."""
+
+    __slots__ = ("_value", "_waiters", "done", "error")
+
+    def __init__(self) -> None:
+        self.done = False
+        self.error: BaseException | None = None
+        self._value: T
+        self._waiters: list[Callable[[], object]] = []
+
+    def resolve(self, value: T) -> None:
+        """Make `wait` return `value`."""
+        if not self.done:
+            self._value = value
+            self._wake()
+
+    def fail(self, error: BaseException) -> None:
+        """Make `wait` raise `error`."""
+        if not self.done:
+            self.error = error
+            self._wake()
+
+    def wait(self) -> T:
+        """Block the calling thread or greenlet, and return the value or raise the error."""
+        lock = threading.Lock()
+        lock.acquire()
+        if gevent := _gevent():
+            loop = gevent.get_hub().loop
+            self._waiters.append(partial(loop.run_callback_threadsafe, lock.release))
+        else:
+            self._waiters.append(lock.release)
+        while not self.done:
+            lock.acquire(timeout=_WAIT_S)
+        if self.error is not None:
+            raise self.error
+        return self._value
+
+    def _wake(self) -> None:
+        self.done = True
+        for wake in self._waiters:
+            wake()

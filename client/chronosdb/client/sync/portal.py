@@ -1,0 +1,133 @@
+"""Tasks that other threads start on an event loop.
+
+anyio's `BlockingPortal` makes two round trips between the threads for each call. This portal makes
+one, and takes no lock, so that signal handlers and finalizers can use it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+import anyio
+from anyio.abc import TaskGroup
+
+from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.errors import client_closed, client_forked
+from chronosdb.client.runtime.seams import this_thread
+from chronosdb.client.runtime.threads import Promise, loop_scheduler
+
+T = TypeVar("T")
+
+
+class Call(Generic[T]):
+    """One call of an async function on behalf of another thread."""
+
+    __slots__ = ("_function", "_scope", "result")
+
+    def __init__(self, function: Callable[[], Awaitable[T]]) -> None:
+        self.result: Promise[T] = Promise()
+        self._function = function
+        self._scope: anyio.CancelScope | None = None
+
+    async def run(self) -> None:
+        """Call the function and store its outcome, unless the call was cancelled."""
+        if self.result.done:
+            return
+        with anyio.CancelScope() as self._scope:
+            try:
+                self.result.resolve(await self._function())
+            except Exception as error:  # noqa: BLE001 - raised in the calling thread
+                self.result.fail(error)
+
+    def cancel(self) -> None:
+        """Cancel the call, so that its result is ConnectionLost. Runs on the event loop."""
+        self.result.fail(client_closed())
+        if self._scope is not None:
+            self._scope.cancel()
+
+
+class Portal:
+    """An entry to an event loop for other threads, created by `open_portal`."""
+
+    def __init__(self, tasks: TaskGroup) -> None:
+        self._tasks = tasks
+        self._schedule = loop_scheduler()
+        self._process = os.getpid()
+        self._thread = this_thread()
+        self._closed = False
+        self._calls: set[Call[Any]] = set()
+        #: Calls that `close` does not cancel, each with a function that ends it in order.
+        self.finishers: dict[Call[Any], Callable[[], Awaitable[None]]] = {}
+
+    @property
+    def forked(self) -> bool:
+        """Whether the event loop belongs to an ancestor of this process."""
+        return self._process != os.getpid()
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether the event loop can make progress while the calling thread blocks."""
+        return not (
+            self._closed or self.forked or sys.is_finalizing() or this_thread() == self._thread
+        )
+
+    def soon(self, callback: Callable[[], object]) -> None:
+        """Schedule `callback` on the event loop, if the loop still runs in this process."""
+        if not self.forked:
+            self._schedule(callback)
+
+    def start(self, call: Call[Any]) -> None:
+        """Start `call` in a new task, or raise ConnectionLost if the portal is unusable."""
+        self._calls.add(call)  # Before the check, so that a concurrent `abort` cannot miss it.
+        if self.can_wait:
+            self._schedule(partial(self._spawn, call))
+            return
+        self._calls.discard(call)
+        if self.forked:
+            raise client_forked()
+        if self._closed or sys.is_finalizing():
+            raise client_closed()
+        raise RuntimeError("a blocking client call on the client's own event loop would deadlock")
+
+    async def close(self) -> None:
+        """Cancel ordinary calls and end the others in order, raising the first error of those."""
+        self._closed = True
+        for call in self._calls.copy() - self.finishers.keys():
+            call.cancel()
+        finishing = self.finishers.copy()
+        for finish in reversed(finishing.values()):
+            await finish()
+        for call in finishing:
+            if call.result.error is not None:
+                raise call.result.error
+
+    def abort(self) -> None:
+        """Cancel all calls and reject new ones."""
+        self._closed = True
+        for call in self._calls.copy():
+            call.cancel()
+
+    def _spawn(self, call: Call[Any]) -> None:
+        if not self._closed:
+            self._tasks.start_soon(self._run, call, name="chronosdb-call")
+
+    async def _run(self, call: Call[Any]) -> None:
+        await call.run()
+        self._calls.discard(call)
+
+
+@asynccontextmanager
+async def open_portal() -> AsyncIterator[Portal]:
+    """Yield a portal to the running event loop, and close it when the block ends."""
+    async with background_tasks() as tasks:
+        portal = Portal(tasks)
+        try:
+            yield portal
+            await portal.close()
+        finally:
+            portal.abort()

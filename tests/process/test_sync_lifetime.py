@@ -1,0 +1,119 @@
+"""The blocking client without `with`, across forks, under gevent and at interpreter exit."""
+
+from __future__ import annotations
+
+import sys
+from textwrap import dedent
+
+import pytest
+import trio
+
+from chronosdb.client import connect
+from tests.process.conftest import StartNode
+
+pytestmark = pytest.mark.slow
+
+PRELUDE = """
+import contextlib, gc, os, sys, threading, time
+from chronosdb.client import ConnectionLost
+from chronosdb.client.sync import connect
+address = sys.argv[1].replace("127.0.0.1", "localhost")
+db = connect(address)
+db.create_topic("t")
+"""
+
+
+async def run(start_node: StartNode, program: str, first: str = "") -> tuple[str, int]:
+    """Run a program that must exit with 0; return its stderr and the number of pending events."""
+    node = await start_node()
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]
+    command += [first + PRELUDE + dedent(program), node.address]
+    with trio.fail_after(60):
+        done = await trio.run_process(command, capture_stderr=True, check=False)
+    assert done.returncode == 0, done.stderr.decode()
+    async with connect(node.address) as db:
+        return done.stderr.decode(), await db.count_pending("t")
+
+
+async def test_exit_flushes_open_publishers_and_reports_failures(start_node: StartNode) -> None:
+    program = """
+        kept = contextlib.ExitStack()
+        kept.enter_context(db.consume("t", group="g"))
+        kept.enter_context(db.publisher("t", linger=600)).send(b"", after=600)
+        kept.enter_context(db.publisher("missing")).send(b"", message_id="lost")
+    """
+    errors, stored = await run(start_node, program)
+    assert stored == 1
+    assert "including 'lost'" in errors
+
+
+async def test_a_forked_child_reconnects_and_leaves_its_parent_intact(
+    start_node: StartNode,
+) -> None:
+    program = """
+        with db.publisher("t", linger=600) as publisher:
+            publisher.send(b"buffered", after=600)
+            if not os.fork():
+                db.publish("t", b"child", after=600)
+                gc.collect()
+                try:
+                    publisher.send(b"inherited", after=600)
+                except ConnectionLost as error:
+                    sys.exit(0 if "forked" in str(error) else 1)
+            assert os.wait()[1] == 0
+        db.publish("t", b"parent", after=600)
+    """
+    assert await run(start_node, program) == ("", 3)
+
+
+async def test_a_forked_child_does_not_keep_a_dead_member_alive(start_node: StartNode) -> None:
+    program = """
+        reader, writer = os.pipe()
+        if not os.fork():
+            with db.consume("t", group="g"):
+                if not os.fork():
+                    os.close(writer)
+                    os.read(reader, 1)
+                os._exit(0)
+        os.wait()
+        deadline = time.monotonic() + 5
+        while db.group("t", "g").members:
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+    """
+    assert await run(start_node, program) == ("", 0)
+
+
+async def test_a_dropped_client_stops_its_thread(start_node: StartNode) -> None:
+    program = """
+        db.publish("t", b"", after=600)
+        rows = db.pending("t")
+        del db
+        assert len(list(rows)) == 1
+        while threading.active_count() > 1:
+            gc.collect()
+            time.sleep(0.02)
+    """
+    assert await run(start_node, program) == ("", 1)
+
+
+async def test_greenlets_wait_cooperatively_and_leak_nothing(start_node: StartNode) -> None:
+    program = """
+        import asyncio, gevent
+        assert asyncio._get_running_loop() is None  # Django refuses queries otherwise.
+        with db.consume("t", group="g") as events:
+            gevent.spawn_later(0.05, db.publish, "t", b"now")
+            assert next(events).payload == b"now"
+        def request():
+            with connect(address) as own:
+                own.publish("t", b"", after=600)
+        def resources():
+            return len(os.listdir("/proc/self/fd")) + len(os.listdir("/proc/self/task"))
+        before, deadline = resources(), time.monotonic() + 10
+        gevent.joinall([gevent.spawn(request) for _ in range(8)], raise_error=True)
+        while resources() > before:
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+    """
+    patch = "from gevent import monkey; monkey.patch_all()"
+    assert await run(start_node, program, patch) == ("", 8)
