@@ -53,6 +53,7 @@ class RecordedSubscription:
             "id": [d.message_id for d in deliveries],
             "due": [d.schedule_ts for d in deliveries],
             "content": [content_of(d.key, d.meta, d.payload) for d in deliveries],
+            "key": [d.key and d.key.hex() for d in deliveries],
             "sent_ms": [d.schedule_ts + d.lateness_ms for d in deliveries],
         }
         self._db.recorder.saw("deliver", {**self._place, **columns}, self._member)

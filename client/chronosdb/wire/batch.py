@@ -11,7 +11,8 @@ Layout, little-endian, no padding (n = count)::
 `due` is epoch ms, or NOW, which the leader replaces with the time of storage. A missing key or meta
 has length 0. `meta` is a msgpack map. Flag bit 0 (RELATIVE) marks times computed from the time of
 the call, which deduplication ignores. Flag bit 1 (EXPIRES) marks a body that starts with the expiry
-time in epoch ms.
+time in epoch ms. Flag bit 7 (TARGETED), which only a node may set, marks a dead letter that is
+retried for one consumer group.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ if sys.byteorder != "little":  # pragma: no cover
 NOW: Final = -(2**63)
 RELATIVE: Final = 1
 EXPIRES: Final = 2
+TARGETED: Final = 0x80
 _KNOWN_FLAGS: Final = bytes(range((RELATIVE | EXPIRES) + 1))
 
 _COUNT_BYTES: Final = 4
@@ -157,6 +159,7 @@ class EventBatch:
         "due",
         "expiry_len",
         "flags",
+        "has_targeted",
         "id_len",
         "key_len",
         "meta_len",
@@ -178,7 +181,10 @@ class EventBatch:
         self.key_len = view[at + 16 * n : at + 18 * n].cast("H")
         self.id_len = view[at + 18 * n : at + 19 * n]
         self.flags = view[at + 19 * n : at + 20 * n]
-        lengths = bytes(self.flags).translate(_EXPIRY_LEN)
+        flags = bytes(self.flags)
+        #: Whether any event has the TARGETED flag, which is the high bit.
+        self.has_targeted = not flags.isascii()
+        lengths = flags.translate(_EXPIRY_LEN)
         #: One byte per event. Empty if no event expires, which keeps the common case fast.
         self.expiry_len = lengths if _EXPIRY_BYTES in lengths else b""
         self._ids_at = fixed_end

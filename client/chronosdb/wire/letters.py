@@ -10,10 +10,14 @@ from typing import Any, Final
 
 import msgspec
 
+from chronosdb.wire.limits import MAX_META_BYTES
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: The dead letters of topic `orders` are in topic `orders.dlq`.
 SUFFIX: Final = ".dlq"
+#: The start of a redriven event's id, and the header that holds the id it was first published with.
+REDRIVE_PREFIX: Final = "redrive-"
+ORIGINAL_ID: Final = "chronos.original_id"
 _ORIGINAL: Final = "original."
 #: The header that holds the raw original headers if they are not a valid msgpack map.
 _UNDECODABLE: Final = "undecodable"
@@ -68,6 +72,21 @@ def split_failure_info(meta: bytes) -> tuple[FailureInfo | None, bytes]:
         if name not in _RESERVED
     }
     return failure, _encode(own) if own else b""
+
+
+def with_original_id(meta: bytes, message_id: str) -> bytes:
+    """Add an event's id to its encoded headers, unless they are malformed or have no room.
+
+    An event that was redriven before keeps its first id.
+    """
+    try:
+        headers = _headers(meta)
+        if message_id.startswith(REDRIVE_PREFIX) and ORIGINAL_ID in headers:
+            return meta
+        extended = _encode(headers | {ORIGINAL_ID: message_id})
+    except UNREADABLE:
+        return meta
+    return extended if len(extended) <= MAX_META_BYTES else meta
 
 
 def _headers(meta: bytes) -> dict[str, Any]:

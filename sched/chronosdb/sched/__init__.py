@@ -9,6 +9,7 @@ from chronosdb.sched.catch_up import CatchUp, Wanted, wanted
 from chronosdb.sched.cursor import Cursor
 from chronosdb.sched.errors import CorruptStateError, PolicyError, RecurrenceError, SchedError
 from chronosdb.sched.group import Failure, Grant, GroupQueue
+from chronosdb.sched.keyed import KeyedQueue
 from chronosdb.sched.lease import Lease, LeaseTable
 from chronosdb.sched.pending import PendingSet
 from chronosdb.sched.recurrence import Recurrence
@@ -29,6 +30,7 @@ __all__ = [
     "Failure",
     "Grant",
     "GroupQueue",
+    "KeyedQueue",
     "Lease",
     "LeaseTable",
     "PendingSet",

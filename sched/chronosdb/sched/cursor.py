@@ -86,6 +86,11 @@ class Cursor:
         """Return the unfinished events among those numbered `[start, stop)`, as ranges."""
         return self._above.gaps(max(start, self._low), stop)
 
+    def next_unsettled(self, start: int) -> int:
+        """Return the number of the first unfinished event at or after `start`."""
+        gap = self._above.next_gap(max(start, self._low), POSITION_MAX)
+        return POSITION_MAX if gap is None else gap[0]
+
     def lag(self, end: int) -> int:
         """Count how many of the partition's first `end` fired events the group has not finished."""
         highest = self._above.last()

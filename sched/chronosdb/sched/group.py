@@ -148,6 +148,11 @@ class GroupQueue:
         """
         return len(self._retries) + len(self._parked) >= self.policy.max_waiting
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether a memory limit keeps new events from being delivered."""
+        return self.is_full
+
     def parked(self) -> list[Run]:
         """Return the ranges of events that are out of attempts and wait to be dead-lettered."""
         return list(self._parked)
@@ -194,11 +199,12 @@ class GroupQueue:
 
     untake = undo_take  # Former name, kept for compatibility.
 
-    def ack(self, start: int, stop: int, end: int = 0) -> list[Run]:
+    def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:  # noqa: ARG002
         """Record an ack for the events numbered `[start, stop)`, whichever consumer holds them.
 
         `end` is the number of deliverable events in the partition. Any of those can be acked even
-        without a lease, because it may have been delivered before a restart.
+        without a lease, because it may have been delivered before a restart. `member`, the sender of
+        the ack, matters only to a `KeyedQueue`.
 
         Returns:
             The newly acked ranges. The caller makes these acks durable, then calls `commit`.
@@ -352,11 +358,14 @@ class GroupQueue:
         """Tell whether a due retry or a new event is ready to be delivered."""
         if self._retries.has_due(end, now_ms):
             return True
-        return self._ahead.next_gap(self._fresh, end) is not None and not self.is_full
+        return self._has_fresh(end) and not self.is_full
 
     def lag(self, end: int) -> int:
         """Count how many of the partition's first `end` fired events the group has not finished."""
         return self._cursor.lag(end)
+
+    def _has_fresh(self, end: int) -> bool:
+        return self._ahead.next_gap(self._fresh, end) is not None
 
     def _take_fresh(self, limit: int, end: int) -> list[Run]:
         taken = []

@@ -176,6 +176,10 @@ class LeaseTable:
         """Return the lease on the event numbered `position`, or None if no consumer holds it."""
         return self._leases.get(position)
 
+    def overlaps(self, start: int, stop: int) -> list[Piece]:
+        """Return the leases on the events numbered `[start, stop)`."""
+        return self._leases.overlaps(start, stop)
+
     def next_deadline_ms(self) -> int | None:
         """Return the earliest lease deadline, if any."""
         return self._earliest.min()

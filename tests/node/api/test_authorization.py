@@ -54,6 +54,7 @@ REQUESTS = [
     (m.DeleteGroup(0, "idle", "g"), "administer group idle g"),
     (m.ListDeadLetters(0, "t.dlq", 0, 0, 1), "read topic t.dlq"),
     (m.SettleDeadLetters(0, "t.dlq", 0, RUNS, "purged"), "change topic t.dlq"),
+    (m.RetryDeadLetters(0, "t", None, None, 1, None), "change topic t.dlq, publish topic t"),
     (
         m.PutSchedule(0, "s", SPEC, False),
         "administer schedule idle, administer topic idle, publish topic idle",

@@ -180,6 +180,7 @@ def _deliver(tables: Tables, observation: Observation) -> None:
         due=seen["due"],
         content=list(map(hash, seen["content"])),
         sent_ms=seen["sent_ms"],
+        key=[hash(key) if key else NONE for key in seen["key"]] if "key" in seen else NONE,
     )
 
 

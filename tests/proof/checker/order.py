@@ -8,6 +8,7 @@ import numpy as np
 
 from tests.proof.checker.case import Case
 from tests.proof.checker.columns import NEVER, NONE, Int64s, Mask, Rows
+from tests.proof.checker.key_order import check_key_order, is_keyed
 from tests.proof.checker.logs import PartitionLog
 from tests.proof.checker.tables import OK
 from tests.proof.checker.verdict import Verdict
@@ -25,7 +26,10 @@ def check_order(case: Case, verdict: Verdict) -> None:
     for rows in case.tables.delivered.all().by("log").values():
         _check_places(case, rows, verdict)
         for own in rows.by("group").values():
-            _check_first_deliveries(case, own, verdict)
+            if is_keyed(case, int(own["log"][0]), int(own["group"][0])):
+                check_key_order(case, own, verdict)
+            else:
+                _check_first_deliveries(case, own, verdict)
 
 
 def _check_dense(log: PartitionLog, verdict: Verdict) -> None:

@@ -136,7 +136,7 @@ class Tables:
     delivered: Table = field(
         default_factory=lambda: Table(
             *("line", "row", "t", "wall", "log", "group", "member", "position", "offset"),
-            *("attempt", "id", "due", "content", "sent_ms"),
+            *("attempt", "id", "due", "content", "sent_ms", "key"),
         )
     )
     acked: Table = field(default_factory=lambda: Table(*_ASKED, "log", "group", "position"))

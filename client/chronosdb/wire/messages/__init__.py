@@ -92,7 +92,9 @@ from chronosdb.wire.messages.consuming import (
 from chronosdb.wire.messages.dead_letters import (
     REDRIVE_GROUP,
     DeadLettersPage,
+    DeadLettersRetried,
     ListDeadLetters,
+    RetryDeadLetters,
     SettleDeadLetters,
 )
 from chronosdb.wire.messages.events import Get, GetReply, Publish, Published, Replace
@@ -200,6 +202,7 @@ ClientMessage: TypeAlias = (
     | DeleteTopic
     | ListDeadLetters
     | SettleDeadLetters
+    | RetryDeadLetters
     | Replay
     | ReplayCredit
     | ReplayEnd
@@ -256,6 +259,7 @@ ServerMessage: TypeAlias = (
     | GroupReply
     | GroupMoved
     | DeadLettersPage
+    | DeadLettersRetried
     | ReplayOpened
     | Replayed
     | ReplayEnd
@@ -314,6 +318,7 @@ __all__ = [
     "Credit",
     "Credits",
     "DeadLettersPage",
+    "DeadLettersRetried",
     "DeleteGroup",
     "DeleteRole",
     "DeleteSchedule",
@@ -398,6 +403,7 @@ __all__ = [
     "Replayed",
     "RequestId",
     "ResetGroup",
+    "RetryDeadLetters",
     "RevokeGrants",
     "RoleInfo",
     "RolesPage",

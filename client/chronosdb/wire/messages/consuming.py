@@ -40,7 +40,7 @@ class Subscribe(Message, frozen=True, array_like=True, tag=30):
     subscription: SubscriptionId
     topic: Name
     group: Name
-    mode: Annotated[str, Meta(pattern=r"^(ordered|shared)\Z")]
+    mode: Annotated[str, Meta(pattern=r"^(ordered|shared|keyed)\Z")]
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     credits: Credits
     member: Annotated[str, Meta(max_length=MAX_MEMBER_CHARS)] = ""

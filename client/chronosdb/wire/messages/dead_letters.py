@@ -1,19 +1,27 @@
-"""Messages that list dead letters and mark them as redriven or purged.
+"""Messages that list and retry dead letters, and mark them as redriven or purged.
 
 A dead letter stays listed until the internal consumer group REDRIVE_GROUP acknowledges it.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
-from chronosdb.wire.limits import MAX_PAGE_ROWS
+from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES, MAX_PAGE_ROWS, MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.messages.base import Answer, Count, Message, Name, PartitionId, RequestId
 
 #: The group whose cursor records which dead letters were redriven or purged.
 REDRIVE_GROUP: Final = "chronos.redrive"
+#: Ids in one `RetryDeadLetters` request, which must fit in a control frame.
+MAX_RETRY_IDS: Final = 256
+
+LetterIds: TypeAlias = Annotated[
+    list[Annotated[str, Meta(max_length=MAX_MESSAGE_ID_BYTES)]], Meta(max_length=MAX_RETRY_IDS)
+]
+#: A partition of a dead-letter topic, and a [start, stop) range of its positions.
+LetterRange: TypeAlias = tuple[PartitionId, Count, Count]
 
 
 class ListDeadLetters(Message, frozen=True, array_like=True, tag=55):
@@ -58,3 +66,31 @@ class SettleDeadLetters(Message, frozen=True, array_like=True, tag=57):
     partition: PartitionId
     runs: memoryview
     outcome: Annotated[str, Meta(pattern=r"^(redriven|purged)\Z")]
+
+
+class RetryDeadLetters(Message, frozen=True, array_like=True, tag=130):
+    """Deliver dead letters again, each only to the group that failed and under its original id.
+
+    Any node accepts the request. `ids` (of letters or of original events) and `group` restrict the
+    selection. With a `limit`, the node examines one page and retries at most that many letters;
+    repeat the request with the response's `remaining` until that is empty.
+    """
+
+    request: RequestId
+    topic: Name
+    ids: LetterIds | None
+    group: Name | None
+    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)] | None
+    remaining: Annotated[list[LetterRange], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)] | None
+
+
+class DeadLettersRetried(Answer, frozen=True, array_like=True, tag=131):
+    """The number of dead letters retried, and the ranges that are still to be examined.
+
+    `skipped` counts selected letters that stay listed, because their group does not exist or they
+    are too large for the topic.
+    """
+
+    retried: Count
+    skipped: Count
+    remaining: list[LetterRange]

@@ -12,6 +12,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.letter_retry import LetterRetrier
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.stats import Stats
@@ -36,6 +37,7 @@ class Backend:
     forwarder: Forwarder
     consumers: Consumers
     groups: GroupAdmin
+    letters: LetterRetrier
     schedules: Schedules
     stats: Stats
     admin: Administration

@@ -35,6 +35,7 @@ from chronosdb.node.frontends.native.connection import Connection, ConnectionOpt
 from chronosdb.node.frontends.native.server import Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.letter_retry import LetterRetrier
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
 from chronosdb.node.monitoring.loop_lag import LoopLag
@@ -269,6 +270,7 @@ class Node:
             Forwarder(broker, metadata, fanout),
             consumers,
             GroupAdmin(broker, consumers, fanout, env.clock),
+            LetterRetrier(broker, consumers, metadata, fanout),
             schedules,
             Stats(env, broker, details, server.traffic),
             mode.administration(),

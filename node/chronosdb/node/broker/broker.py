@@ -26,6 +26,7 @@ from chronosdb.node.controller.topic_updates import (
     align_dead_letter_topic,
     update_topic,
 )
+from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition, options_for, policy_for
 from chronosdb.node.peers.fanout import Fanout
@@ -33,6 +34,7 @@ from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.raft import CreateTopic, DeleteGroup, DeleteTopic, GroupInfo, PutGroup, TopicInfo
+from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
@@ -273,12 +275,14 @@ class Broker:
         """Create a group in the metadata unless it exists; return whether it was created.
 
         Raises:
-            Conflict: the group exists with a different mode (ordered or shared).
+            Conflict: the group exists with a different mode, or the cluster does not support `mode`.
         """
         known = self._metadata.view.groups.get((topic, group))
         if known is not None and known.mode == mode:
             return False
-        result = await self._metadata.change(PutGroup(topic, group, mode))
+        command = PutGroup(topic, group, mode)
+        require_level(self._metadata.view, required_level(command), f"a {mode} group")
+        result = await self._metadata.change(command)
         if result.created:
             logger.info("group %s of topic %s was created", group, topic)
         return result.created

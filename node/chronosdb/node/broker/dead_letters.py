@@ -27,6 +27,7 @@ from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.future import await_callback
@@ -257,7 +258,7 @@ def _copy(
     source: Partition, letter: DeadLetter, event: tuple[EventBatch, int], offset: int, due_ms: int
 ) -> Row:
     """Copy an event for the dead-letter topic: the same key and payload, with extra headers."""
-    batch, index = event
+    _, original = as_published(*event)
     failure = FailureInfo(
         reason=letter.reason,
         group=letter.group,
@@ -265,15 +266,15 @@ def _copy(
         topic=source.id.topic,
         partition=source.id.partition,
         offset=offset,
-        message_id=batch.message_id(index).decode(errors="replace"),
+        message_id=original.message_id.decode(errors="replace"),
         schedule_ts=due_ms,
     )
     return Row(
         message_id=_id(source, letter),
         due_ms=NOW,
-        key=batch.key(index) or b"",
-        meta=with_failure_info(batch.meta(index), failure),
-        payload=batch.payload(index),
+        key=original.key,
+        meta=with_failure_info(original.meta, failure),
+        payload=original.payload,
         flags=RELATIVE,
     )
 

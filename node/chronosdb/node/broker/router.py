@@ -121,7 +121,9 @@ class Router:
             return await self._fanout.request(leader, message, response)
 
     async def forward(
-        self, message: f.ForwardPublish | m.Replace | m.Get | m.Change, response: type[A]
+        self,
+        message: f.ForwardPublish | f.RetryLetters | m.Replace | m.Get | m.Change,
+        response: type[A],
     ) -> A:
         """Send a client's request to a remote leader. The timeout includes time spent queued."""
         leader = self._remote_leader(message.topic, message.partition)

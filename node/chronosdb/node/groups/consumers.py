@@ -1,8 +1,8 @@
 """The group members attached to this node, and the partitions that deliver to each.
 
-An `ordered` group assigns each partition to one member (see `Owners`); a `shared` group delivers
-every partition to all members. In a cluster a member attaches to several nodes, and this module
-covers only the partitions that this node currently leads.
+An `ordered` group assigns each partition to one member (see `Owners`); a `shared` or `keyed` group
+delivers every partition to all members. In a cluster a member attaches to several nodes, and this
+module covers only the partitions that this node currently leads.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Consumers:
 
         Raises:
             NotFound: no such topic, or the member left before it had joined.
-            Conflict: the group has a different mode (ordered or shared).
+            Conflict: the group has a different mode.
             Overloaded: the group is being reset or deleted, or the topic deleted.
         """
         if member.topic.endswith(SUFFIX):
@@ -158,7 +158,7 @@ class Consumers:
         policy = self._broker.retry_policy(topic)
         opened = [p for p in self._led_of(topic) if group in p.state.groups]
         for partition in opened:
-            partition.dispatcher.open_group(group, policy)
+            partition.dispatcher.open_group(group, policy, keyed=mode == "keyed")
         return opened
 
     @contextmanager
@@ -280,13 +280,13 @@ class Consumers:
         return orphans
 
     def _evict_members(self, key: GroupKey, group: _Group) -> None:
-        """Disconnect the members of a group recreated with a different mode (ordered or shared).
+        """Disconnect the members of a group recreated with a different mode.
 
         Otherwise this node would keep using the old mode, even for the new group's members.
         """
         for member in list(group.members.values()):
             self.leave(member)
-            member.end(f"group {key[1]!r} was deleted and recreated with the other mode")
+            member.end(f"group {key[1]!r} was deleted and recreated with another mode")
 
     def _leads(self, partition: Partition) -> bool:
         return self._led.get((partition.id.topic_id, partition.id.partition)) is partition
@@ -308,7 +308,8 @@ class Consumers:
             elif self._groups.get(key) is group and self._leads(partition):
                 # If the topic was just deleted, the group is about to be dropped.
                 with suppress(NotFound):
-                    partition.dispatcher.open_group(key[1], self._broker.retry_policy(key[0]))
+                    policy = self._broker.retry_policy(key[0])
+                    partition.dispatcher.open_group(key[1], policy, keyed=group.mode == "keyed")
                     group.partitions[partition.id.partition] = partition
                     self._assign(key, group)
 

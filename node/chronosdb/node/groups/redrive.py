@@ -44,7 +44,7 @@ class Redrive:
             CorruptRecord: a stored event is corrupt.
         """
         found = self._broker.partition(topic, partition)
-        runs = _first(min(limit, _LETTERS_MAX), _open(found, position))
+        runs = _first(min(limit, _LETTERS_MAX), open_letters(found, position))
         if not runs:
             empty = memoryview(b"")
             return DeadLettersPage(request, empty, empty, empty, empty, None)
@@ -63,7 +63,7 @@ class Redrive:
         )
         [(frame, _, _)] = islice(frames, 1)
         next_position = frame.positions.cast("q")[-1] + 1
-        more = next_position if _open(found, next_position) else None
+        more = next_position if open_letters(found, next_position) else None
         return DeadLettersPage(
             request, frame.positions, frame.offsets, frame.published, frame.batch, more, since_ms
         )
@@ -90,7 +90,7 @@ class Redrive:
             raise error
 
 
-def _open(partition: Partition, position: int) -> list[Run]:
+def open_letters(partition: Partition, position: int) -> list[Run]:
     """Return the dead letters that are still open: neither sent again nor purged.
 
     The result lists ranges of delivery sequence numbers, starting at `position`.

@@ -16,8 +16,10 @@ from chronosdb.client.meta import decode_meta
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.wal import Log, Record
 from chronosdb.wire import Event, EventBatch
+from chronosdb.wire.batch import TARGETED
 from chronosdb.wire.errors import Conflict, InvalidArgument
 
 _BATCH_EVENTS: Final = 1000
@@ -84,7 +86,7 @@ class Republisher:
                 if offset in unmatched:
                     unmatched.remove(offset)
                     await self._change(batch, index, due_ms)
-                if offset >= self._first_lost and (event := _event(batch, index, due_ms)):
+                if offset >= self._first_lost and (event := self._rebuild(batch, index, due_ms)):
                     if batch.message_id(index) in self._newest:
                         await self._publish(events)
                         await self._replace(event, record.ts_ms)
@@ -101,6 +103,15 @@ class Republisher:
         for offset in sorted(unmatched):
             self._report.reject(f"offset {offset}", "cancelled or rescheduled, but not in this log")
         return self._report
+
+    def _rebuild(self, batch: EventBatch, index: int, due_ms: int | None) -> Event | None:
+        """Return the event to publish. Reject a retried dead letter: it would reach all groups."""
+        if not batch.flags[index] & TARGETED:
+            return _event(batch, index, due_ms)
+        group, event = as_published(batch, index)
+        reason = f"a dead letter retried only for group {group}; restore the letter and retry it"
+        self._report.reject(event.message_id.decode(errors="replace"), reason)
+        return None
 
     def _read_changes(self) -> None:
         for record in self._log.scan(self._start.lsn):

@@ -18,10 +18,11 @@ from msgspec.structs import asdict
 from chronosdb.node.partition.members import Member, Reclaimer
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
+from chronosdb.node.partition.reading.keyed_reader import KeyedReader
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.stored.delivery import deliveries, positions_of
-from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
+from chronosdb.node.partition.stored.targeted import GroupFilter
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
@@ -29,7 +30,7 @@ from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.sched import Failure, GroupQueue, RetryPolicy, RetryRows, RunSet
+from chronosdb.sched import Failure, GroupQueue, KeyedQueue, RetryPolicy, RetryRows, RunSet
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ReleaseCause
 
@@ -79,7 +80,7 @@ class Progress:
     since_ms: int
     #: Out of attempts, and not in the dead-letter topic yet.
     dead_letters: int = 0
-    #: Whether deliveries are paused because too many retries or dead letters wait.
+    #: Whether deliveries are paused because too many retries, dead letters or keyed events wait.
     is_paused: bool = False
 
 
@@ -100,6 +101,11 @@ class _Group:
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
     reclaimer: Reclaimer = field(default_factory=Reclaimer)
+
+    @property
+    def keyed(self) -> bool:
+        """Whether each event waits for the earlier events of its key."""
+        return isinstance(self.queue, KeyedQueue)
 
     def next_member(self) -> Member | None:
         """Pick the next member with free capacity, round robin. Idle members go first."""
@@ -167,21 +173,20 @@ class Dispatcher:
         """Make the dispatcher check for deliverable events."""
         self._wake.set()
 
-    def open_group(self, name: str, policy: RetryPolicy) -> None:
+    def open_group(self, name: str, policy: RetryPolicy, *, keyed: bool = False) -> None:
         """Start delivering to a consumer group that already exists in this partition.
 
         If delivery has already started, only update the group's retry policy.
         """
         group = self._groups.get(name)
-        if group is None:
+        if group is None or group.keyed != keyed:
             saved = self._state.groups[name]
-            queue = GroupQueue(policy, saved.cursor, saved.retries)
+            queue = (KeyedQueue if keyed else GroupQueue)(policy, saved.cursor, saved.retries)
             now_ms = self._env.clock.now_ms()
             # The retries may have been saved while a clock was ahead.
             if self._committer.last_ts_ms > now_ms:
                 queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
-            reader = GroupReader(self._events, self._prefetcher, self._spawn, saved.cursor.low)
-            self._groups[name] = _Group(name, saved, queue, reader)
+            self._groups[name] = _Group(name, saved, queue, self._reader(queue))
             self._skip_deleted(name)
         else:
             group.queue.policy = policy
@@ -199,7 +204,7 @@ class Dispatcher:
         old = self._groups.pop(name, None)
         if old is not None:
             old.reader.release()
-            self.open_group(name, old.queue.policy)
+            self.open_group(name, old.queue.policy, keyed=old.keyed)
             self.set_members(name, old.members, joined=old.joined)
 
     def close_group(self, name: str) -> int | None:
@@ -232,7 +237,7 @@ class Dispatcher:
             queue.retrying,
             saved.since_ms,
             dead_letters=queue.dead_letters,
-            is_paused=queue.is_full or group.letter_bytes >= _LETTER_BYTES_MAX,
+            is_paused=queue.is_paused or group.letter_bytes >= _LETTER_BYTES_MAX,
         )
 
     def in_flight(self, name: str, member: Member) -> int:
@@ -314,7 +319,14 @@ class Dispatcher:
             held for run in runs for held in group.queue.claim(*run, member.id, attempt, now_ms)
         ]
 
-    def ack(self, name: str, runs: Iterable[Run], outcome: Outcome, since_ms: int = 0) -> None:
+    def ack(
+        self,
+        name: str,
+        runs: Iterable[Run],
+        outcome: Outcome,
+        since_ms: int = 0,
+        member: int | None = None,
+    ) -> None:
         """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
 
         Events that a previous partition leader delivered can be acked too.
@@ -330,7 +342,7 @@ class Dispatcher:
             runs = ()
         recovered = self._recovered.get(name) is group.saved
         end = self._committer.end_position if recovered else 0
-        self._settle(name, self._acked(group, runs, end), SettleReason.ACKED, outcome)
+        self._settle(name, self._acked(group, runs, end, member), SettleReason.ACKED, outcome)
 
     def purge(self, name: str, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
         """Make a consumer group skip the given events, even if they were never delivered.
@@ -403,6 +415,7 @@ class Dispatcher:
             final=final,
         )
         if not failures:
+            self.wake()  # The nack of an event that was acked meanwhile may have freed its key.
             raise _lease_lost(position, attempt)
         self._failed(name, failures, reason or "nack", outcome)
 
@@ -464,6 +477,11 @@ class Dispatcher:
             if group.queue.in_flight(member.id):
                 member.reclaim(self._partition)
 
+    def _reader(self, queue: GroupQueue) -> GroupReader:
+        if isinstance(queue, KeyedQueue):
+            return KeyedReader(self._events, self._prefetcher, self._spawn, queue)
+        return GroupReader(self._events, self._prefetcher, self._spawn, queue.cursor.low)
+
     def _spawn(self, read: Callable[[], Awaitable[None]]) -> None:
         async def read_and_wake() -> None:
             await read()
@@ -519,6 +537,7 @@ class Dispatcher:
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
         taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP
+        self._read_keys(group, end)
         while group.queue.has_work(end, now_ms):
             member = None if group.reader.waiting else group.next_member()
             if member is None:
@@ -526,7 +545,7 @@ class Dispatcher:
             if taken >= _TURN:
                 self.wake()
                 return True
-            expiry = ExpiryFilter(log_ms, now_ms)
+            expiry = GroupFilter(group.name, log_ms, now_ms)
             limit = min(step, member.capacity())
             grants = group.queue.take(member.id, limit, end, now_ms, buffered=member.cooperative)
             upto = sum(grant.stop - grant.start for grant in grants)
@@ -556,23 +575,39 @@ class Dispatcher:
                 group.queue.undo_take(grants, handled, now_ms)
                 upto = handled
             taken += upto + _SLICE_COST * len(loaded.slices)
-            if expired := [place for place in expiry.expired if place < upto]:
-                self._expired(group, positions_of(grants)[expired].tolist())
+            if expiry.expired or expiry.skipped:
+                self._skip(group, positions_of(grants)[:upto].tolist(), expiry)
+            if group.keyed:
+                self.wake()  # There is room for more keys.
         group.reader.release()
         return False
 
-    def _expired(self, group: _Group, positions: Iterable[int]) -> None:
-        """Mark expired events as done for a consumer group, without delivering them."""
-        runs = self._acked(group, RunSet((p, p + 1) for p in positions), 0)
-        self._settle(group.name, runs, SettleReason.EXPIRED, _ignore)
+    def _read_keys(self, group: _Group, end: int) -> None:
+        """Read the next keys of a keyed group, and come back for more in a later turn."""
+        reader, first = group.reader, self._state.first_position
+        if isinstance(reader, KeyedReader) and group.members and reader.read_keys(first, end):
+            self.wake()
 
-    def _acked(self, group: _Group, runs: Iterable[Run], end: int) -> list[Run]:
+    def _skip(self, group: _Group, positions: Sequence[int], filtered: GroupFilter) -> None:
+        """Settle, without delivering them, the events that expired or target another group."""
+        for reason, indices in (
+            (SettleReason.EXPIRED, filtered.expired),
+            (SettleReason.PURGED, filtered.skipped),
+        ):
+            if runs := RunSet(
+                (positions[i], positions[i] + 1) for i in indices if i < len(positions)
+            ):
+                self._settle(group.name, self._acked(group, runs, 0), reason, _ignore)
+
+    def _acked(
+        self, group: _Group, runs: Iterable[Run], end: int, member: int | None = None
+    ) -> list[Run]:
         """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
         fired = self._committer.end_position
         known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
         if group.queue.is_full:
             self.wake()  # The acks may unpause the group.
-        return [new for start, stop in known for new in group.queue.ack(start, stop, end)]
+        return [new for start, stop in known for new in group.queue.ack(start, stop, end, member)]
 
     def _settle(
         self, name: str, runs: Sequence[Run], reason: SettleReason, outcome: Outcome
@@ -583,6 +618,8 @@ class Dispatcher:
             if error is None:
                 for start, stop in runs:
                     group.queue.commit(start, stop)
+                if group.keyed:
+                    self.wake()
             outcome(error)
 
         proposal = group.settling.get(reason)

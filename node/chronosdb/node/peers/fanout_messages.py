@@ -15,7 +15,8 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.messages import Message, Millis, Name, PartitionId
-from chronosdb.wire.messages.base import ChosenOf
+from chronosdb.wire.messages.base import ChosenOf, Count
+from chronosdb.wire.messages.dead_letters import LetterIds
 from chronosdb.wire.messages.events import Acks
 from chronosdb.wire.unreadable import UNREADABLE
 
@@ -171,6 +172,21 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
     calendar: str = ""
 
 
+class RetryLetters(Message, frozen=True, array_like=True, tag=230):
+    """Retry up to `limit` dead letters in the first page of the [start, stop) range `positions`.
+
+    Without `positions`, only report the range of the partition's open letters. Needs feature level
+    1. Response: `DeadLettersRetried`.
+    """
+
+    topic: Name
+    partition: PartitionId
+    positions: tuple[Count, Count] | None = None
+    ids: LetterIds | None = None
+    group: Name | None = None
+    limit: Count = 0
+
+
 PeerRequest: TypeAlias = (
     m.Publish
     | m.Get  # Needs feature level 1.
@@ -188,6 +204,7 @@ PeerRequest: TypeAlias = (
     | EndGroup
     | ForwardPublish
     | ReadNode
+    | RetryLetters
 )
 PeerResponse: TypeAlias = (
     m.Done
@@ -198,6 +215,7 @@ PeerResponse: TypeAlias = (
     | m.GroupReply
     | m.GroupMoved
     | m.ScheduleReply
+    | m.DeadLettersRetried
     | GroupParts
     | GroupLocked
     | GroupEnded

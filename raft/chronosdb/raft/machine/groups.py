@@ -16,7 +16,7 @@ from chronosdb.raft.machine.topics import missing_topic, too_many
 from chronosdb.raft.machine.view import GroupInfo, TopicInfo
 
 _ORDERED = "ordered"
-GROUP_MODES = (_ORDERED, "shared")
+GROUP_MODES = (_ORDERED, "shared", "keyed")
 
 
 class Groups:
@@ -67,7 +67,8 @@ class Groups:
             return Result(Status.OK, created=True, id=topic.id)
         if group.mode != c.mode:
             detail = (
-                f"group {quoted(c.group)} exists with mode {group.mode}; delete it to change that"
+                f"group {quoted(c.group)} exists with mode {group.mode}, not {c.mode}; join it"
+                f" with mode {group.mode}, or delete it to change that"
             )
             return Result(Status.CONFLICT, detail, id=topic.id)
         if group.settings != c.settings:

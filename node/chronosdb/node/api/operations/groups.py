@@ -7,6 +7,8 @@ from typing import Final
 from chronosdb.node.api.access import (
     Action,
     Kind,
+    Permission,
+    Resource,
 )
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
@@ -18,9 +20,19 @@ from chronosdb.node.partition.runs import decode_runs
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.wire import messages as m
+from chronosdb.wire.letters import SUFFIX, dead_letter_topic
+from chronosdb.wire.messages.dead_letters import LetterRange
 
 #: A redriven dead letter counts as acked, because its event is back in the source topic.
 _SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason.PURGED}
+
+
+def _on_dead_letters(_: object, topic: str, **_kwargs: object) -> Resource:
+    return Resource(Kind.TOPIC, dead_letter_topic(topic))
+
+
+def _publishing_to_source(_: object, topic: str, **_kwargs: object) -> tuple[Permission, ...]:
+    return (Permission(Action.PUBLISH, Resource(Kind.TOPIC, topic.removesuffix(SUFFIX))),)
 
 
 class GroupOperations(BaseSession):
@@ -76,3 +88,20 @@ class GroupOperations(BaseSession):
         """
         await self._open(topic, partition)
         await self._redrive.settle(topic, partition, decode_runs(runs), _SETTLE_REASONS[outcome])
+
+    @operation(Action.CHANGE, _on_dead_letters, m.RetryDeadLetters, _publishing_to_source)
+    async def retry_dead_letters(
+        self,
+        topic: str,
+        *,
+        ids: list[str] | None = None,
+        group: str | None = None,
+        limit: int | None = None,
+        remaining: list[LetterRange] | None = None,
+    ) -> m.DeadLettersRetried:
+        """Deliver dead letters again, each only to the group that failed and under its original id.
+
+        Works on any node, and is safe to repeat. Without a `limit`, all matching letters are
+        retried. With one, call again with the result's `remaining` until that is empty.
+        """
+        return await self._backend.letters.retry(topic, ids, group, limit, remaining)

@@ -121,7 +121,7 @@ class SubscriptionOperations(BaseSession):
         """
         member = self._member(subscription)
         dispatcher = self._broker.partition(member.topic, partition).dispatcher
-        dispatcher.ack(member.group, decode_runs(runs), done, since_ms)
+        dispatcher.ack(member.group, decode_runs(runs), done, since_ms, member.id)
 
     @operation(Action.CONSUME, _joined_group, m.Nack)
     async def submit_nack(

@@ -61,6 +61,7 @@ _CONCURRENT: Final[dict[type, Route]] = {
     m.DeleteGroup: Route(Session.delete_group),
     m.ListDeadLetters: Route(Session.list_dead_letters),
     m.SettleDeadLetters: Route(Session.settle_dead_letters),
+    m.RetryDeadLetters: Route(Session.retry_dead_letters),
     m.PutSchedule: Route(Session.put_schedule),
     m.GetSchedule: Route(Session.get_schedule, m.ScheduleReply),
     m.ListSchedules: Route(Session.list_schedules),

@@ -75,13 +75,13 @@ class GroupReader:
             WalError: the first event cannot be read.
         """
         first = grants[0]
-        is_retry = first.attempt > 1
-        buffer = self._retries if is_retry else self._backlog
+        scattered = self._scattered(grants)
+        buffer = self._retries if scattered else self._backlog
         found = _buffered(buffer, grants) or self._cached(grants)
-        if not is_retry:
+        if not scattered:
             self._position = first.start
         if found is not None:
-            if not is_retry and (buffer.pages or len(found.slices) > _SCATTERED):
+            if not scattered and (buffer.pages or len(found.slices) > _SCATTERED):
                 self._read_ahead(end)
             return found
         failure, self._failure = self._failure, None
@@ -91,8 +91,12 @@ class GroupReader:
         if not self._reading:
             buffer.clear()
             window = Grant(first.start, min(end, first.start + _WINDOW_MIN), 1)
-            self._start(buffer, [g for g in grants if g.attempt > 1] if is_retry else [window])
+            self._start(buffer, scattered or [window])
         return None
+
+    def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
+        """Return the events to read one by one, in order; none if the backlog comes first."""
+        return [grant for grant in grants if grant.attempt > 1] if grants[0].attempt > 1 else []
 
     def _cached(self, grants: Sequence[Grant]) -> Loaded | None:
         due = self._fetcher.cached.fired((grant.start, grant.stop) for grant in grants)

@@ -1,0 +1,52 @@
+"""Loads the keys and the events of a consumer group that delivers in key order."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+
+from chronosdb.node.partition.reading.fetcher import Fetcher
+from chronosdb.node.partition.reading.group_reader import GroupReader, Spawn
+from chronosdb.node.partition.reading.prefetcher import Prefetcher
+from chronosdb.sched import Grant, KeyedQueue
+
+
+class KeyedReader(GroupReader):
+    """Reads keys ahead in firing order, and each event again when its key becomes free."""
+
+    def __init__(
+        self, fetcher: Fetcher, prefetcher: Prefetcher, spawn: Spawn, queue: KeyedQueue
+    ) -> None:
+        super().__init__(fetcher, prefetcher, spawn, queue.cursor.low)
+        self._queue = queue
+        self._keys = GroupReader(fetcher, prefetcher, spawn, queue.cursor.low)
+
+    def keeps_up(self, end: int) -> bool:
+        """Tell whether the keys of nearly all events below position `end` have been read."""
+        return self._keys.keeps_up(end)
+
+    def read_keys(self, first: int, end: int) -> bool:
+        """Give the queue its next keys among positions `[first, end)`; return whether it got any.
+
+        Keys that are not in memory are read in the background.
+
+        Raises:
+            WalError: the next event cannot be read.
+        """
+        run = None if self._keys.waiting else self._queue.keys_wanted(first, end)
+        if run is None:
+            return False
+        keys: list[bytes | None] = []
+        start, stop = run
+        while start < stop and (loaded := self._keys.find([Grant(start, stop, 1)], stop)):
+            for stored, low, high in loaded.slices:
+                keys += map(stored.batch.key, range(low, high))
+            start = run[0] + len(keys)
+        self._keys.release()
+        if keys:
+            self._queue.add_keys(run[0], keys)
+        return bool(keys)
+
+    def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
+        later = (grant for grant in grants if grant.start >= grants[0].start)
+        return sorted(later, key=attrgetter("start"))

@@ -1,0 +1,193 @@
+"""Delivery in key order: events of different keys in parallel, those of one key one at a time.
+
+A key's *head* is its first unsettled event. Only heads and events without a key are delivered. The
+next event becomes the head once the previous one is durably settled, so a new leader finds the same
+heads by reading keys from the group's cursor onwards. Nothing about keys is stored.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from typing import TYPE_CHECKING, Final
+
+from chronosdb.sched.group import Failure, GroupQueue
+from chronosdb.sched.runs import RunSet
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from chronosdb.sched.cursor import Cursor
+    from chronosdb.sched.lease import Piece
+    from chronosdb.sched.retry import RetryPolicy
+    from chronosdb.sched.retry_table import Retry
+    from chronosdb.sched.runs import Run
+
+#: No more keys are read while this many have a head, or this many events wait behind heads.
+KEYS_MAX: Final = 65_536
+BLOCKED_MAX: Final = 262_144
+#: Keys are read this many at a time, and only while fewer events than this are ready.
+_READ_AHEAD: Final = 1024
+#: Longer keys are kept as a digest of this size.
+_KEY_BYTES: Final = 16
+_POSITION: Final = struct.Struct("q")
+
+
+class KeyedQueue(GroupQueue):
+    """A `GroupQueue` that withholds each event until the earlier events of its key are settled.
+
+    The caller passes the keys of the events that `keys_wanted` names to `add_keys`.
+    """
+
+    __slots__ = ("_behind", "_blocked", "_duplicates", "_heads", "_ready", "_scanned")
+
+    def __init__(
+        self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
+    ) -> None:
+        # Saved retries need not wait for their keys: they were delivered, so they are heads.
+        super().__init__(policy, cursor, retries)
+        # Invariant: each unsettled position below this has no key, or is in `_heads` or `_behind`.
+        self._scanned = cursor.low
+        self._heads: dict[int, bytes] = {}
+        # For each key that has a head, the packed positions that follow it.
+        self._behind: dict[bytes, bytearray] = {}
+        self._blocked = 0
+        # The fresh positions that may be delivered. `_fresh` stays put; `_ahead` has all the taken.
+        self._ready = RunSet()
+        # Positions that one member acked late while another still holds a lease on them.
+        self._duplicates: set[int] = set()
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a memory limit keeps new events from being delivered."""
+        return self.is_full or not self._room()
+
+    def keys_wanted(self, first: int, end: int) -> Run | None:
+        """Return the next events whose keys are needed, among the stored ones, `[first, end)`."""
+        if len(self._ready) >= _READ_AHEAD or not (room := self._room()):
+            return None
+        start = self._cursor.next_unsettled(max(first, self._scanned))
+        return (start, min(end, start + min(room, _READ_AHEAD))) if start < end else None
+
+    def add_keys(self, start: int, keys: Sequence[bytes | None]) -> None:
+        """Record the keys of consecutive events, the first of which is numbered `start`."""
+        self._scanned = start + len(keys)
+        for run in self._cursor.unsettled(start, self._scanned):
+            for position in range(*run):
+                self._add(position, keys[position - start])
+
+    def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:
+        """Record an ack. If it comes from the consumer `member`, others keep their leases.
+
+        A late ack finds its event redelivered. The key stays blocked until that delivery ends too,
+        because it could otherwise be handled after the key's next event.
+        """
+        leases = self._leases.overlaps(start, stop)
+        for position in _within(self._duplicates, start, stop):
+            [piece] = self._leases.settle(position, position + 1)
+            if piece[2].member == member or member is None:
+                self._end_duplicate(piece)
+        acked = super().ack(start, stop, end)
+        for first, last, lease in leases:
+            if member not in {None, lease.member}:
+                for position in range(first, last):
+                    self._duplicates.add(position)
+                    self._leases.grant(position, position + 1, lease)
+        return acked
+
+    def commit(self, start: int, stop: int) -> None:
+        """Mark the events numbered `[start, stop)` as finished, and unblock their keys."""
+        super().commit(start, stop)
+        for position in _within(self._heads, start, stop):
+            if position not in self._duplicates:
+                self._advance(position)
+
+    def _room(self) -> int:
+        return min(KEYS_MAX - len(self._heads), BLOCKED_MAX - self._blocked)
+
+    def _add(self, position: int, key: bytes | None) -> None:
+        if key is not None:
+            if len(key) > _KEY_BYTES:
+                key = hashlib.blake2b(key, digest_size=_KEY_BYTES).digest()
+            if key in self._behind:
+                self._behind[key] += _POSITION.pack(position)
+                self._blocked += 1
+                return
+            self._heads[position], self._behind[key] = key, bytearray()
+        self._offer(position)
+
+    def _advance(self, head: int) -> None:
+        """Replace a settled head with the next unsettled event of its key."""
+        key = self._heads.pop(head)
+        behind = self._behind[key]
+        while behind:
+            [position] = _POSITION.unpack_from(behind)
+            del behind[: _POSITION.size]
+            self._blocked -= 1
+            if not self._cursor.is_settled(position):
+                self._heads[position] = key
+                self._offer(position)
+                return
+        del self._behind[key]
+
+    def _offer(self, position: int) -> None:
+        if position not in self._ahead:
+            self._ready.add(position, position + 1)
+
+    def _end_duplicate(self, piece: Piece) -> bool:
+        """If an ended lease was on an acked event, unblock the event's key and return True."""
+        position = piece[0]
+        if position not in self._duplicates:
+            return False
+        self._duplicates.remove(position)
+        self.suspects.clear(position, position + 1)
+        if position in self._heads and self._cursor.is_settled(position):
+            self._advance(position)
+        return True
+
+    def _has_fresh(self, end: int) -> bool:
+        first = self._ready.first()
+        return first is not None and first[0] < end
+
+    def _take_fresh(self, limit: int, end: int) -> list[Run]:
+        taken = []
+        while limit > 0 and (run := self._ready.first()) is not None and run[0] < end:
+            start, stop = run[0], min(run[1], run[0] + limit, end)
+            limit -= stop - start
+            taken.append((start, stop))
+            self._reserve(start, stop)
+        return taken
+
+    def _reserve(self, start: int, stop: int) -> None:
+        super()._reserve(start, stop)
+        self._ready.remove(start, stop)
+
+    def _put_back(self, piece: Piece, now_ms: int) -> None:
+        if not self._end_duplicate(piece):
+            super()._put_back(piece, now_ms)
+            if piece[2].attempt == 1:
+                self._ready.add(*piece[:2])
+
+    def _take_back(self, piece: Piece, now_ms: int) -> None:
+        if not self._end_duplicate(piece):
+            super()._take_back(piece, now_ms)
+
+    def _failed(
+        self,
+        piece: Piece,
+        now_ms: int,
+        unit: float,
+        delay_ms: int | None = None,
+        *,
+        final: bool = False,
+    ) -> list[Failure]:
+        if self._end_duplicate(piece):
+            return []
+        return super()._failed(piece, now_ms, unit, delay_ms, final=final)
+
+
+def _within(positions: Collection[int], start: int, stop: int) -> list[int]:
+    """Return the `positions` in `[start, stop)`, iterating over whichever is smaller."""
+    if stop - start <= len(positions):
+        return [position for position in range(start, stop) if position in positions]
+    return [position for position in positions if start <= position < stop]
