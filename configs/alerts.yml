@@ -52,6 +52,13 @@ groups:
           severity: critical
         annotations:
           summary: "A node holds quarantined records. Run `chronos cluster status` for details."
+      - alert: ChronosDBCertificateInvalid
+        expr: max without (instance, worker) (chronosdb_problem{kind="certificate_invalid"}) > 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A node's TLS certificate is expired or not yet valid. Run `chronos cluster status` for details."
       - alert: ChronosDBNodeDown
         expr: max without (instance, worker) (chronosdb_problem{kind="node_down"}) > 0
         for: 5m
@@ -87,6 +94,20 @@ groups:
           severity: warning
         annotations:
           summary: "A disk is nearly full, and a topic has unlimited retention. Run `chronos cluster status` for details."
+      - alert: ChronosDBCertificateExpiring
+        expr: max without (instance, worker) (chronosdb_problem{kind="certificate_expiring"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node's TLS certificate expires soon. Run `chronos cluster status` for details."
+      - alert: ChronosDBCertificateNotReloaded
+        expr: max without (instance, worker) (chronosdb_problem{kind="certificate_not_reloaded"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node's TLS files have changed but are unusable. Run `chronos cluster status` for details."
       - alert: ChronosDBCalendarMismatch
         expr: max without (instance, worker) (chronosdb_problem{kind="calendar_mismatch"}) > 0
         for: 1h

@@ -21,11 +21,14 @@ class ProblemKind(Enum):
     DISK_FULL = "critical", "1m", "A node's free space is down to its disk reserve."
     CORRUPT_LOG = "critical", "5m", "A log has corruption that has not been repaired."
     QUARANTINED_RECORDS = "critical", "0m", "A node holds quarantined records."
+    CERTIFICATE_INVALID = "critical", "0m", "A node's TLS certificate is expired or not yet valid."
     NODE_DOWN = "warning", "5m", "A node is unreachable or fenced."
     UNDER_REPLICATED = "warning", "5m", "A partition has fewer in-sync replicas than configured."
     SINGLE_REPLICA = "warning", "15m", "A topic has one replica in a cluster of several nodes."
     LOG_PINNED = "warning", "15m", "A consumer group keeps a log from shrinking to its retention."
     DISK_FILLING = "warning", "15m", "A disk is nearly full, and a topic has unlimited retention."
+    CERTIFICATE_EXPIRING = "warning", "15m", "A node's TLS certificate expires soon."
+    CERTIFICATE_NOT_RELOADED = "warning", "5m", "A node's TLS files have changed but are unusable."
     CALENDAR_MISMATCH = "warning", "1h", "Nodes use different releases of tzdata or cronsim."
 
     def __init__(self, severity: str, alert_after: str, summary: str) -> None:

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 import anyio
 import click
 
 from chronosdb.client import Client, InvalidArgument, NodeStats
-from chronosdb.client.arguments import check_name
+from chronosdb.client.cli.cert import cert
 from chronosdb.client.cli.cluster_files import (
-    Plan,
     PlannedNode,
     joining_settings,
     parse_node,
-    parse_nodes,
-    write_files,
 )
+from chronosdb.client.cli.cluster_init import init
 from chronosdb.client.cli.cluster_view import (
     moves,
     problems_json,
@@ -63,57 +60,9 @@ def cluster() -> None:
     """
 
 
+cluster.add_command(cert)
+cluster.add_command(init)
 cluster.add_command(upgrade)
-
-
-@cluster.command()
-@click.argument("nodes", metavar="NODES", callback=parsed_by(parse_nodes))
-@click.option(
-    "--out", type=click.Path(path_type=Path), required=True, help="Directory to write the files to."
-)
-@click.option(
-    "--name",
-    default="chronosdb",
-    callback=parsed_by(partial(check_name, "cluster")),
-    show_default=True,
-    help="The cluster's name.",
-)
-@click.option(
-    "--config-dir",
-    default="",
-    help="Directory that will hold the files on each node.  [default: --out]",
-)
-@click.option(
-    "--data-dir", default="", help="Data directory on each node.  [default: CONFIG_DIR/data]"
-)
-@pass_app
-def init(
-    app: App,
-    *,
-    nodes: tuple[PlannedNode, ...],
-    out: Path,
-    name: str,
-    config_dir: str,
-    data_dir: str,
-) -> None:
-    """Write config files and a secret for a new cluster.
-
-    NODES lists each node's name and peer address, such as
-    n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. This command does not contact or start any
-    node.
-    """
-    where = config_dir or str(out.resolve())
-    plan = Plan(name, nodes, where, data_dir or f"{where}/data")
-    files = write_files(plan, out)
-    if app.json:
-        names = [str(path) for path in files]
-        app.output.json({"cluster": name, "files": names, "servers": plan.servers})
-        return
-    app.output.text(map(str, files))
-    app.output.note(
-        f"on each node, copy the secret and NODE.toml to {where} and run chronos-node --config"
-        f" {where}/NODE.toml; then check with: chronos --server {plan.servers} cluster status"
-    )
 
 
 @cluster.command()
@@ -176,7 +125,8 @@ def add(app: App, node: PlannedNode, rack: str) -> None:
         for one in state.nodes
         if one.name != node.name and one.peer_address
     ]
-    settings = joining_settings(node, state.cluster_id, peers)
+    secure = app.credentials.uses_tls
+    settings = joining_settings(node, state.cluster_id, peers, secure=secure)
     if app.json:
         app.output.json({"node": node.name, "settings": settings})
         return
@@ -186,6 +136,11 @@ def add(app: App, node: PlannedNode, rack: str) -> None:
         f"added node {node.name}: put these lines in its configuration file, set its data_dir,"
         " point cluster_secret_file to the cluster's secret, and start it"
     )
+    if secure:
+        app.output.note(
+            "it also needs tls_ca and admin_token_file as on the other nodes, and tls_cert and"
+            f" tls_key from: chronos cluster cert {node.name} --host {node.peer.host} --dir DIR"
+        )
 
 
 @cluster.command()

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
+import json
+import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -15,6 +18,9 @@ from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import NAME_PATTERN
 
 SECRET_FILE: Final = "secret"  # noqa: S105 - the name of the file
+TOKEN_FILE: Final = "admin.token"  # noqa: S105 - the name of the file
+#: The name of the certificate authority's files, without the extension.
+CA: Final = "ca"
 _SECRET_BYTES: Final = 32
 _NODES_MAX: Final = 7
 _PEER_PORT: Final = 9001
@@ -34,14 +40,34 @@ class PlannedNode:
         """The address that clients connect to. Its port is the node's peer port minus one."""
         return Address(self.peer.host, self.peer.port - 1)
 
-    @property
-    def http(self) -> str:
-        """The node's HTTP address on 127.0.0.1.
+    def addresses(self, *, secure: bool) -> dict[str, str]:
+        """Return the node's address settings.
 
-        The port is at a fixed distance from the peer port, so nodes on one host do not collide.
+        The HTTP port is at a fixed distance from the peer port, so nodes on one host do not
+        collide. Without TLS and authentication, it stays on loopback.
         """
-        port = _HTTP_PORT + self.peer.port - _PEER_PORT
-        return f"127.0.0.1:{port}" if 0 < port < 65_536 else "off"
+        host = self.listen_host if secure else self.peer.host
+        http = Address(host if secure else "127.0.0.1", _HTTP_PORT + self.peer.port - _PEER_PORT)
+        settings = {
+            "peer_listen": str(Address(host, self.peer.port)),
+            "listen": str(Address(host, self.client.port)),
+            "http": str(http) if http.port > 0 else "off",
+        }
+        if host != self.peer.host:
+            settings |= {"peer_advertise": str(self.peer), "advertise": str(self.client)}
+        return settings
+
+    @property
+    def listen_host(self) -> str:
+        """The host that a secure node binds: all addresses if it is known by a name.
+
+        The name of a container may not resolve until the container is ready.
+        """
+        try:
+            ipaddress.ip_address(self.peer.host)
+        except ValueError:
+            return self.peer.host if self.is_local else "0.0.0.0"  # noqa: S104 - see above
+        return self.peer.host
 
     @property
     def is_local(self) -> bool:
@@ -61,6 +87,10 @@ class Plan:
     #: The configuration and data directories, as paths on the nodes.
     config_dir: str
     data_dir: str
+    #: Whether the nodes use TLS and authentication.
+    secure: bool = False
+    #: Whether the only node runs without a cluster.
+    standalone: bool = False
 
     def data_dir_of(self, node: PlannedNode) -> str:
         """Return a node's data directory. Nodes that share a host each get a subdirectory."""
@@ -118,55 +148,84 @@ def parse_node(text: str) -> PlannedNode:
     return PlannedNode(name, address)
 
 
-def write_files(plan: Plan, out: Path) -> list[Path]:
-    """Write the secret and each node's configuration into `out`, and return the paths.
+def standalone_node(hosts: Sequence[str]) -> PlannedNode:
+    """Plan a standalone node on the first of `hosts` that is not a wildcard, or on loopback."""
+    host = next((host for host in hosts if not host.startswith("*")), "127.0.0.1")
+    return PlannedNode("node", Address(host, _PEER_PORT))
+
+
+def new_secret() -> str:
+    """Generate the content of a secret or token file."""
+    return Seams().random_bytes(_SECRET_BYTES).hex() + "\n"
+
+
+def write_files(plan: Plan, out: Path, others: Mapping[str, str] | None = None) -> list[Path]:
+    """Create the secret, each node's configuration and `others` in `out`; see `create_files`."""
+    files = {} if plan.standalone else {SECRET_FILE: new_secret()}
+    files |= {f"{node.name}.toml": node_file(plan, node) for node in plan.nodes}
+    return create_files(out, {**files, **(others or {})})
+
+
+def create_files(directory: Path, files: Mapping[str, str]) -> list[Path]:
+    """Write new files, given by name, and return their paths.
 
     Raises:
         FileExistsError: one of the files already exists; nothing was written.
         OSError: a file cannot be written.
     """
-    files = {out / SECRET_FILE: Seams().random_bytes(_SECRET_BYTES).hex() + "\n"}
-    files |= {out / f"{node.name}.toml": node_file(plan, node) for node in plan.nodes}
-    for path in files:
-        if path.exists():
+    for name in files:
+        if (directory / name).exists():
             raise FileExistsError(
-                f"{path} already exists: choose another --out, or remove it first"
+                f"{directory / name} already exists: choose another directory, or remove it first"
             )
-    out.mkdir(parents=True, exist_ok=True)
-    for path, text in files.items():
-        # Set the mode before writing, so that other users can never read the secret.
-        path.touch(mode=0o600 if path.name == SECRET_FILE else 0o644, exist_ok=False)
-        path.write_text(text)
-    return list(files)
+    directory.mkdir(parents=True, exist_ok=True)
+    return replace_files(directory, files)
+
+
+def replace_files(directory: Path, files: Mapping[str, str]) -> list[Path]:
+    """Write files, given by name, and return their paths. A full disk leaves the old ones."""
+    drafts = {directory / name: directory / f".{name}" for name in files}
+    try:
+        for path, draft in drafts.items():
+            draft.unlink(missing_ok=True)
+            # Set the mode before writing, so that other users can never read a secret.
+            draft.touch(mode=0o644 if path.suffix in {".toml", ".pem"} else 0o600, exist_ok=False)
+            draft.write_text(files[path.name], encoding="utf-8")
+            # A node must still be able to read a key that root has renewed.
+            with suppress(FileNotFoundError, PermissionError):
+                old = path.stat()
+                os.chown(draft, old.st_uid, old.st_gid)
+                draft.chmod(old.st_mode)
+        return [draft.replace(path) for path, draft in drafts.items()]
+    finally:
+        for draft in drafts.values():
+            draft.unlink(missing_ok=True)
 
 
 def node_file(plan: Plan, node: PlannedNode) -> str:
-    """Render the configuration file of one of a cluster's initial nodes."""
-    initial = ",".join(f"{one.name}={one.peer}" for one in plan.nodes)
-    lines = [
-        f"# Node {node.name} of cluster {plan.name}. `chronos-node --print-config` shows every setting.",
-        "",
-        "# This node's name and data directory.",
-        f'node_id = "{node.name}"',
-        f'data_dir = "{plan.data_dir_of(node)}"',
-        "",
-        "# The cluster's name and initial nodes. Keep both identical on all nodes and never",
-        "# change them; add further nodes with `chronos cluster add`.",
-        f'cluster_name = "{plan.name}"',
-        f'initial_cluster = "{initial}"',
-        "",
-        "# The address for peer connections, and the secret that all nodes share.",
-        f'peer_listen = "{node.peer}"',
-        f'cluster_secret_file = "{plan.config_dir}/{SECRET_FILE}"',
-        "",
-        "# This node's rack or zone. Replicas of a partition are placed in different racks.",
-        'rack = ""',
+    """Render the configuration file of a standalone node or of a cluster's initial node."""
+    addresses = node.addresses(secure=plan.secure)
+    peer = {key: addresses.pop(key) for key in list(addresses) if key.startswith("peer_")}
+    title = "A standalone node" if plan.standalone else f"Node {node.name} of cluster {plan.name}"
+    lines = [f"# {title}. `chronos-node --print-config` shows every setting.", ""]
+    lines += _toml(data_dir=plan.data_dir) if plan.standalone else _membership(plan, node, peer)
+    lines += [
         "",
         "# The address for clients, and the address of /health, /ready and /metrics.",
-        f'listen = "{node.client}"',
-        f'http = "{node.http}"',
+        *_toml(**addresses),
     ]
-    if not node.is_local:
+    if plan.secure:
+        lines += [
+            "",
+            "# TLS on all ports, and the token of the user admin, which turns on authentication.",
+            *_toml(
+                tls_cert=f"{plan.config_dir}/{node.name}.pem",
+                tls_key=f"{plan.config_dir}/{node.name}.key",
+                tls_ca=f"{plan.config_dir}/{CA}.pem",
+                admin_token_file=f"{plan.config_dir}/{TOKEN_FILE}",
+            ),
+        ]
+    elif not node.is_local:
         lines += [
             "# Clients are not authenticated and traffic is not encrypted: use a private network.",
             "insecure_i_know = true",
@@ -174,16 +233,36 @@ def node_file(plan: Plan, node: PlannedNode) -> str:
     return "\n".join(lines) + "\n"
 
 
+def _membership(plan: Plan, node: PlannedNode, peer: Mapping[str, str]) -> list[str]:
+    initial = ",".join(f"{one.name}={one.peer}" for one in plan.nodes)
+    return [
+        "# This node's name and data directory.",
+        *_toml(node_id=node.name, data_dir=plan.data_dir_of(node)),
+        "",
+        "# The cluster's name and initial nodes. Keep both identical on all nodes and never",
+        "# change them; add further nodes with `chronos cluster add`.",
+        *_toml(cluster_name=plan.name, initial_cluster=initial),
+        "",
+        "# The address for peer connections, and the secret that all nodes share.",
+        *_toml(**peer, cluster_secret_file=f"{plan.config_dir}/{SECRET_FILE}"),
+        "",
+        "# This node's rack or zone. Replicas of a partition are placed in different racks.",
+        *_toml(rack=""),
+    ]
+
+
+def _toml(**settings: str) -> list[str]:
+    return [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
+
+
 def joining_settings(
-    node: PlannedNode, cluster_id: str, peers: Sequence[tuple[str, str]]
+    node: PlannedNode, cluster_id: str, peers: Sequence[tuple[str, str]], *, secure: bool
 ) -> dict[str, str | bool]:
-    """Return the settings for a newly added node, except its data directory and secret."""
+    """Return the settings for a newly added node, except the paths of its directory and files."""
     settings: dict[str, str | bool] = {
         "node_id": node.name,
         "cluster_name": cluster_id,
         "join": ",".join(f"{name}={address}" for name, address in peers),
-        "peer_listen": str(node.peer),
-        "listen": str(node.client),
-        "http": node.http,
+        **node.addresses(secure=secure),
     }
-    return settings if node.is_local else settings | {"insecure_i_know": True}
+    return settings if secure or node.is_local else settings | {"insecure_i_know": True}

@@ -40,6 +40,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.handshake import LocalNode
+from chronosdb.node.peers.listener import TLS_REQUIRED
 from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment
@@ -51,6 +52,7 @@ from chronosdb.node.replication.rollback import RollbackGuard
 from chronosdb.node.runtime.environment import Environment, address_in_errors, advertised_address
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget
+from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.raft import NO_LEADER, AdmitNode, TopicInfo
 from chronosdb.wal.layout import DataDir, join
 from chronosdb.wire.errors import ChronosError
@@ -142,6 +144,8 @@ class ClusterMode:
         bootstrap_record: BootstrapRecord,
         opener: PartitionOpener,
         directory: str,
+        *,
+        tls: NodeTls,
     ) -> ClusterMode:
         """Open the peer listener and build the cluster components.
 
@@ -163,8 +167,9 @@ class ClusterMode:
             env.supported_level,
         )
         named = peer_addresses(config.join, bootstrap_record.node_id)
-        peers = Peers(me, env.network, env.random, named)
-        calls, of_workers = RpcEndpoint(peers, env.random), is_worker(env.disk, config.data_dir)
+        of_workers = is_worker(env.disk, config.data_dir)
+        peers = Peers(me, tls.network(workers=of_workers), env.random, named)
+        calls, listeners = RpcEndpoint(peers, env.random), tls.wrap(listeners, TLS_REQUIRED)
         cluster = Cluster(
             bootstrap_record, peers, calls, listeners, named=named, of_workers=of_workers
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
+from functools import partial
 from importlib.metadata import version
 from typing import Final
 
@@ -32,10 +33,11 @@ from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
 from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions
-from chronosdb.node.frontends.native.server import Server
+from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.letter_retry import LetterRetrier
+from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
 from chronosdb.node.monitoring.loop_lag import LoopLag
@@ -55,6 +57,7 @@ from chronosdb.node.runtime.environment import (
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
+from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import LogOptions
 from chronosdb.wal.layout import DataDir
@@ -89,6 +92,7 @@ class Node:
     def __init__(self, config: Config, env: Environment | None = None) -> None:
         self._config = config
         self._env = env or Environment()
+        self._tls = NodeTls(self._env, config)
         self._stop = trio.Event()
         self._health = http.NodeEndpoints()
         self._http_address: str | None = None
@@ -130,9 +134,12 @@ class Node:
                 opener = PartitionOpener(env, data_dir, views, _partition_defaults(config))
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(env.clock.watch)
+                    self._tls.start_reloading(nursery)
                     if config.http is not None:
                         with address_in_errors(str(config.http)):
-                            urls = await nursery.start(http.serve, self._health, str(config.http))
+                            urls = await nursery.start(
+                                http.serve, self._health, str(config.http), self._tls.acceptor
+                            )
                         self._http_address = urls[0].removeprefix("http://")
                         logger.info("health and metrics are at %s", self._http_address)
                     mode: NodeMode
@@ -141,7 +148,7 @@ class Node:
                     else:
                         nursery.start_soon(self._cancel_startup_on_stop, nursery.cancel_scope)
                         mode = await ClusterMode.open(
-                            env, config, bootstrap_record, opener, data_dir.raft
+                            env, config, bootstrap_record, opener, data_dir.raft, tls=self._tls
                         )
                     self.mode = mode
                     await nursery.start(mode.run)
@@ -169,6 +176,9 @@ class Node:
         self.service = Service(backend, self._authenticator(mode, backend))
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
         scrubber = self._scrubber(mode, overview)
+        if (files := self._tls.files) is not None:
+            clock = self._env.clock
+            overview.add_check(partial(certificate_problems, files, clock, identity.node_id))
         retention = Retention(self._env, broker)
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
         _install_hooks(broker.hooks, backend, settings, server)
@@ -186,7 +196,7 @@ class Node:
             nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(scrubber.run)
             ended = trio.Event()
-            nursery.start_soon(_run_server, server, listeners, ended)
+            nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
             self._health.has_lease = mode.may_lead
             self._serving = self._health.ready = True
             logger.info("node %s serves on %s", identity.node_id, bound)
@@ -222,6 +232,7 @@ class Node:
             return [
                 *await mode.metrics(),
                 *scrubber.metrics(),
+                *tls_metrics(self._tls),
                 *(self.service.metrics() if self.service else ()),
                 problem_metric(await overview.problems()),
             ]

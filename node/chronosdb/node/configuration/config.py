@@ -86,8 +86,26 @@ class Config:
     insecure_i_know: bool = setting(
         "false",
         BOOLEAN,
-        "Allow listening on non-loopback addresses. There is no authentication or encryption yet: "
-        "anyone who reaches the port can read, publish and cancel any event.",
+        "Allow listening on non-loopback addresses without TLS or without authentication. Anyone "
+        "on the network may then be able to read, publish and cancel any event.",
+    )
+    tls_cert: str = setting(
+        "",
+        PATH_OR_NOTHING,
+        "PEM file with this node's certificate, followed by any intermediates. Turns on TLS for "
+        "all ports. Changed TLS files are reloaded without a restart.",
+    )
+    tls_key: str = setting("", PATH_OR_NOTHING, "PEM file with the private key of tls_cert.")
+    tls_ca: str = setting(
+        "",
+        PATH_OR_NOTHING,
+        "PEM file with the CAs that issue the certificates of other nodes and of clients. Empty: "
+        "verify nodes with the system's CAs, and accept no client certificates.",
+    )
+    tls_allow_plaintext: bool = setting(
+        "false",
+        BOOLEAN,
+        "Also accept clients and nodes that do not use TLS, while moving a running cluster to TLS.",
     )
     admin_token_file: str = setting(
         "",
@@ -513,6 +531,7 @@ def _comment(text: str) -> str:
 def contradictions(config: Config) -> Iterator[str]:
     """Yield an error message for each invalid combination of settings."""
     yield from _address_problems(config)
+    yield from _tls_problems(config)
     yield from _duration_problems(config)
     yield from _membership_problems(config)
     if config.workers > 1:
@@ -523,14 +542,31 @@ def contradictions(config: Config) -> Iterator[str]:
 
 def _address_problems(config: Config) -> Iterator[str]:
     exposed = [a for a in (config.listen, config.http) if a is not None and not a.is_loopback]
-    if exposed and not config.insecure_i_know:
+    missing = " or ".join(_missing_protections(config))
+    if exposed and missing and not config.insecure_i_know:
         yield (
             f"{' and '.join(map(str, exposed))} can be reached from other machines, and there is no "
-            "authentication or encryption yet; listen on 127.0.0.1, or accept it with "
-            "--insecure-i-know (insecure_i_know = true)"
+            f"{missing}; generate a secure configuration with `chronos cluster init --secure`, "
+            "listen on 127.0.0.1, or accept it with --insecure-i-know (insecure_i_know = true)"
         )
     if config.listen == config.http and config.listen.port != 0:
         yield f"listen and http are both {config.listen}; give http another port, or off"
+
+
+def _missing_protections(config: Config) -> Iterator[str]:
+    if not config.admin_token_file:
+        yield "authentication (--admin-token-file)"
+    if not config.tls_cert:
+        yield "encryption (--tls-cert and --tls-key)"
+    elif config.tls_allow_plaintext:
+        yield "enforced encryption (--tls-allow-plaintext is set)"
+
+
+def _tls_problems(config: Config) -> Iterator[str]:
+    if bool(config.tls_cert) != bool(config.tls_key):
+        yield "TLS needs both tls_cert and tls_key; they may name the same file"
+    if config.tls_allow_plaintext and not config.tls_cert:
+        yield "tls_allow_plaintext needs tls_cert and tls_key"
 
 
 def _duration_problems(config: Config) -> Iterator[str]:

@@ -13,10 +13,19 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+import msgspec
 import trio
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
-from chronosdb.node.peers.handshake import InboundHandshake, Keys, LocalNode, PeerValidator, Refused
+from chronosdb.node.peers.handshake import (
+    InboundHandshake,
+    Keys,
+    LocalNode,
+    PeerValidator,
+    Refusal,
+    Refused,
+    Rejection,
+)
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.environment import Listeners
 
@@ -29,6 +38,13 @@ _READ_BYTES: Final = 256 * 1024
 _IDLE_TIMEOUT_S: Final = 10.0
 #: While data arrives, send a ping this often: the peer's ping may be queued behind a large frame.
 _KEEPALIVE_S: Final = 1.0
+
+#: The response to a node that sends plaintext to a TLS port.
+TLS_REQUIRED: Final = framed(
+    msgspec.msgpack.encode(
+        Rejection(Refusal.PROTOCOL, "that node requires TLS; set tls_cert, tls_key and tls_ca")
+    )
+)
 
 #: Processes (peer, frame body). Raises BadFrame if the body is malformed.
 Handler: TypeAlias = Callable[[str, bytes], None]

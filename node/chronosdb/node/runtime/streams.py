@@ -54,6 +54,11 @@ class TcpStream(Stream):
         self._socket = socket.socket(taken.family, taken.type, taken.proto, taken.detach())
         self._socket.setblocking(False)
 
+    @property
+    def raw_socket(self) -> socket.socket:
+        """The socket, for reading its addresses."""
+        return self._socket
+
     @override
     def send_now(self, data: bytes) -> int:
         try:

@@ -24,6 +24,7 @@ from chronosdb.node.datadir.worker_config import arguments, config_of
 from chronosdb.node.frontends.http import server
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment, address_in_errors
+from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.node.workers.endpoints import WorkerEndpoints
 from chronosdb.node.workers.membership import admit, retire
 from chronosdb.node.workers.process import WorkerProcess
@@ -50,6 +51,7 @@ class Supervisor:
     def __init__(self, config: Config, env: Environment | None = None) -> None:
         self._config = config
         self._env = env or Environment()
+        self._tls = NodeTls(self._env, config)
         self._stop = trio.Event()
 
     def stop(self) -> None:
@@ -74,10 +76,13 @@ class Supervisor:
             workers = self._workers(identity)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cancel_on_stop, nursery.cancel_scope)
+                self._tls.start_reloading(nursery)
                 if config.http is not None:
-                    pages = WorkerEndpoints(list(workers.values()), self._env.network)
+                    pages = WorkerEndpoints(list(workers.values()), self._tls.network(workers=True))
                     with address_in_errors(str(config.http)):
-                        await nursery.start(server.serve, pages, str(config.http))
+                        await nursery.start(
+                            server.serve, pages, str(config.http), self._tls.acceptor
+                        )
                 await self._start(nursery, workers, identity)
                 address = workers[FIRST_WORKER].address
                 assert address is not None
@@ -118,7 +123,9 @@ class Supervisor:
         await _start_together(nursery, [workers[n] for n in workers if n not in joining])
         if joining or gone:
             async with connect(
-                _connect_address(workers[FIRST_WORKER].address), timeout=_JOIN_S
+                _connect_address(workers[FIRST_WORKER].address),
+                tls=self._tls.workers_context(),
+                timeout=_JOIN_S,
             ) as db:
                 await admit(db, config, joining)
                 await _start_together(nursery, [workers[n] for n in joining])

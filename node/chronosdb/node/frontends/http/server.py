@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, cast
 
 import hypercorn.trio.run
@@ -17,13 +18,19 @@ from typing_extensions import override
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, PrometheusExporter
 from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.streams import open_listeners
+from chronosdb.node.runtime.streams import TcpStream, open_listeners
+from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
 
 logger = logging.getLogger(__name__)
 
 TEXT: Final = "text/plain; charset=utf-8"
 #: A client that takes longer to read a response is disconnected.
 _SEND_TIMEOUT_S: Final = 30.0
+_HANDSHAKE_S: Final = 5.0
+_TLS_REQUIRED: Final = (
+    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
+    b"this port requires TLS; use https://\n"
+)
 
 Scope = dict[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
@@ -83,6 +90,24 @@ class NodeEndpoints(Endpoints):
                 return self.unknown
 
 
+class _Config(HypercornConfig):
+    #: Used instead of Hypercorn's TLS, which cannot reload a certificate.
+    tls: Acceptor | None = None
+
+
+class _HypercornStream:
+    """Presents a connection to Hypercorn as if it were one of trio's socket or SSL streams."""
+
+    def __init__(self, stream: AcceptedStream, transport: TcpStream, *, encrypted: bool) -> None:
+        self.send_all, self.receive_some = stream.send_all, stream.receive_some
+        self.send_eof, self.aclose = stream.send_eof, stream.aclose
+        self.socket = transport.raw_socket
+        if encrypted:
+            self.do_handshake = stream.handshake
+            self.selected_alpn_protocol = lambda: "http/1.1"
+            self.transport_stream = SimpleNamespace(socket=self.socket)
+
+
 class _Connection(TCPServer):
     """An HTTP connection that catches and logs unexpected errors instead of raising them.
 
@@ -95,9 +120,23 @@ class _Connection(TCPServer):
             logger.warning("an HTTP connection was refused: too many open files")
             return
         try:
-            await super().run()
+            tls = cast("_Config", self.config).tls
+            await (super().run() if tls is None else self._run_with_tls(tls))
         except* Exception as errors:  # noqa: BLE001 - keep serving other clients
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
+
+    async def _run_with_tls(self, tls: Acceptor) -> None:
+        """Serve requests, with the client certificate's name in their ASGI `state`."""
+        transport = TcpStream(cast("trio.SocketStream", self.stream))
+        async with AcceptedStream(transport, tls, _TLS_REQUIRED) as stream:
+            try:
+                with trio.fail_after(_HANDSHAKE_S):
+                    encrypted = isinstance(await stream.handshake(), TlsStream)
+            except (trio.TooSlowError, trio.BrokenResourceError):
+                return
+            self.stream = cast("Any", _HypercornStream(stream, transport, encrypted=encrypted))
+            self.state = {**self.state, "certificate_name": stream.certificate_name()}
+            await super().run()
 
     async def protocol_send(self, event: Event) -> None:
         """Send response data with a timeout, so that a stalled client cannot block shutdown.
@@ -130,14 +169,18 @@ async def _lifespan(receive: Receive, send: Send) -> None:
 
 
 async def serve(
-    app: Endpoints, address: str, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
+    app: Endpoints,
+    address: str,
+    tls: Acceptor | None = None,
+    task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` until cancelled, reporting the bound URLs through `task_status`.
 
     Raises:
         OSError: the address cannot be bound.
     """
-    config = HypercornConfig()
+    config = _Config()
+    config.tls = tls
     # Bind here so that addresses are interpreted as for the node's other ports.
     listeners = await open_listeners(*split_address(address))
     config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]

@@ -15,11 +15,18 @@ from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import TlsError
 
 logger = logging.getLogger(__name__)
 
 #: Connections accepted even when file descriptors are scarce, so that an operator can connect.
 _CONNECTIONS_MIN: Final = 8
+
+_USE_TLS: Final = (
+    "the node requires TLS; pass tls= to connect(), or --tls-ca FILE (CHRONOS_TLS_CA) to chronos"
+)
+#: The response to a client that sends plaintext to a TLS port.
+TLS_REQUIRED: Final = Session(Role.SERVER).send(m.Failed(0, TlsError.code, _USE_TLS, True, {}))
 
 
 class Server:

@@ -1,0 +1,56 @@
+"""The problems and metrics of a node's TLS certificate."""
+
+from __future__ import annotations
+
+import datetime as dt
+from typing import Final
+
+from chronosdb.node.monitoring.metric import Metric, single_metric
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.tls.files import TlsFiles
+from chronosdb.node.tls.node_tls import NodeTls
+from chronosdb.wire.messages import Problem
+from chronosdb.wire.problems import ProblemKind
+
+_WARNING_MS: Final = 30 * 86_400_000
+#: Short-lived certificates are renewed automatically, usually with a third of their life left.
+_WARNING_SHARE: Final = 0.2
+
+
+async def certificate_problems(files: TlsFiles, clock: Clock, node: str) -> list[Problem]:
+    """Report a certificate that is invalid or expires soon, and files that failed to reload."""
+    current, now_ms = files.current, clock.now_ms()
+    subject = f"the TLS certificate of node {node}"
+    remedy = f"replace {files.cert} and its key, which needs no restart"
+    warning_ms = min(_WARNING_MS, (current.expires_ms - current.starts_ms) * _WARNING_SHARE)
+    found = {}
+    if invalidity := current.invalidity(now_ms):
+        found[ProblemKind.CERTIFICATE_INVALID] = f"{subject} {invalidity}: {remedy}"
+    elif current.expires_ms - now_ms < warning_ms:
+        expires = dt.datetime.fromtimestamp(current.expires_ms / 1000, dt.UTC)
+        found[ProblemKind.CERTIFICATE_EXPIRING] = (
+            f"{subject} expires on {expires:%Y-%m-%d %H:%M} UTC: {remedy}"
+        )
+    if files.reload_error:
+        found[ProblemKind.CERTIFICATE_NOT_RELOADED] = (
+            f"{subject} was not reloaded: {files.reload_error}; fix this before the next restart"
+        )
+    return [kind.problem(message, node=node) for kind, message in found.items()]
+
+
+def tls_metrics(tls: NodeTls) -> list[Metric]:
+    """Return the TLS metrics; there are none if TLS is off."""
+    if tls.files is None or tls.acceptor is None:
+        return []
+    return [
+        single_metric(
+            "tls_certificate_expiry_timestamp_seconds",
+            "Unix time at which the certificate in use, or one of its intermediates, expires.",
+            tls.files.current.expires_ms / 1000,
+        ),
+        single_metric(
+            "tls_plaintext_connections",
+            "Open incoming connections that do not use TLS.",
+            len(tls.acceptor.plaintext),
+        ),
+    ]

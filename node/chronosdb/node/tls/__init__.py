@@ -1,0 +1,1 @@
+"""TLS for the listeners and the outgoing connections of a node."""

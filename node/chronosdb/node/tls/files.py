@@ -1,0 +1,109 @@
+"""Loads the node's certificate, key and CA files, and reloads them when they change."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import ssl
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from chronosdb.node.configuration.config import Config, ConfigError
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.tls import client_context, pinned_context, server_context
+
+logger = logging.getLogger(__name__)
+
+_POLL_S: Final = 1.0
+_FILE_BYTES_MAX: Final = 16 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """The contexts built from one version of the files, and the certificate's validity."""
+
+    digest: bytes
+    server: ssl.SSLContext
+    #: For connecting to other nodes.
+    peers: ssl.SSLContext
+    #: For connecting to workers. They share this certificate, which need not name loopback.
+    workers: ssl.SSLContext
+    starts_ms: int
+    expires_ms: int
+
+    def invalidity(self, now_ms: int) -> str:
+        """Return "has expired" or "is not valid yet", or "" if the certificate is valid."""
+        if now_ms >= self.expires_ms:
+            return "has expired"
+        return "is not valid yet" if now_ms < self.starts_ms else ""
+
+
+class TlsFiles:
+    """The last usable version of a node's TLS files.
+
+    Raises:
+        ConfigError: the files are unusable at startup.
+    """
+
+    def __init__(self, env: Environment, config: Config) -> None:
+        self._env = env
+        self.cert, self._key, self._ca = config.tls_cert, config.tls_key, config.tls_ca
+        #: Why the files on disk are not in use, or "".
+        self.reload_error = ""
+        try:
+            self.current = self._newest = self._load(None)
+        except InvalidArgument as error:
+            raise ConfigError([error.message]) from None
+        # Start anyway: events must still fire, and a renewal needs no restart.
+        if invalidity := self.current.invalidity(env.clock.now_ms()):
+            logger.error("the TLS certificate %s %s; clients will reject it", self.cert, invalidity)
+
+    async def watch(self) -> None:
+        """Use changed files for new connections, until cancelled."""
+        while True:
+            await trio.sleep(_POLL_S)
+            error = await self._reload()
+            if error and error != self.reload_error:
+                logger.warning("keeping the previous TLS certificate: %s", error)
+            self.reload_error = error
+
+    async def _reload(self) -> str:
+        try:
+            self._newest = await self._env.threads.run(self._load, self._newest)
+        except InvalidArgument as error:
+            return error.message
+        if self._newest.digest != self.current.digest:
+            if invalidity := self._newest.invalidity(self._env.clock.now_ms()):
+                return f"the certificate {self.cert} {invalidity}"
+            self.current = self._newest
+            logger.info("reloaded the TLS certificate %s", self.cert)
+        return ""
+
+    def _load(self, previous: Loaded | None) -> Loaded:
+        """Load the files if their content differs. Times would miss a swapped symbolic link."""
+        # Imported here, because it costs a node without TLS memory and startup time.
+        from chronosdb.client.certificates import read_chain  # noqa: PLC0415
+
+        contents = [_read(path) for path in (self.cert, self._key, self._ca) if path]
+        digest = hashlib.sha256(b"\0".join(contents)).digest()
+        if previous is not None and previous.digest == digest:
+            return previous
+        try:
+            leaf, starts_ms, expires_ms = read_chain(contents[0])
+        except ValueError:
+            raise InvalidArgument(f"{self.cert} is not a certificate in PEM format") from None
+        server = server_context(self._ca, self.cert, self._key)
+        peers, workers = client_context(self._ca), pinned_context(leaf)
+        return Loaded(digest, server, peers, workers, starts_ms, expires_ms)
+
+
+def _read(path: str) -> bytes:
+    try:
+        with Path(path).open("rb") as file:
+            return file.read(_FILE_BYTES_MAX)
+    except OSError as error:
+        raise InvalidArgument(f"cannot read the TLS file {path}: {error.strerror}") from None

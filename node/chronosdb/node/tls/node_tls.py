@@ -1,0 +1,104 @@
+"""Applies a node's TLS settings to its listeners and outgoing connections."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import trio
+from typing_extensions import override
+
+from chronosdb.node.configuration.config import Config
+from chronosdb.node.runtime.environment import Environment, Listeners, Network
+from chronosdb.node.tls.files import TlsFiles
+from chronosdb.node.tls.streams import Acceptor, TlsListener, TlsStream
+from chronosdb.wire.errors import TlsError
+from chronosdb.wire.tls import TlsSession
+
+logger = logging.getLogger(__name__)
+
+
+class NodeTls:
+    """Adds TLS to listeners and connections, or leaves them as they are if TLS is off.
+
+    Raises:
+        ConfigError: the TLS files are unusable.
+    """
+
+    def __init__(self, env: Environment, config: Config) -> None:
+        self._network = env.network
+        self._allow_plaintext = config.tls_allow_plaintext
+        #: Both are None if TLS is off.
+        self.files: TlsFiles | None = None
+        self.acceptor: Acceptor | None = None
+        if config.tls_cert:
+            self.files = files = TlsFiles(env, config)
+            self.acceptor = Acceptor(lambda: files.current.server, self._allow_plaintext)
+        elif config.tls_ca:
+            # Not an error: the shell may export CHRONOS_TLS_CA for the `chronos` command.
+            logger.warning("TLS is off: tls_ca has no effect without tls_cert")
+
+    def start_reloading(self, nursery: trio.Nursery) -> None:
+        """Watch the TLS files in a task of `nursery`."""
+        if self.files is not None:
+            nursery.start_soon(self.files.watch)
+
+    def wrap(self, listeners: Listeners, refusal: bytes = b"") -> Listeners:
+        """Add TLS to listeners. `refusal` tells a plaintext client, in its protocol, to use TLS."""
+        if self.acceptor is None:
+            return listeners
+        return [TlsListener(listener, self.acceptor, refusal) for listener in listeners]
+
+    def network(self, *, workers: bool) -> Network:
+        """Return the network for connecting to other nodes, or to this machine's workers."""
+        if (files := self.files) is None:
+            return self._network
+        return _TlsNetwork(
+            self._network,
+            lambda: files.current.workers if workers else files.current.peers,
+            self._allow_plaintext,
+        )
+
+    def workers_context(self) -> ssl.SSLContext | None:
+        """Return the `tls` argument for connecting a client to this machine's workers."""
+        return None if self.files is None else self.files.current.workers
+
+
+@dataclass(frozen=True, slots=True)
+class _TlsNetwork(Network):
+    """A network whose outgoing connections use TLS."""
+
+    plain: Network
+    context: Callable[[], ssl.SSLContext]
+    allow_plaintext: bool
+
+    @override
+    async def listen(self, host: str, port: int) -> Listeners:
+        return await self.plain.listen(host, port)
+
+    @override
+    async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
+        try:
+            return await self._open_tls(host, port)
+        except (TlsError, ValueError) as error:  # ValueError: TLS does not allow the host name.
+            raise OSError(str(error)) from None
+        except trio.BrokenResourceError:
+            # A node without TLS takes the handshake for a bad frame, and disconnects.
+            if self.allow_plaintext:
+                return await self.plain.open_stream(host, port)
+            raise OSError(
+                "it closed the connection during the TLS handshake; check that it has tls_cert"
+            ) from None
+
+    async def _open_tls(self, host: str, port: int) -> TlsStream:
+        session = TlsSession(self.context(), host, host)
+        transport = await self.plain.open_stream(host, port)
+        stream = TlsStream(transport, session)
+        try:
+            await stream.handshake()
+        except BaseException:
+            await trio.aclose_forcefully(transport)
+            raise
+        return stream
