@@ -198,6 +198,7 @@ class Node:
             ended = trio.Event()
             nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
             self._health.has_lease = mode.may_lead
+            self._health.in_sync = lambda: mode.metadata.view.is_in_sync(identity.node_id)
             self._serving = self._health.ready = True
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))

@@ -33,7 +33,7 @@ class WorkerEndpoints(Endpoints):
         match path:
             case "/health":
                 return 200, TEXT, b"OK"
-            case "/ready":
+            case "/ready" | "/in-sync":
                 return await self._ready()
             case "/metrics":
                 return 200, CONTENT_TYPE, await self._metrics()

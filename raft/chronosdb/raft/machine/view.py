@@ -166,6 +166,14 @@ class ClusterView:
     #: The encoded users and roles.
     accounts: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
+    def is_in_sync(self, node: str) -> bool:
+        """Return whether all of a node's replicas are in sync, ignoring leaderless partitions."""
+        return all(
+            node in isr or node not in replicas or leader == NO_LEADER
+            for topic in self.topics.values()
+            for leader, replicas, isr in zip(topic.leaders, topic.replicas, topic.isrs, strict=True)
+        )
+
     @property
     def feature_level(self) -> int:
         """The format version that every node of the cluster supports. It never decreases."""

@@ -70,6 +70,8 @@ class NodeEndpoints(Endpoints):
         self.ready = False
         #: Whether the node may currently lead partitions.
         self.has_lease: Callable[[], bool] = lambda: True
+        #: Whether every replica on this node is in sync with its leader.
+        self.in_sync: Callable[[], bool] = lambda: True
         #: None while the node is starting.
         self.metrics: PrometheusExporter | None = None
 
@@ -78,13 +80,15 @@ class NodeEndpoints(Endpoints):
         match path:
             case "/health":
                 return 200, TEXT, b"OK"
-            case "/ready" if self.ready and self.has_lease():
+            case "/in-sync" if self.ready and not self.in_sync():
+                return 503, TEXT, b"CATCHING UP"
+            case "/ready" | "/in-sync" if self.ready and self.has_lease():
                 return 200, TEXT, b"READY"
-            case "/ready" if self.ready:
+            case "/ready" | "/in-sync" if self.ready:
                 return 503, TEXT, b"NO LEASE"
             case "/metrics" if self.metrics is not None:
                 return 200, CONTENT_TYPE, await self.metrics.scrape()
-            case "/ready" | "/metrics":
+            case "/ready" | "/in-sync" | "/metrics":
                 return 503, TEXT, b"STARTING"
             case _:
                 return self.unknown
