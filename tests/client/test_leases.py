@@ -25,7 +25,7 @@ async def test_buffered_events_are_renewed() -> None:
         assert renewed(node) == [(0, 9)] * 2
         await anext(events)
         await anyio.sleep(15)
-        assert renewed(node) == [(0, 9)] * 3 + [(1, 9)] * 2
+        assert renewed(node) == [(0, 9)] * 2 + [(0, 1)] + [(1, 9)] * 3
         assert {extend.extend_ms for extend in node.got(m.Extend)} == {30_000}
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from chronosdb.client.consuming.credits import NodeCredits
+from chronosdb.client.consuming.node_clock import NodeClock
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.network.connection import Connection, Sink
 from chronosdb.client.network.future import ResponseFuture
@@ -18,6 +19,8 @@ from chronosdb.wire import messages as m
 
 #: The maximum number of position ranges (16 bytes each) per request.
 MAX_RUNS: Final = 4096
+#: Nodes from this feature level on tell buffered events from started ones.
+_COOPERATIVE_LEVEL: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +54,12 @@ class Attachment:
     def __init__(self, connection: Connection, subscription: int, account: NodeCredits) -> None:
         self.connection = connection
         self.account = account
+        #: Whether the node supports releases, claims and idle reports.
+        self.cooperative = connection.welcome.feature_level >= _COOPERATIVE_LEVEL
+        #: Whether an idle handler was reported since the last delivery.
+        self.idle = False
+        self.clock = NodeClock()
+        self.clock.observe(connection.welcome.server_ms, connection.opened_s)
         self._subscription = subscription
         #: The runs and response future of each Ack that is queued but not yet encoded.
         self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
@@ -70,6 +79,7 @@ class Attachment:
                 options.start,
                 credits_,
                 options.member,
+                cooperative=self.cooperative,
             )
         )
 
@@ -105,27 +115,65 @@ class Attachment:
         return replies
 
     def nack(
-        self, partition: int, position: int, attempt: int, delay_ms: int | None, reason: str
+        self,
+        partition: int,
+        position: int,
+        attempt: int,
+        delay_ms: int | None,
+        reason: str,
+        *,
+        final: bool,
     ) -> ResponseFuture:
-        """Request redelivery of one event."""
+        """Request redelivery of one event, or its dead-lettering if `final`."""
         return self.connection.send_request(
             lambda request: m.Nack(
-                request, self._subscription, partition, position, attempt, delay_ms, reason
+                request, self._subscription, partition, position, attempt, delay_ms, reason, final
             )
         )
 
     def extend(
-        self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int
+        self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int, *, started: bool
     ) -> ResponseFuture:
         """Ask the node to extend the ack deadline of several events in one partition.
 
-        The events must all have the same delivery attempt number.
+        The events must all have the same delivery attempt number. `started` reports that the
+        application has them.
         """
         return self.connection.send_request(
             lambda request: m.Extend(
-                request, self._subscription, partition, encode_runs(runs), attempt, extend_ms
+                request,
+                self._subscription,
+                partition,
+                encode_runs(runs),
+                attempt,
+                extend_ms,
+                started,
             )
         )
+
+    def release(self, source: Source, runs: list[Run], attempt: int, cause: m.ReleaseCause) -> None:
+        """Return events to the group. If the request fails, their leases expire instead."""
+        partition, since_ms = source
+        self.connection.send_request(
+            lambda request: m.Release(
+                request, self._subscription, partition, encode_runs(runs), attempt, cause, since_ms
+            )
+        )
+
+    def claim(self, source: Source, runs: list[Run], attempt: int) -> ResponseFuture:
+        """Announce that events are about to be handed to the application."""
+        partition, since_ms = source
+        return self.connection.send_request(
+            lambda request: m.Claim(
+                request, self._subscription, partition, encode_runs(runs), attempt, since_ms
+            )
+        )
+
+    def report_idle(self) -> None:
+        """Tell the node that the application waits for events, unless it knows that already."""
+        if self.cooperative and not self.idle:
+            self.idle = True
+            self.connection.send_one_way(lambda: m.Idle(self._subscription))
 
     def _make_credit(self) -> m.Credit:
         granting, self._granting = self._granting, 0

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from chronosdb.client.checked_column import checked_column
-from chronosdb.client.consuming.attachment import Attachment
+from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.wire import messages as m
 
-#: Delivery states: unsettled, acked or nacked, and lease lost.
+#: Delivery states: unsettled, acked or nacked or released, and lease lost.
 OPEN: Final = 0
 SETTLED: Final = 1
 EXPIRED: Final = 2
+
+#: The suspicion level of an event that must run alone; see `DeliverSuspects`.
+ISOLATED: Final = 2
 
 
 class Chunk:
@@ -23,6 +28,8 @@ class Chunk:
         "attachment",
         "attempts",
         "batch",
+        "claiming",
+        "end",
         "handed",
         "lease_s",
         "marks",
@@ -30,8 +37,11 @@ class Chunk:
         "partition",
         "positions",
         "published",
+        "running",
         "sent_ms",
         "since_ms",
+        "source",
+        "suspicion",
     )
 
     def __init__(self, message: m.Deliver, attachment: Attachment) -> None:
@@ -44,42 +54,56 @@ class Chunk:
         self.sent_ms = message.sent_ms
         #: The group's incarnation. Acks must not count after a group reset.
         self.since_ms = message.since_ms
+        self.source = Source(message.partition, message.since_ms)
         self.positions = checked_column("positions", message.positions, count)
         self.offsets = checked_column("offsets", message.offsets, count)
         self.published = checked_column("published", message.published, count)
         self.attempts = checked_column("attempts", message.attempts, count, "H")
-        #: One byte per event: OPEN, SETTLED or LAPSED.
+        #: One byte per event: OPEN, SETTLED or EXPIRED.
         self.marks = bytearray(count)
-        #: The number of leading events already handed to the application.
+        #: The events at indices [handed, end) are buffered. Later ones were returned to the node.
         self.handed = 0
+        self.end = count
         self.lease_s = message.lease_ms / 1000
+        #: One byte per event, or empty if no event is suspected of crashing a consumer.
+        self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
+        #: The events that left the buffer, and wait for the response to a claim.
+        self.claiming: set[int] = set()
+        #: The events inside a `with` block. Other threads may add to it.
+        self.running: set[int] = set()
 
-    def is_open(self, start: int = 0) -> bool:
-        """Return whether any event from index `start` on still awaits an ack or nack."""
-        return self.marks.find(OPEN, start) >= 0
+    def is_open(self) -> bool:
+        """Return whether any event still awaits an ack or nack."""
+        return OPEN in self.marks
 
-    def expire(self, start: int) -> int:
-        """Mark this batch's unacked events as timed out, and return their number.
+    def held(self) -> list[int]:
+        """Return the indices of the events that the application has and has not settled."""
+        marks = self.marks[: self.handed]
+        return [i for i, mark in enumerate(marks) if mark == OPEN and i not in self.claiming]
 
-        Events before index `start` are left unchanged.
-        """
-        expired = self.marks.count(OPEN, start)
-        self.marks[start:] = self.marks[start:].replace(bytes((OPEN,)), bytes((EXPIRED,)))
-        return expired
+    def has_expired(self, index: int, now_s: float) -> bool:
+        """Tell whether an event is past its expiry time at the event loop time `now_s`."""
+        expires_ms = self.batch.expires(index)
+        return expires_ms is not None and expires_ms <= self.attachment.clock.at(now_s)
 
-    def leases(self, start: int) -> dict[int, list[Run]]:
-        """Group this batch's events by delivery attempt number, for extending their ack deadlines.
+    def lose(self, start: int, stop: int) -> int:
+        """Mark the unsettled events at [start, stop) as no longer leased; return their number."""
+        lost = self.marks.count(OPEN, start, stop)
+        self.marks[start:stop] = self.marks[start:stop].replace(bytes((OPEN,)), bytes((EXPIRED,)))
+        return lost
 
-        Each group is a list of ranges in the partition's delivery order. Events before index
-        `start` are left out.
-        """
-        attempts, positions = self.attempts[start:].tolist(), self.positions[start:].tolist()
-        return {
-            attempt: runs_of(
-                [p for p, other in zip(positions, attempts, strict=True) if other == attempt]
-            )
-            for attempt in dict.fromkeys(attempts)
-        }
+    def leases(self, indices: Iterable[int]) -> dict[int, list[Run]]:
+        """Group events by delivery attempt number, as ranges in the partition's delivery order."""
+        positions = defaultdict(list)
+        for index in indices:
+            positions[self.attempts[index]].append(self.positions[index])
+        return {attempt: runs_of(some) for attempt, some in positions.items()}
+
+    def release(self, indices: Iterable[int], cause: m.ReleaseCause) -> None:
+        """Return events to the group. On a node too old for that, their leases expire instead."""
+        if self.attachment.cooperative:
+            for attempt, runs in self.leases(indices).items():
+                self.attachment.release(self.source, runs, attempt, cause)
 
 
 class Slice(NamedTuple):

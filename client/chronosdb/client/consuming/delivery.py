@@ -22,16 +22,22 @@ class Settler(Protocol):
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge deliveries and wait until the ack is durable."""
 
+    def ack_soon(self, event: Slice) -> None:
+        """Acknowledge a delivery in the background."""
+
+    async def finish(self, event: Slice) -> None:
+        """Acknowledge a delivery, continuing in the background during an outage."""
+
     async def nack(
-        self, slices: Sequence[Slice], delay_ms: int | None, reason: str
+        self, slices: Sequence[Slice], delay_ms: int | None, reason: str, *, final: bool = False
     ) -> list[LeaseLost]:
-        """Ask for events to be redelivered.
+        """Ask for events to be redelivered, or dead-lettered if `final`.
 
         Return LeaseLost errors for events that this consumer no longer holds.
         """
 
-    def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
-        """Request redelivery without waiting for the response."""
+    def release(self, event: Slice, reason: str) -> None:
+        """Return a delivery to the group. A node too old for that gets a nack with `reason`."""
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Extend an event's ack deadline; raise LeaseLost if this consumer no longer holds it."""
@@ -40,8 +46,10 @@ class Settler(Protocol):
 class Delivery(EventView[Chunk], eq=False, gc=False):
     """An event leased to this consumer until it is acked or nacked, or its ack timeout passes.
 
-    `async with delivery:` acks if the block succeeds, and nacks if it raises or is cancelled. The
-    exception propagates, and its type and text become the nack reason.
+    `async with delivery:` renews the lease while the block runs, up to the subscription's
+    `max_runtime`. It acks if the block succeeds, and nacks if it raises: the exception propagates,
+    and its type and text become the nack reason. Cancellation, SystemExit and KeyboardInterrupt
+    release the event without a failure.
     """
 
     _settler: Settler
@@ -55,7 +63,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def attempt(self) -> int:
         """The number of this delivery attempt within the group, starting at 1.
 
-        A number can repeat if the node crashed while the event was in flight.
+        It also grows after a release or a consumer crash, which are not failures. A number can
+        repeat if the node crashed while the event was in flight.
         """
         return self._chunk.attempts[self._index]
 
@@ -67,6 +76,11 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         return self._chunk.sent_ms - self.schedule_ts
 
+    @property
+    def settled(self) -> bool:
+        """Whether this delivery was acked, nacked, released or dead-lettered."""
+        return self._chunk.marks[self._index] == SETTLED
+
     async def ack(self) -> None:
         """Acknowledge the event so that it is not delivered to this group again.
 
@@ -74,6 +88,31 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         a reconnect.
         """
         await self._settler.ack((self._slice,))
+
+    def ack_nowait(self) -> None:
+        """Acknowledge the event without waiting until the ack is durable.
+
+        The ack is retried in the background, and leaving the `consume` block waits for it. If the
+        process dies first, the event is delivered again.
+        """
+        self._settler.ack_soon(self._slice)
+
+    def release(self) -> None:
+        """Return the event to the group for immediate redelivery, without counting a failure."""
+        self._settler.release(self._slice, "released")
+
+    async def dead_letter(self, reason: str = "") -> None:
+        """Move the event to the dead-letter topic, whatever attempts it has left.
+
+        An event that is already in a dead-letter topic is retried instead.
+
+        Raises:
+            LeaseLost: this consumer no longer holds the lease.
+            Conflict: the node is too old for this request.
+        """
+        lost = await self._settler.nack((self._slice,), None, _clean_reason(reason), final=True)
+        if lost:
+            raise lost[0]
 
     async def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery after `delay` seconds, or after the group's backoff by default.
@@ -96,7 +135,12 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         await self._settler.extend(self._slice, span_ms("seconds", seconds, MAX_EXTEND_MS))
 
+    def keep_alive(self) -> None:
+        """Renew the lease until the event is settled, up to `max_runtime`. Thread-safe."""
+        self._chunk.running.add(self._index)
+
     async def __aenter__(self) -> Self:
+        self.keep_alive()
         return self
 
     async def __aexit__(
@@ -105,10 +149,10 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if self._chunk.marks[self._index] == SETTLED:
-            return  # The block already acked or nacked.
+        if self.settled:
+            return
         if error is None:
-            await self.ack()
+            await self._settler.finish(self._slice)
         elif isinstance(error, Exception):
             try:
                 await self.nack(reason=f"{type(error).__name__}: {error}")
@@ -116,8 +160,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
                 # Do not mask the handler's error. The ack timeout will redeliver the event.
                 return
         else:
-            # A cancelled task cannot wait for the response.
-            self._settler.nack_soon((self._slice,), type(error).__name__)
+            self._settler.release(self._slice, type(error).__name__)
 
     def __repr__(self) -> str:
         return (

@@ -3,46 +3,94 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 import anyio
 
 from chronosdb.client.consuming.activity import ActivityTracker
-from chronosdb.client.consuming.chunk import Chunk, Slice
+from chronosdb.client.consuming.chunk import ISOLATED, OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
+from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.leases import Leases
+from chronosdb.client.consuming.runs import runs_of
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
+from chronosdb.client.runtime.thread_safe_flag import ThreadSafeFlag
+from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 
 
 class Inbox:
     """A closable queue of deliveries from one or more nodes."""
 
-    def __init__(self, capacity: int) -> None:
+    def __init__(
+        self,
+        capacity: int,
+        max_runtime_s: float | None = None,
+        isolation: IsolationLock | None = None,
+    ) -> None:
         self.credits = Credits(capacity)
-        self.leases = Leases()
+        self.leases = Leases(max_runtime_s)
         self.activity = ActivityTracker()
         #: Invariant: each has an event not yet handed out; such events total `credits.buffered`.
         self._chunks: deque[Chunk] = deque()
+        #: Set when the application wants no more events. It can still settle those that it has.
+        self.closing = ThreadSafeFlag()
         #: Set when deliveries end. `_failure` is the cause, or None if the application left.
         self.ended = False
         self._failure: ChronosError | None = None
-        #: Set and replaced when deliveries arrive or end.
+        #: Set and replaced when deliveries arrive, become available or end.
         self._changed = anyio.Event()
         #: The ack timeout of the latest deliveries.
         self._lease_s = 0.0
         #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
         self._shortened = Signal()
+        #: The number of application tasks that wait for an event.
+        self._waiting = 0
+        #: Set when the nodes may need to be told that the application is idle.
+        self.maybe_idle = anyio.Event()
+        self._isolation = isolation or IsolationLock()
+        #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
+        self._isolated: Slice | None = None
+        self._isolated_changed = Signal()
+
+    @property
+    def closed(self) -> bool:
+        """Whether no more events will be handed out."""
+        return self.ended or self.closing.is_set
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the application could start an event now, and none is buffered."""
+        return self._waiting > 0 and not self._chunks and self._isolated is None
 
     def drop(self, account: NodeCredits) -> None:
         """Discard the events buffered from one node. They will be redelivered."""
-        dropped = [chunk for chunk in self._chunks if chunk.attachment.account is account]
-        self._chunks = deque(c for c in self._chunks if c.attachment.account is not account)
-        for chunk in dropped:
-            chunk.expire(chunk.handed)
-            self.leases.check(chunk)
+        for chunk in [chunk for chunk in self._chunks if chunk.attachment.account is account]:
+            self._truncate(chunk, chunk.handed)
         self.credits.detach(account)
+
+    def release(self, chunk: Chunk, indices: Iterable[int], cause: m.ReleaseCause) -> None:
+        """Return events that were taken to the group, unless they are settled or timed out."""
+        unsettled = [index for index in indices if chunk.marks[index] == OPEN]
+        chunk.release(unsettled, cause)
+        self.settle([Slice(chunk, *run) for run in runs_of(unsettled)])
+
+    def release_buffer(self) -> None:
+        """Return all buffered events to the group."""
+        for chunk in list(self._chunks):
+            self._release_from(chunk, chunk.handed)
+        self._notify()
+
+    def share(self, partition: int, *, keep_half: bool) -> None:
+        """Return a partition's buffered events to the group: all of them, or the newer half."""
+        chunks = [chunk for chunk in self._chunks if chunk.partition == partition]
+        keep = sum(chunk.end - chunk.handed for chunk in chunks) // 2 if keep_half else 0
+        for chunk in chunks:
+            kept = min(keep, chunk.end - chunk.handed)
+            keep -= kept
+            self._release_from(chunk, chunk.handed + kept)
 
     def end(self, failure: ChronosError | None) -> None:
         """End the subscription's event queue and drop the buffered events. Idempotent."""
@@ -50,6 +98,7 @@ class Inbox:
             return
         self.ended = True
         self._failure = failure
+        self._end_isolation()
         for chunk in list(self._chunks):
             self.drop(chunk.attachment.account)
         self._notify()
@@ -66,47 +115,60 @@ class Inbox:
             self._shortened.fire()
         self._lease_s = chunk.lease_s
         self.leases.begin(chunk, chunk.attachment.connection.received_s)
+        if self.closing.is_set:
+            self._release_from(chunk, 0)
         self._notify()
 
-    async def arrival(self) -> bool:
-        """Wait for a delivery. Return False if the subscription was closed.
-
-        Raises:
-            ChronosError: the subscription failed.
-        """
-        while not self._chunks:
-            self.check()
-            if self.ended:
-                return False
-            self.activity.record()
-            if self.leases.stale:  # Reclaim the credits of expired leases now.
-                self.leases.stale = False
-                self._notify()
+    async def wait(self) -> None:
+        """Wait until `take` may have events to return, or the subscription is closed."""
+        if self.leases.stale:  # Reclaim the credits of expired leases now.
+            self.leases.stale = False
+            self._notify()
+        self.maybe_idle.set()
+        self._waiting += 1
+        try:
             await self._changed.wait()
-        return True
+        finally:
+            self._waiting -= 1
 
-    def take(self, limit: int) -> list[Slice]:
-        """Remove and return up to `limit` buffered deliveries."""
+    def take(self, limit: int, now_s: float) -> list[Slice]:
+        """Remove and return up to `limit` buffered deliveries that may be started now."""
         self.activity.record()
         taken: list[Slice] = []
-        while limit and self._chunks:
+        while limit and self._chunks and self._isolated is None:
             chunk = self._chunks[0]
-            start = chunk.handed
-            stop = min(start + limit, chunk.batch.count)
+            start, stop = chunk.handed, min(chunk.handed + limit, chunk.end)
+            if self.leases.buffer_expired(chunk, now_s):  # The event loop was blocked.
+                self._truncate(chunk, start)
+                continue
+            if chunk.batch.expiry_len:
+                stop = next((i for i in range(start, stop) if chunk.has_expired(i, now_s)), stop)
+                if stop == start:
+                    self._skip_expired(chunk, now_s)
+                    continue
+            if chunk.suspicion and (stop := self._isolate(chunk, start, stop)) == start:
+                break
+            self._hand_out(chunk, stop)
             taken.append(Slice(chunk, start, stop))
-            self.credits.hand_out(chunk.attachment.account, stop - start)
             limit -= stop - start
-            chunk.handed = stop
-            if stop == chunk.batch.count:
-                self._chunks.popleft()
         return taken
 
     def settle(self, slices: Sequence[Slice]) -> None:
         """Mark events as acked or nacked, freeing their flow-control credits. Idempotent."""
         self.activity.record()
         for part in slices:
-            self.credits.settle(part.chunk.attachment.account, part.settle())
-            self.leases.check(part.chunk)
+            self._free(part.chunk, part.settle())
+
+    async def end_isolations(self) -> None:
+        """Resume handing out events whenever an isolated event has finished, until cancelled."""
+        while True:
+            while self._isolated is None or self.credits.held:
+                await self._isolated_changed.wait()
+            # The ack must reach the node before another event can crash this process.
+            with suppress(ChronosError):
+                await self._isolated.chunk.attachment.connection.send_request(m.Ping).wait(m.Pong)
+            self._end_isolation()
+            self._notify()
 
     def extend(self, chunk: Chunk, until_s: float) -> None:
         """Record that the application extended an event's ack deadline to the time `until_s`."""
@@ -126,23 +188,76 @@ class Inbox:
         Events that the application is processing can time out too. Their flow-control credits are
         freed only when the application waits for a new event, so a hung application gets no more.
         """
+        if self._waiting:
+            self.activity.record()
         if self._chunks:  # With an empty buffer, the application may just be waiting.
             self.activity.update(now_s, self._chunks[0].lease_s)
-        waited_for = self._changed.statistics().tasks_waiting > 0
+        for chunk in [one for one in self._chunks if self.leases.buffer_expired(one, now_s)]:
+            self._truncate(chunk, chunk.handed)
         for chunk in self.leases.expired(now_s):
-            account, buffered = chunk.attachment.account, chunk in self._chunks
-            if buffered:
-                self._chunks.remove(chunk)
-                self.credits.hand_out(account, chunk.batch.count - chunk.handed)
-            if buffered or waited_for:
-                self.credits.settle(account, chunk.expire(0))
-                self.leases.check(chunk)
+            if self._waiting or self._isolated is not None:
+                self._free(chunk, chunk.lose(0, chunk.handed))
 
     def check(self) -> None:
         """Raise the error that ended the subscription, if any."""
         if self._failure is not None:
             # A new exception each time: several tasks may raise it.
             raise to_error(to_failed(self._failure))
+
+    def _hand_out(self, chunk: Chunk, stop: int) -> None:
+        """Take the events of the first buffered batch out of the buffer, up to index `stop`."""
+        self.credits.hand_out(chunk.attachment.account, stop - chunk.handed)
+        self.leases.hand_out(chunk)
+        chunk.handed = stop
+        if stop == chunk.end:
+            self._chunks.popleft()
+
+    def _skip_expired(self, chunk: Chunk, now_s: float) -> None:
+        """Return the expired events at the front of the buffer to the node, which drops them."""
+        buffered = range(chunk.handed, chunk.end)
+        stop = next((i for i in buffered if not chunk.has_expired(i, now_s)), chunk.end)
+        self._hand_out(chunk, stop)
+        self.release(chunk, range(buffered.start, stop), "unstarted")
+        chunk.attachment.clock.doubt()
+
+    def _isolate(self, chunk: Chunk, start: int, stop: int) -> int:
+        """Return where a slice must end so that an event that has to run alone does so."""
+        index = chunk.suspicion.find(ISOLATED, start, stop)
+        if index != start:
+            return stop if index < 0 else index
+        if self.credits.held or not self._isolation.try_acquire(self._notify):
+            return start
+        self._isolated = Slice(chunk, start, start + 1)
+        return start + 1
+
+    def _end_isolation(self) -> None:
+        if self._isolated is not None:
+            self._isolated = None
+            self._isolation.release()
+
+    def _release_from(self, chunk: Chunk, start: int) -> None:
+        chunk.release(range(start, chunk.end), "unstarted")
+        self._truncate(chunk, start)
+
+    def _truncate(self, chunk: Chunk, end: int) -> None:
+        """Remove a batch's events from index `end` on from the buffer, and free their credits."""
+        count = chunk.lose(end, chunk.end)
+        chunk.end = end
+        if chunk.handed == end:
+            self._chunks.remove(chunk)
+        self.credits.hand_out(chunk.attachment.account, count)
+        self._free(chunk, count)
+        self._notify()  # An event that waited to run alone may have blocked the buffer.
+
+    def _free(self, chunk: Chunk, count: int) -> None:
+        """Free the credits of `count` events that have left the buffer and are no longer open."""
+        self.credits.settle(chunk.attachment.account, count)
+        self.leases.check(chunk)
+        if not self.credits.held:
+            if self._isolated is not None:
+                self._isolated_changed.fire()
+            elif self._waiting and self._chunks:  # An event waits to run alone.
+                self._notify()
 
     def _notify(self) -> None:
         self._changed.set()

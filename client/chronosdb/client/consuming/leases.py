@@ -2,20 +2,24 @@
 
 A lease starts when the node sends the event, but time in the client's buffer should not count
 against the application. So the client renews the leases of buffered events periodically, and once
-more after the application takes them. A fast consumer acks before any renewal is needed.
+more after the application takes them. Inside `with event:`, renewals continue up to a maximum
+runtime. A fast consumer acks before any renewal is needed.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from chronosdb.client.consuming.attachment import Attachment
 from chronosdb.client.consuming.chunk import Chunk
-from chronosdb.client.consuming.runs import Run
+from chronosdb.client.consuming.runs import Run, runs_of
 
 #: Lease checks per ack timeout. More checks tolerate longer stalls of the event loop.
 CHECKS_PER_LEASE: Final = 6
+#: The default maximum runtime, in ack timeouts.
+RUNTIME_TIMEOUTS: Final = 10
 
 
 @dataclass(slots=True)
@@ -24,10 +28,14 @@ class _Lease:
 
     #: When the leases started or were last renewed.
     since_s: float
-    #: When the last lease expires.
-    until_s: float
-    #: The number of events handed out before the last renewal. They are not renewed again.
-    begun: int = 0
+    #: When the leases of the buffered events expire.
+    buffered_until_s: float
+    #: When the last lease of an event that was handed out expires.
+    held_until_s: float
+    #: The events that were renewed after they were handed out.
+    reported: set[int] = field(default_factory=set)
+    #: When each event inside a `with` block reaches the maximum runtime.
+    limits_s: dict[int, float] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -41,20 +49,30 @@ class Renewal:
     partition: int
     attempt: int
     lease_s: float
+    #: Whether the application has the events.
+    started: bool
     requested_s: float
-    runs: list[Run] = field(default_factory=list)
-    #: The number of events handed out from each chunk when the renewal was requested.
-    handed: dict[Chunk, int] = field(default_factory=dict)
+    #: The indices of the events in each chunk.
+    indices: dict[Chunk, list[int]] = field(default_factory=dict)
+
+    def runs(self) -> list[Run]:
+        """Return the events as ranges in the partition's delivery order."""
+        return runs_of([chunk.positions[i] for chunk, some in self.indices.items() for i in some])
 
 
 class Leases:
     """The leases (ack deadlines) of a subscription's unacked events, in arrival order."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_runtime_s: float | None = None) -> None:
+        self._max_runtime_s = max_runtime_s
         #: Invariant: has exactly the chunks in which an event is open.
         self._by_chunk: dict[Chunk, _Lease] = {}
         #: True if all leases have expired. Checks pause until the application acts.
         self.stale = False
+
+    def __iter__(self) -> Iterator[Chunk]:
+        """Iterate over a snapshot of the batches that have unsettled events."""
+        return iter(list(self._by_chunk))
 
     @property
     def check_interval_s(self) -> float | None:
@@ -65,7 +83,7 @@ class Leases:
 
     def begin(self, chunk: Chunk, now_s: float) -> None:
         """Start tracking the ack deadline of a batch of events received at time `now_s`."""
-        self._by_chunk[chunk] = _Lease(now_s, now_s + chunk.lease_s)
+        self._by_chunk[chunk] = _Lease(now_s, now_s + chunk.lease_s, now_s + chunk.lease_s)
         self.stale = False
 
     def check(self, chunk: Chunk) -> None:
@@ -74,36 +92,64 @@ class Leases:
             self._by_chunk.pop(chunk, None)
 
     def extend(self, chunk: Chunk, until_s: float) -> None:
-        """Record a lease extension requested by the application."""
+        """Record a lease extension of an event that the application has."""
         if lease := self._by_chunk.get(chunk):
-            lease.until_s = max(lease.until_s, until_s)
+            lease.held_until_s = max(lease.held_until_s, until_s)
+            self.stale = False
 
     def due(self, now_s: float) -> list[Renewal]:
-        """Return the requests to extend ack deadlines that are due to be sent now.
-
-        They keep events from timing out while they wait in the client's buffer.
-        """
-        due: dict[tuple[Attachment, int, int, float], Renewal] = {}
+        """Return the requests to extend ack deadlines that are due to be sent now."""
+        due: dict[tuple[Attachment, int, int, float, bool], Renewal] = {}
         for chunk, lease in self._by_chunk.items():
-            renew_at_s = lease.since_s + chunk.lease_s / CHECKS_PER_LEASE
-            if now_s < renew_at_s or not chunk.is_open(lease.begun):
+            if now_s < lease.since_s + chunk.lease_s / CHECKS_PER_LEASE:
                 continue
-            for attempt, runs in chunk.leases(lease.begun).items():
-                key = chunk.attachment, chunk.partition, attempt, chunk.lease_s
-                renewal = due.setdefault(key, Renewal(*key, now_s))
-                renewal.runs += runs
-                renewal.handed[chunk] = chunk.handed
+            for index, lease_s, started in self._wanted(chunk, lease, now_s):
+                key = chunk.attachment, chunk.partition, chunk.attempts[index], lease_s, started
+                renewal = due.get(key) or due.setdefault(key, Renewal(*key, now_s))
+                renewal.indices.setdefault(chunk, []).append(index)
         return list(due.values())
 
     def renewed(self, renewal: Renewal, now_s: float) -> None:
         """Move the tracked ack deadlines forward after the node confirmed a lease renewal."""
-        for chunk, handed in renewal.handed.items():
+        for chunk, indices in renewal.indices.items():
             if lease := self._by_chunk.get(chunk):
-                lease.since_s, lease.begun = renewal.requested_s, handed
-                lease.until_s = max(lease.until_s, now_s + chunk.lease_s)
+                lease.since_s = renewal.requested_s
+                if renewal.started:
+                    lease.reported.update(indices)
+                    self.extend(chunk, now_s + renewal.lease_s)
+                else:
+                    lease.buffered_until_s = renewal.requested_s + renewal.lease_s
+
+    def hand_out(self, chunk: Chunk) -> None:
+        """Record that the application took buffered events, which keep their ack deadline."""
+        lease = self._by_chunk[chunk]
+        lease.held_until_s = max(lease.held_until_s, lease.buffered_until_s)
+
+    def buffer_expired(self, chunk: Chunk, now_s: float) -> bool:
+        """Tell whether the ack deadline of a batch's buffered events has passed."""
+        return self._by_chunk[chunk].buffered_until_s <= now_s
 
     def expired(self, now_s: float) -> list[Chunk]:
-        """Return the received batches in which every event's ack deadline has passed."""
-        expired = [chunk for chunk, lease in self._by_chunk.items() if lease.until_s <= now_s]
-        self.stale = bool(expired) and len(expired) == len(self._by_chunk)
+        """Return the batches in which all events handed out are past their ack deadline."""
+        expired = [chunk for chunk, lease in self._by_chunk.items() if lease.held_until_s <= now_s]
+        drained = sum(chunk.handed == chunk.end for chunk in expired)
+        self.stale = 0 < drained == len(self._by_chunk)
         return expired
+
+    def _wanted(
+        self, chunk: Chunk, lease: _Lease, now_s: float
+    ) -> Iterator[tuple[int, float, bool]]:
+        """Yield (index, seconds, started) for each event of a batch whose lease needs renewing."""
+        runtime_s = self._max_runtime_s
+        if runtime_s is None:
+            runtime_s = RUNTIME_TIMEOUTS * chunk.lease_s
+        for index in chunk.held():
+            left_s = 0.0
+            if index in chunk.running:
+                left_s = lease.limits_s.setdefault(index, now_s + runtime_s) - now_s
+            if index not in lease.reported:
+                yield index, chunk.lease_s, True
+            elif left_s > 0:
+                yield index, min(chunk.lease_s, left_s), True
+        for index in range(chunk.handed, chunk.end):
+            yield index, chunk.lease_s, False

@@ -16,10 +16,10 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.consuming.attachment import MAX_RUNS, Attachment, SubscriptionOptions
+from chronosdb.client.consuming.background_acks import BackgroundAcks
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.leases import Renewal
 from chronosdb.client.consuming.node_subscription import NodeSubscription
-from chronosdb.client.consuming.runs import merged
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
@@ -40,6 +40,8 @@ REFRESH_S: Final = 15.0
 FIRST_REFRESH_S: Final = 0.5
 #: How long a node may keep unused credits that another node needs.
 ROTATION_S: Final = 0.1
+#: The delay before the nodes are told that the application waits for events.
+IDLE_S: Final = 0.1
 
 
 class Membership:
@@ -64,6 +66,7 @@ class Membership:
         self._changed = Signal()
         #: Fires when a node has no credits, while others do.
         self._starved = Signal()
+        self.acks = BackgroundAcks(self.attached)
         inbox.activity.on_return = self._changed.fire
 
     def begin(self, tasks: TaskGroup) -> None:
@@ -85,6 +88,10 @@ class Membership:
                     tasks.start_soon(self._watch_leaders)
                     tasks.start_soon(self._rotate_credits, tasks)
                     tasks.start_soon(self._keep_leases)
+                    tasks.start_soon(self._report_idleness)
+                    tasks.start_soon(self._close_on_request)
+                    tasks.start_soon(self._inbox.end_isolations)
+                    tasks.start_soon(self.acks.run)
                     await self._keep_subscriptions(tasks)
         finally:
             self._end(client_closed())
@@ -111,10 +118,18 @@ class Membership:
                 iter(errors), Timeout(f"no subscription was confirmed within {timeout_s:g} s")
             )
 
-    async def leave(self) -> None:
-        """Leave the consumer group and stop receiving. Buffered events will be redelivered."""
-        replies = self._end(None)
-        self._scope.cancel()
+    async def leave(self, error: BaseException | None = None) -> None:
+        """Send the outstanding acks and leave the group. Unsettled events will be redelivered.
+
+        If an application `error` ends the consumer, its unfinished events are suspected of it.
+        """
+        crashed = isinstance(error, Exception) and not isinstance(error, ChronosError)
+        try:
+            if self.acks and not self._inbox.ended:
+                await self.acks.flush(self._cluster.retry.timeout_s)
+        finally:
+            replies = self._end(None, "crashed" if crashed else "interrupted")
+            self._scope.cancel()
         with anyio.move_on_after(LEAVE_S):
             for reply in replies:
                 await _confirmed(reply)
@@ -234,10 +249,26 @@ class Membership:
             await self._cluster.leaders.changed.wait()
             self._changed.fire()
 
+    async def _report_idleness(self) -> None:
+        """Tell the nodes when the application waits, so that it gets events buffered elsewhere."""
+        while True:
+            await self._inbox.maybe_idle.wait()
+            await anyio.sleep(IDLE_S)
+            self._inbox.maybe_idle = anyio.Event()
+            if self._inbox.is_idle:
+                for subscription in self._subscriptions.values():
+                    subscription.report_idle()
+
+    async def _close_on_request(self) -> None:
+        await self._inbox.closing.wait()
+        for subscription in self._subscriptions.values():
+            subscription.stop_deliveries()
+        self._inbox.release_buffer()
+
     # ---- leases ------------------------------------------------------------------------------
 
     async def _keep_leases(self) -> None:
-        """Periodically renew the leases of buffered events; drop events whose lease expired."""
+        """Periodically renew leases, and drop the events whose lease has expired."""
         while True:
             await self._inbox.wait_for_lease_check()
             now_s = anyio.current_time()
@@ -257,10 +288,14 @@ class Membership:
 
         attachment = self.require_live(renewal.attachment)
         extend_ms = min(round(renewal.lease_s * 1000), MAX_EXTEND_MS)
-        runs = merged(renewal.runs)
+        if renewal.started:
+            self._inbox.activity.expect(renewal.requested_s)
+        runs = renewal.runs()
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
-            attachment.extend(renewal.partition, part, renewal.attempt, extend_ms).then(on_response)
+            attachment.extend(
+                renewal.partition, part, renewal.attempt, extend_ms, started=renewal.started
+            ).then(on_response)
 
     # ---- credits of several nodes ------------------------------------------------------------
 
@@ -309,10 +344,12 @@ class Membership:
             subscription.confirmed for subscription in self._subscriptions.values()
         )
 
-    def _end(self, failure: ChronosError | None) -> list[ResponseFuture | None]:
+    def _end(
+        self, failure: ChronosError | None, cause: m.ReleaseCause = "interrupted"
+    ) -> list[ResponseFuture | None]:
         """Unsubscribe from every node, and return the futures of the nodes' responses."""
         self._inbox.end(failure)
-        replies = [subscription.leave() for subscription in self._subscriptions.values()]
+        replies = [subscription.leave(cause) for subscription in self._subscriptions.values()]
         self._subscriptions.clear()
         self._changed.fire()
         return replies

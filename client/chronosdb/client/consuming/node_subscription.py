@@ -15,6 +15,7 @@ from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.limits import MAX_CREDITS
 
 
 class NodeSubscription:
@@ -74,16 +75,31 @@ class NodeSubscription:
             self.confirmed = False
             self._changed()
 
-    def leave(self) -> ResponseFuture | None:
-        """Unsubscribe, releasing buffered events for redelivery."""
+    def leave(self, cause: m.ReleaseCause = "interrupted") -> ResponseFuture | None:
+        """Unsubscribe, releasing the buffered events and, with `cause`, the unfinished ones."""
         attachment = self.attachment
+        for chunk in self._inbox.leases:
+            if chunk.attachment is attachment:
+                chunk.release(chunk.held(), cause)
         self.scope.cancel()
         self.detach()
         self._inbox.credits.remove(self.account)
         return None if attachment is None else attachment.unsubscribe()
 
+    def stop_deliveries(self) -> None:
+        """Take back the node's unused credits, while staying subscribed for acks and renewals."""
+        if self.attachment is not None:
+            self.attachment.recall(MAX_CREDITS)
+
+    def report_idle(self) -> None:
+        """Tell the node that the application waits for events."""
+        if self.confirmed and self.attachment is not None:
+            self.attachment.report_idle()
+
     def return_credits(self) -> None:
         """Grant the node its share of freed flow-control credits, so it can send more events."""
+        if self._inbox.closing.is_set:
+            return
         if self.confirmed and (count := self._inbox.credits.next_grant(self.account)):
             assert self.attachment is not None
             self.attachment.grant(count)
@@ -117,15 +133,24 @@ class NodeSubscription:
         raise AssertionError("unreachable: the backoff sequence is infinite")
 
     async def _subscribe(self, attachment: Attachment) -> Attachment:
-        def receive(message: m.Deliver) -> None:
-            self._inbox.receive(Chunk(message, attachment))
+        def receive(message: m.Deliver | m.Reclaim) -> None:
+            attachment.idle = False
+            if isinstance(message, m.Reclaim):
+                # In an ordered group, the partition has moved to another member.
+                self._inbox.share(message.partition, keep_half=self._options.mode != "ordered")
+                self._inbox.maybe_idle.set()
+                self.return_credits()
+            else:
+                attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
+                self._inbox.receive(Chunk(message, attachment))
 
         # Set up first: deliveries can arrive in the same read as the confirmation.
         self.attachment = attachment
-        granted = self._inbox.credits.attach(self.account)
+        granted = 0 if self._inbox.closing.is_set else self._inbox.credits.attach(self.account)
         await attachment.subscribe(self._options, granted, receive).wait(m.Done)
         if self.attachment is attachment:  # False if `leave` was called meanwhile.
             self.confirmed = True
+            self._inbox.maybe_idle.set()
             self._changed()
             self.return_credits()
         return attachment

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import TypeAlias
 
+from chronosdb.client.checked_column import checked_column
+
 Run: TypeAlias = tuple[int, int]
 
 
@@ -40,3 +42,9 @@ def merged(runs: Iterable[Run]) -> list[Run]:
 def encode_runs(runs: Iterable[Run]) -> memoryview:
     """Encode (start, stop) ranges as pairs of little-endian int64."""
     return memoryview(array("q", chain.from_iterable(runs)).tobytes())
+
+
+def decode_runs(raw: memoryview) -> list[Run]:
+    """Decode (start, stop) ranges; raise ProtocolError unless the bytes are pairs of int64."""
+    flat = checked_column("runs", raw, len(raw) // 16 * 2).tolist()
+    return list(zip(flat[0::2], flat[1::2], strict=True))

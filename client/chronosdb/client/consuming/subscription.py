@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
@@ -10,20 +12,29 @@ from typing import Final, Self
 
 import anyio
 
-from chronosdb.client.arguments import check_count
+from chronosdb.client.arguments import check_count, span_ms
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import Slice
+from chronosdb.client.consuming.chunk import OPEN, Slice
+from chronosdb.client.consuming.claims import claim
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.runs import Run
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import LeaseLost, NotLeader
-from chronosdb.wire.limits import MAX_CREDITS
+from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
+from chronosdb.wire.event import Duration
+from chronosdb.wire.limits import MAX_CREDITS, MAX_DELAY_MS
+
+logger = logging.getLogger(__name__)
 
 #: Each nack is a request. This limit leaves capacity for other requests on the connection.
 _NACKS_IN_FLIGHT: Final = 4096
+#: An application that never awaits is paused this often, for this long, so that its acks are sent.
+_PAUSE_EVERY_S: Final = 0.05
+_PAUSE_S: Final = 0.001
+#: How long a claim may outlast the timeout of `receive`. Otherwise short polls would never succeed.
+_CLAIM_GRACE_S: Final = 1.0
 
 
 class Subscription:
@@ -35,6 +46,8 @@ class Subscription:
     def __init__(self, membership: Membership, inbox: Inbox) -> None:
         self._membership = membership
         self._inbox = inbox
+        #: When the event loop last ran other tasks during a receive.
+        self._yielded_s = 0.0
 
     def __aiter__(self) -> Self:
         return self
@@ -45,10 +58,28 @@ class Subscription:
         Buffered deliveries are returned without yielding to the event loop. At the limit of unacked
         events (`credits`), this waits until the application acks or nacks some.
         """
-        if not await self._inbox.arrival():
+        if not (taken := await self.next_slices(1)):
             raise StopAsyncIteration
-        [(chunk, index, _)] = self.take(1)
-        return Delivery(chunk, index, self)
+        return Delivery(taken[0].chunk, taken[0].start, self)
+
+    async def receive(self, timeout: Duration | None = None) -> Delivery | None:  # noqa: ASYNC109
+        """Return the next delivery, or None after `timeout` seconds or once `closed` is true."""
+        wait_s = math.inf if timeout is None else span_ms("timeout", timeout, MAX_DELAY_MS) / 1000
+        taken = await self.next_slices(1, anyio.current_time() + wait_s)
+        return Delivery(taken[0].chunk, taken[0].start, self) if taken else None
+
+    def close(self) -> None:
+        """End the iteration, and return the buffered events to the group.
+
+        Events already received can be settled until the `consume` block ends. This method does not
+        block, and may be called from a signal handler or another thread.
+        """
+        self._inbox.closing.set()
+
+    @property
+    def closed(self) -> bool:
+        """Whether the subscription yields no more events."""
+        return self._inbox.closed
 
     def batches(self, max_events: int = 500) -> AsyncIterator[DeliveryBatch]:
         """Iterate over batches of up to `max_events` deliveries, without waiting to fill one.
@@ -56,35 +87,98 @@ class Subscription:
         Raises:
             InvalidArgument: `max_events` is not a positive int.
         """
-        return _Batches(self, self._inbox, check_count("max_events", max_events, 1, MAX_CREDITS))
+        return _Batches(self, check_count("max_events", max_events, 1, MAX_CREDITS))
+
+    async def next_slices(self, limit: int, deadline_s: float = math.inf) -> list[Slice]:
+        """Wait for up to `limit` deliveries. Return none at the deadline, or once closed."""
+        inbox = self._inbox
+        while not inbox.closed:
+            now_s = anyio.current_time()
+            if now_s > self._yielded_s + _PAUSE_EVERY_S and self._membership.acks:
+                await anyio.sleep(_PAUSE_S)
+            elif taken := self._take(limit, now_s):
+                if not any(part.chunk.suspicion for part in taken):
+                    return taken
+                if taken := await self._claim(taken, deadline_s + _CLAIM_GRACE_S):
+                    return taken
+                if anyio.current_time() >= deadline_s:
+                    break
+            elif deadline_s == math.inf:
+                await inbox.wait()
+            else:
+                with anyio.CancelScope(deadline=deadline_s) as scope:
+                    await inbox.wait()
+                if scope.cancelled_caught:
+                    break
+            self._yielded_s = anyio.current_time()
+        inbox.check()
+        return []
 
     def take(self, limit: int) -> list[Slice]:
         """Remove and return up to `limit` buffered deliveries."""
-        taken = self._inbox.take(limit)
+        return self._take(limit, anyio.current_time())
+
+    def _take(self, limit: int, now_s: float) -> list[Slice]:
+        taken = self._inbox.take(limit, now_s)
         # If the buffer is now empty, send deferred grants. Otherwise an application that settles
         # nothing further would wait forever.
         self._membership.return_credits()
         return taken
 
+    async def _claim(self, taken: list[Slice], deadline_s: float) -> list[Slice]:
+        try:
+            with anyio.CancelScope(deadline=deadline_s):
+                return await claim(self._inbox, taken)
+            return []
+        finally:
+            self._membership.return_credits()
+
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge events and wait until the ack is durable; see `Delivery.ack`."""
         runs: defaultdict[Source, list[Run]] = defaultdict(list)
         for part in slices:
-            runs[Source(part.chunk.partition, part.chunk.since_ms)] += part.runs()
+            runs[part.chunk.source] += part.runs()
         self._settle(slices)
         await self._membership.retry(lambda: self._ack_once(runs))
 
+    def ack_soon(self, event: Slice) -> None:
+        """Acknowledge one event in the background; see `Delivery.ack_nowait`."""
+        position = event.chunk.positions[event.start]
+        self._membership.acks.add(event.chunk.source, (position, position + 1))
+        self._settle((event,))
+
+    async def finish(self, event: Slice) -> None:
+        """Acknowledge one event. If no node confirms it in time, keep trying in the background."""
+        try:
+            await self.ack((event,))
+        except ChronosError as error:
+            if not error.retryable or self._inbox.ended:
+                raise
+            logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
+            self.ack_soon(event)
+
+    def release(self, event: Slice, reason: str) -> None:
+        """Return one event to the group without a failure; see `Delivery.release`."""
+        chunk, index, _ = event
+        if chunk.attachment.cooperative:
+            self._inbox.release(chunk, (index,), "interrupted")
+        elif chunk.marks[index] == OPEN:
+            self.nack_soon((event,), reason)
+        self._settle((event,))
+
     async def nack(
-        self, slices: Sequence[Slice], delay_ms: int | None, reason: str
+        self, slices: Sequence[Slice], delay_ms: int | None, reason: str, *, final: bool = False
     ) -> list[LeaseLost]:
-        """Ask for events to be redelivered.
+        """Ask for events to be redelivered, or dead-lettered if `final`.
 
         Return LeaseLost errors for events that this consumer no longer holds.
         """
+        if final and not all(part.chunk.attachment.cooperative for part in slices):
+            raise Conflict("this node is too old to dead-letter on request: upgrade it, or nack")
         self._settle(slices)
         lost: list[LeaseLost] = []
         for group in _nack_groups(slices):
-            nack = partial(self._nack_once, group, delay_ms, reason)
+            nack = partial(self._nack_once, group, delay_ms, reason, final=final)
             lost += await self._membership.retry(nack)
         return lost
 
@@ -127,13 +221,13 @@ class Subscription:
             await self._membership.settled(number, attachment, reply)
 
     async def _nack_once(
-        self, slices: Sequence[Slice], delay_ms: int | None, reason: str
+        self, slices: Sequence[Slice], delay_ms: int | None, reason: str, *, final: bool
     ) -> list[LeaseLost]:
         lost: list[LeaseLost] = []
         replies: list[ResponseFuture] = []
         for part in slices:
             try:
-                replies += self._send_nacks(part, delay_ms, reason)
+                replies += self._send_nacks(part, delay_ms, reason, final=final)
             except LeaseLost as error:
                 lost.append(error)
         for reply in replies:
@@ -143,11 +237,18 @@ class Subscription:
                 lost.append(error)
         return lost
 
-    def _send_nacks(self, part: Slice, delay_ms: int | None, reason: str) -> list[ResponseFuture]:
+    def _send_nacks(
+        self, part: Slice, delay_ms: int | None, reason: str, *, final: bool = False
+    ) -> list[ResponseFuture]:
         attachment, chunk = self._membership.require_live(part.chunk.attachment), part.chunk
         return [
             attachment.nack(
-                chunk.partition, chunk.positions[i], chunk.attempts[i], delay_ms, reason
+                chunk.partition,
+                chunk.positions[i],
+                chunk.attempts[i],
+                delay_ms,
+                reason,
+                final=final,
             )
             for i in range(part.start, part.stop)
         ]
@@ -156,25 +257,26 @@ class Subscription:
         chunk, index, _ = event
         attachment = self._membership.require_live(chunk.attachment)
         await _wait_for_lease_response(
-            attachment.extend(chunk.partition, event.runs(), chunk.attempts[index], extend_ms)
+            attachment.extend(
+                chunk.partition, event.runs(), chunk.attempts[index], extend_ms, started=True
+            )
         )
         self._inbox.extend(chunk, anyio.current_time() + extend_ms / 1000)
 
 
 class _Batches:
     # Not an async generator, which callers that stop early would have to close.
-    def __init__(self, subscription: Subscription, inbox: Inbox, max_events: int) -> None:
+    def __init__(self, subscription: Subscription, max_events: int) -> None:
         self._subscription = subscription
-        self._inbox = inbox
         self._max_events = max_events
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> DeliveryBatch:
-        if not await self._inbox.arrival():
+        if not (taken := await self._subscription.next_slices(self._max_events)):
             raise StopAsyncIteration
-        return DeliveryBatch(self._subscription, self._subscription.take(self._max_events))
+        return DeliveryBatch(self._subscription, taken)
 
 
 def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:

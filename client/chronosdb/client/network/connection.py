@@ -49,7 +49,7 @@ FLUSH_S: Final = 0.5
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
 #: Receives a subscription's deliveries; raises ProtocolError if they are invalid.
-Sink: TypeAlias = Callable[[m.Deliver], None]
+Sink: TypeAlias = Callable[[m.Deliver | m.Reclaim], None]
 
 #: Receives a replay stream's messages; raises ProtocolError if they are invalid.
 ReplaySink: TypeAlias = Callable[[m.Replayed | m.ReplayEnd], None]
@@ -83,7 +83,9 @@ class Connection:
         self._pending: dict[int, ResponseFuture] = {}
         #: Why the connection is lost. Invariant: set once, together with `lost`.
         self._loss: ConnectionLost | None = None
-        self._received_s = self._sent_s = anyio.current_time()
+        #: The event loop time at which `welcome` arrived.
+        self.opened_s = anyio.current_time()
+        self._received_s = self._sent_s = self.opened_s
         #: The latest keep-alive ping.
         self._probe: ResponseFuture | None = None
         standalone = not welcome.address
@@ -280,7 +282,7 @@ class Connection:
 
     def _dispatch(self, message: m.ClientMessage | m.ServerMessage) -> None:
         match message:
-            case m.Deliver():
+            case m.Deliver() | m.Reclaim():
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.
                 if sink := self._sinks.get(message.subscription):
                     sink(message)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, overload
@@ -83,6 +83,11 @@ class SyncDelivery:
         """Milliseconds from the event's due time until the leader sent this delivery."""
         return self._delivery.lateness_ms
 
+    @property
+    def settled(self) -> bool:
+        """Whether this delivery was acked, nacked, released or dead-lettered."""
+        return self._delivery.settled
+
     def json(self) -> Any:
         """Decode the payload as JSON; raise ValueError if it is not JSON."""
         return self._delivery.json()
@@ -90,6 +95,18 @@ class SyncDelivery:
     def ack(self) -> None:
         """Acknowledge the event and wait until the ack is durable; see `Delivery.ack`."""
         self._bridge.call(self._delivery.ack)
+
+    def ack_nowait(self) -> None:
+        """Acknowledge the event without waiting for the node; see `Delivery.ack_nowait`."""
+        self._on_loop(self._delivery.ack_nowait)
+
+    def release(self) -> None:
+        """Return the event to the group for immediate redelivery, without counting a failure."""
+        self._on_loop(self._delivery.release)
+
+    def dead_letter(self, reason: str = "") -> None:
+        """Move the event to the dead-letter topic; see `Delivery.dead_letter`."""
+        self._bridge.call(partial(self._delivery.dead_letter, reason))
 
     def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery after `delay` seconds, or by default after the group's backoff."""
@@ -99,7 +116,12 @@ class SyncDelivery:
         """Extend the ack deadline to `seconds` from now; see `Delivery.extend`."""
         self._bridge.call(partial(self._delivery.extend, seconds))
 
+    def keep_alive(self) -> None:
+        """Renew the lease until the event is settled, up to `max_runtime`."""
+        self._delivery.keep_alive()
+
     def __enter__(self) -> Self:
+        self.keep_alive()
         return self
 
     def __exit__(
@@ -117,6 +139,12 @@ class SyncDelivery:
 
     def __repr__(self) -> str:
         return f"Sync{self._delivery!r}"
+
+    def _on_loop(self, function: Callable[[], None]) -> None:
+        async def call() -> None:
+            function()
+
+        self._bridge.call(call)
 
 
 class SyncBatch:
@@ -163,10 +191,24 @@ class SyncSubscription:
     def __next__(self) -> SyncDelivery:
         # Take one at a time, so that a thread that stops iterating strands no deliveries. The async
         # client still prefetches.
-        delivery = self._bridge.call(self._next)
+        delivery = self.receive()
         if delivery is None:
             raise StopIteration
-        return SyncDelivery(self._bridge, delivery)
+        return delivery
+
+    def receive(self, timeout: Duration | None = None) -> SyncDelivery | None:
+        """Return the next delivery, or None after `timeout` seconds or once `closed` is true."""
+        delivery = self._bridge.call(partial(self._subscription.receive, timeout))
+        return None if delivery is None else SyncDelivery(self._bridge, delivery)
+
+    def close(self) -> None:
+        """End the iteration. Safe in signal handlers and any thread; see `Subscription.close`."""
+        self._subscription.close()
+
+    @property
+    def closed(self) -> bool:
+        """Whether the subscription yields no more events."""
+        return self._subscription.closed
 
     def batches(self, max_events: int = 500) -> Iterator[SyncBatch]:
         """Iterate over batches of up to `max_events` deliveries, without waiting to fill one."""
@@ -177,6 +219,3 @@ class SyncSubscription:
 
         while (batch := self._bridge.call(following)) is not None:
             yield SyncBatch(self._bridge, batch)
-
-    async def _next(self) -> Delivery | None:
-        return await anext(self._subscription, None)

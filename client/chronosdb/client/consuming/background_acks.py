@@ -1,0 +1,81 @@
+"""Acks that the application does not wait for. They are retried until the subscription ends."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import anyio
+
+from chronosdb.client.consuming.attachment import Attachment, Source
+from chronosdb.client.consuming.runs import Run, merged
+from chronosdb.client.network.future import ResponseFuture
+from chronosdb.client.runtime.signal import Signal
+from chronosdb.wire import messages as m
+
+logger = logging.getLogger(__name__)
+
+_RETRY_S: Final = 0.2
+
+
+class BackgroundAcks:
+    """The unconfirmed acks of one subscription. An ack that is lost causes a redelivery."""
+
+    def __init__(self, attached: Callable[[int], Attachment | None]) -> None:
+        #: Returns the subscription on a partition's leader, if there is one.
+        self._attached = attached
+        self._sent: dict[ResponseFuture, list[Run]] = {}
+        self._unsent: defaultdict[Source, list[Run]] = defaultdict(list)
+        self._postponed = Signal()
+        self._answered = Signal()
+
+    def __bool__(self) -> bool:
+        """Tell whether any ack is unconfirmed."""
+        return bool(self._sent or self._unsent)
+
+    def add(self, source: Source, run: Run) -> None:
+        """Send the ack of a range of events, now or when its partition has a leader again."""
+        attachment = self._attached(source.partition)
+        if attachment is None:
+            self._postpone(source, [run])
+            return
+        [reply] = attachment.ack(source, [run])
+        if (runs := self._sent.get(reply)) is not None:
+            runs.append(run)
+        else:
+            self._sent[reply] = [run]
+            reply.then(partial(self._on_response, source, reply))
+
+    async def run(self) -> None:
+        """Retry the acks that could not be sent, until cancelled."""
+        while True:
+            if not self._unsent:
+                await self._postponed.wait()
+            await anyio.sleep(_RETRY_S)
+            for source in [one for one in self._unsent if self._attached(one.partition)]:
+                for run in merged(self._unsent.pop(source)):
+                    self.add(source, run)
+
+    async def flush(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` seconds for all acks to be confirmed."""
+        with anyio.move_on_after(timeout_s):
+            while self:
+                await self._answered.wait()
+            return
+        logger.warning("acks were not confirmed within %g s; events may be redelivered", timeout_s)
+
+    def _postpone(self, source: Source, runs: list[Run]) -> None:
+        self._unsent[source] += runs
+        self._postponed.fire()
+
+    def _on_response(self, source: Source, reply: ResponseFuture, response: m.Answer) -> None:
+        runs = self._sent.pop(reply)
+        if isinstance(response, m.Failed):
+            if response.retryable:
+                self._postpone(source, runs)
+            else:
+                logger.warning("an ack failed, so events may be redelivered: %r", response.message)
+        self._answered.fire()
