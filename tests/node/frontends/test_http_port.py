@@ -46,7 +46,7 @@ class LargePage(server.Endpoints):
     def __init__(self):
         self.sent = trio.Event()
 
-    async def respond(self, _path):
+    async def respond(self, _path, _credentials):
         return 200, server.TEXT, bytes(32 * 1024 * 1024)
 
     async def _respond(self, scope, send):

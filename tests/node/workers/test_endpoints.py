@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import memory_stream_pair
 
+from chronosdb.node.api.access import Credentials
 from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.workers.endpoints import WorkerEndpoints, fetch
 from chronosdb.node.workers.process import WorkerProcess
@@ -47,16 +48,19 @@ def pages(network: FakeNetwork, *workers: WorkerProcess) -> WorkerEndpoints:
 
 async def test_ready_needs_all_workers_and_lists_those_that_fail() -> None:
     network = FakeNetwork(a=OK + b"READY", b=LEASELESS)
-    assert (await pages(network, worker("a")).respond("/ready"))[::2] == (200, b"READY")
+    assert (await pages(network, worker("a")).respond("/ready", Credentials()))[::2] == (
+        200,
+        b"READY",
+    )
     them = [worker("a"), worker("b"), worker("c"), worker("d", serves=False)]
-    status, _, body = await pages(network, *them).respond("/ready")
+    status, _, body = await pages(network, *them).respond("/ready", Credentials())
     assert (status, body) == (503, b"b: NO LEASE\nc: NO ANSWER\nd: DOWN\n")
 
 
 async def test_metrics_include_reachable_workers_and_mark_the_rest_down() -> None:
     network = FakeNetwork(a=OK + b"# HELP x X.\n# TYPE x gauge\nx 1.0\n")
     them = pages(network, worker("a"), worker("b", serves=False))
-    status, _, body = await them.respond("/metrics")
+    status, _, body = await them.respond("/metrics", Credentials())
     assert status == 200
     lines = body.decode().splitlines()
     assert 'x{worker="a"} 1.0' in lines
@@ -66,8 +70,8 @@ async def test_metrics_include_reachable_workers_and_mark_the_rest_down() -> Non
 
 async def test_health_and_unknown_paths_do_not_contact_workers() -> None:
     them = pages(FakeNetwork(), worker("a"))
-    assert (await them.respond("/health"))[::2] == (200, b"OK")
-    assert (await them.respond("/"))[0] == 404
+    assert (await them.respond("/health", Credentials()))[::2] == (200, b"OK")
+    assert (await them.respond("/", Credentials()))[0] == 404
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP", b"HTTP/1.1 200", b"HTTP/1.1 two\r\n\r\n"])

@@ -173,7 +173,7 @@ class Node:
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
         server = self._server(identity, "" if mode.fanout.standalone else address)
         backend = self._backend(identity, mode, broker, server)
-        self.service = Service(backend, self._authenticator(mode, backend))
+        self.service = self._health.service = Service(backend, self._authenticator(mode, backend))
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
         scrubber = self._scrubber(mode, overview)
         if (files := self._tls.files) is not None:

@@ -7,6 +7,7 @@ time, and renders the text in a thread. docs/metrics.md lists every metric.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import Final
 
@@ -165,10 +166,11 @@ class PrometheusExporter:
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=self._process)
 
-    async def scrape(self) -> bytes:
-        """Render the current metrics."""
+    async def scrape(self, is_visible: Callable[[str], bool] = lambda _topic: True) -> bytes:
+        """Render the metrics of the node, and of the topics that `is_visible` accepts."""
         async with self._lock:
             topics = await read_topics(self._broker, self._env.clock.now_ms())
+            topics = [reading for reading in topics if is_visible(reading.topic)]
             node = [
                 *_disk_families(self._broker.node_counters.disk),
                 _info("build", "The running ChronosDB version.", {"version": self._version}),
@@ -178,9 +180,16 @@ class PrometheusExporter:
                     "Delay of the event loop in waking a task after a 100 ms sleep.",
                     self._loop_lag.seconds,
                 ),
-                *map(_family, await self._extra_metrics()),
+                *(_family(_filtered(one, is_visible)) for one in await self._extra_metrics()),
             ]
             return await self._env.threads.run(page, topics, chain(node, self._process.collect()))
+
+
+def _filtered(metric: Metric, is_visible: Callable[[str], bool]) -> Metric:
+    if "topic" not in metric.labels:
+        return metric
+    column = metric.labels.index("topic")
+    return replace(metric, samples=[one for one in metric.samples if is_visible(one[0][column])])
 
 
 class _Families(Collector):

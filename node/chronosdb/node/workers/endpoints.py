@@ -8,6 +8,7 @@ from typing import Final
 import trio
 from typing_extensions import override
 
+from chronosdb.node.api.access import Credentials
 from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, metrics_page
@@ -29,14 +30,14 @@ class WorkerEndpoints(Endpoints):
         self._network = network
 
     @override
-    async def respond(self, path: str) -> Response:
+    async def respond(self, path: str, credentials: Credentials) -> Response:
         match path:
             case "/health":
                 return 200, TEXT, b"OK"
             case "/ready" | "/in-sync":
                 return await self._ready()
             case "/metrics":
-                return 200, CONTENT_TYPE, await self._metrics()
+                return await self._metrics(credentials.token)
             case _:
                 return self.unknown
 
@@ -49,8 +50,11 @@ class WorkerEndpoints(Endpoints):
         ]
         return (503, TEXT, "".join(not_ready).encode()) if not_ready else (200, TEXT, b"READY")
 
-    async def _metrics(self) -> bytes:
-        responses = await self._get_all("/metrics")
+    async def _metrics(self, token: str | None) -> Response:
+        responses = await self._get_all("/metrics", token)  # Each worker checks the token.
+        for status, body in responses.values():
+            if status in {401, 429}:
+                return status, TEXT, body
         pages = {name: body.decode() for name, (status, body) in responses.items() if status == 200}
         up = [((w.name,), float(w.serving is not None)) for w in self._workers]
         restarts = [((w.name,), float(w.restarts)) for w in self._workers]
@@ -64,39 +68,42 @@ class WorkerEndpoints(Endpoints):
                 counts=True,
             ),
         ]
-        return metrics_page(own) + merged(pages).encode()
+        return 200, CONTENT_TYPE, metrics_page(own) + merged(pages).encode()
 
-    async def _get_all(self, path: str) -> dict[str, tuple[int, bytes]]:
+    async def _get_all(self, path: str, token: str | None = None) -> dict[str, tuple[int, bytes]]:
         """GET `path` from every worker; return the status and body by worker name."""
         responses: dict[str, tuple[int, bytes]] = {w.name: (503, b"DOWN") for w in self._workers}
 
         async def collect(worker: WorkerProcess) -> None:
             if worker.serving is not None and worker.serving.http is not None:
-                responses[worker.name] = await self._get(worker.serving.http, path)
+                responses[worker.name] = await self._get(worker.serving.http, path, token)
 
         async with trio.open_nursery() as nursery:
             for worker in self._workers:
                 nursery.start_soon(collect, worker)
         return responses
 
-    async def _get(self, address: str, path: str) -> tuple[int, bytes]:
+    async def _get(self, address: str, path: str, token: str | None) -> tuple[int, bytes]:
         with trio.move_on_after(_TIMEOUT_S):
             try:
-                return await fetch(self._network, address, path)
+                return await fetch(self._network, address, path, token)
             except (OSError, trio.BrokenResourceError, ValueError):
                 pass
         return 503, b"NO ANSWER"
 
 
-async def fetch(network: Network, address: str, path: str) -> tuple[int, bytes]:
+async def fetch(
+    network: Network, address: str, path: str, token: str | None = None
+) -> tuple[int, bytes]:
     """Send an HTTP/1.0 GET, read until the connection closes, and return status and body.
 
     Raises:
         OSError, trio.BrokenResourceError: the connection failed.
         ValueError: the response is malformed or too long.
     """
+    bearer = f"Authorization: Bearer {token}\r\n" if token else ""
     async with await network.open_stream(*split_address(address)) as stream:
-        await stream.send_all(f"GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n".encode())
+        await stream.send_all(f"GET {path} HTTP/1.0\r\nHost: {address}\r\n{bearer}\r\n".encode())
         response = bytearray()
         while chunk := await stream.receive_some(_CHUNK_BYTES):
             response += chunk

@@ -18,6 +18,7 @@ from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.configuration.worker_addresses import FIRST_WORKER, worker_name
 from chronosdb.node.datadir import worker_identity
+from chronosdb.node.datadir.admin_token import read_admin_token
 from chronosdb.node.datadir.bootstrap import bootstrap_record_path
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.worker_config import arguments, config_of
@@ -52,6 +53,7 @@ class Supervisor:
         self._config = config
         self._env = env or Environment()
         self._tls = NodeTls(self._env, config)
+        self._admin_token = read_admin_token(self._env.disk, config.admin_token_file)
         self._stop = trio.Event()
 
     def stop(self) -> None:
@@ -125,6 +127,7 @@ class Supervisor:
             async with connect(
                 _connect_address(workers[FIRST_WORKER].address),
                 tls=self._tls.workers_context(),
+                token=self._admin_token,
                 timeout=_JOIN_S,
             ) as db:
                 await admit(db, config, joining)

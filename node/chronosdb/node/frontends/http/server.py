@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, cast
 
@@ -15,11 +16,15 @@ from hypercorn.events import Closed, Event, RawData
 from hypercorn.trio.tcp_server import TCPServer
 from typing_extensions import override
 
+from chronosdb.node.api.access import Action, Credentials, Kind, Permission, Resource
+from chronosdb.node.api.service import Service
+from chronosdb.node.frontends.http.credentials import credentials_of
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, PrometheusExporter
 from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.streams import TcpStream, open_listeners
 from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
+from chronosdb.wire.errors import AuthError, Overloaded
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +50,7 @@ class Endpoints(ABC):
     unknown: Final[Response] = (404, TEXT, b"try /health, /ready or /metrics")
 
     @abstractmethod
-    async def respond(self, path: str) -> Response:
+    async def respond(self, path: str, credentials: Credentials) -> Response:
         """Return the HTTP response for the URL `path`, or a 404 response if it does not exist."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -56,9 +61,11 @@ class Endpoints(ABC):
             await self._respond(scope, send)
 
     async def _respond(self, scope: Scope, send: Send) -> None:
-        status, content_type, text = await self.respond(scope["path"])
+        status, content_type, text = await self.respond(scope["path"], credentials_of(scope))
         body = b"" if scope["method"] == "HEAD" else text
         headers = [(b"content-type", content_type.encode())]
+        if status == 401:
+            headers.append((b"www-authenticate", b"Bearer"))
         await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
@@ -74,9 +81,10 @@ class NodeEndpoints(Endpoints):
         self.in_sync: Callable[[], bool] = lambda: True
         #: None while the node is starting.
         self.metrics: PrometheusExporter | None = None
+        self.service: Service | None = None
 
     @override
-    async def respond(self, path: str) -> Response:
+    async def respond(self, path: str, credentials: Credentials) -> Response:
         match path:
             case "/health":
                 return 200, TEXT, b"OK"
@@ -86,8 +94,8 @@ class NodeEndpoints(Endpoints):
                 return 200, TEXT, b"READY"
             case "/ready" | "/in-sync" if self.ready:
                 return 503, TEXT, b"NO LEASE"
-            case "/metrics" if self.metrics is not None:
-                return 200, CONTENT_TYPE, await self.metrics.scrape()
+            case "/metrics" if self.metrics is not None and self.service is not None:
+                return await _scrape(self.metrics, self.service, credentials)
             case "/ready" | "/in-sync" | "/metrics":
                 return 503, TEXT, b"STARTING"
             case _:
@@ -110,6 +118,25 @@ class _HypercornStream:
             self.do_handshake = stream.handshake
             self.selected_alpn_protocol = lambda: "http/1.1"
             self.transport_stream = SimpleNamespace(socket=self.socket)
+
+
+async def _scrape(
+    metrics: PrometheusExporter, service: Service, credentials: Credentials
+) -> Response:
+    """Render the node's metrics, without the topics that the client may not describe."""
+    try:
+        session = await service.login(credentials)
+    except AuthError as error:
+        return 401, TEXT, f"{error}\nSend the header `Authorization: Bearer TOKEN`.\n".encode()
+    except Overloaded as error:
+        return 429, TEXT, error.message.encode()
+
+    def is_visible(topic: str) -> bool:
+        describe = Permission(Action.DESCRIBE, Resource(Kind.TOPIC, topic))
+        return session.policy.allows(session.principal, describe)
+
+    with closing(session):
+        return 200, CONTENT_TYPE, await metrics.scrape(is_visible)
 
 
 class _Connection(TCPServer):
