@@ -6,6 +6,7 @@ one, and takes no lock, so that signal handlers and finalizers can use it.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -15,6 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
+from anyio.lowlevel import current_token
 
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.errors import client_closed, client_forked
@@ -38,11 +40,15 @@ class Call(Generic[T]):
         """Call the function and store its outcome, unless the call was cancelled."""
         if self.result.done:
             return
-        with anyio.CancelScope() as self._scope:
-            try:
-                self.result.resolve(await self._function())
-            except Exception as error:  # noqa: BLE001 - raised in the calling thread
-                self.result.fail(error)
+        try:
+            with anyio.CancelScope() as self._scope:
+                value = await self._function()
+        except Exception as error:  # noqa: BLE001 - raised in the calling thread
+            self.result.fail(error)
+        else:
+            # Last, so that the woken thread does not have to wait for the interpreter lock.
+            if not self.result.done:
+                self.result.resolve(value)
 
     def cancel(self) -> None:
         """Cancel the call, so that its result is ConnectionLost. Runs on the event loop."""
@@ -57,6 +63,9 @@ class Portal:
     def __init__(self, tasks: TaskGroup) -> None:
         self._tasks = tasks
         self._schedule = loop_scheduler()
+        self._loop = current_token().native_token
+        #: On asyncio, calls run in native tasks, which cost half as much as those of a task group.
+        self._native: dict[Call[Any], asyncio.Task[None]] = {}
         self._process = os.getpid()
         self._thread = this_thread()
         self._closed = False
@@ -106,19 +115,27 @@ class Portal:
             if call.result.error is not None:
                 raise call.result.error
 
-    def abort(self) -> None:
-        """Cancel all calls and reject new ones."""
+    async def abort(self) -> None:
+        """Cancel all calls, reject new ones, and wait for their tasks."""
         self._closed = True
         for call in self._calls.copy():
             call.cancel()
+        if self._native:
+            with anyio.CancelScope(shield=True):
+                await asyncio.wait(self._native.values())
 
     def _spawn(self, call: Call[Any]) -> None:
-        if not self._closed:
-            self._tasks.start_soon(self._run, call, name="chronosdb-call")
+        if self._closed:
+            return
+        if isinstance(self._loop, asyncio.AbstractEventLoop):
+            self._native[call] = self._loop.create_task(self._run(call))
+        else:
+            self._tasks.start_soon(self._run, call)
 
     async def _run(self, call: Call[Any]) -> None:
         await call.run()
         self._calls.discard(call)
+        self._native.pop(call, None)
 
 
 @asynccontextmanager
@@ -130,4 +147,4 @@ async def open_portal() -> AsyncIterator[Portal]:
             yield portal
             await portal.close()
         finally:
-            portal.abort()
+            await portal.abort()
