@@ -27,7 +27,7 @@ from chronosdb.wire.limits import (
 from chronosdb.wire.times import is_now
 from chronosdb.wire.units import parse_duration_ms
 
-MODES: Final = ("ordered", "shared")
+MODES: Final = ("ordered", "shared", "keyed")
 STARTS: Final = ("earliest", "latest")
 #: Acknowledgement levels, indexed by their wire value.
 ACKS: Final = ("leader", "quorum", "all")
@@ -108,9 +108,9 @@ def check_safety(replication: object, min_insync: object, acks: object) -> dict[
 
 
 def check_mode(mode: object) -> str:
-    """Validate a group's delivery mode: "ordered" or "shared"."""
+    """Validate a group's delivery mode: "ordered", "shared" or "keyed"."""
     if mode not in MODES:
-        raise InvalidArgument(f"mode must be 'ordered' or 'shared', not {_shown(mode)}")
+        raise InvalidArgument(f"mode must be 'ordered', 'shared' or 'keyed', not {_shown(mode)}")
     return str(mode)
 
 
