@@ -137,7 +137,7 @@ async def test_invalid_argument_fails_only_its_own_call() -> None:
         await buffered.flush()
     assert len(broker.stored) == 1
     wrong: Any
-    for wrong in (None, "5ms", -1, math.nan):
+    for wrong in (None, b"5ms", -1, math.nan):
         with pytest.raises(InvalidArgument, match="linger must be 0 or more seconds"):
             check_linger(wrong)
 

@@ -86,9 +86,9 @@ async def test_relative_due_time_is_flagged() -> None:
 @pytest.mark.parametrize(
     ("times", "expires_ts"),
     [
-        ({"at": 5, "expires_at": 6}, 6),
+        ({"at": 0, "expires_at": 1}, 1),
         ({"expires_at": dt.datetime(2030, 1, 1, tzinfo=dt.UTC)}, 1_893_456_000_000),
-        ({"at": 5, "expires_after": 1.5}, 1505),
+        ({"at": 1, "expires_after": 1.5}, 1501),
         ({"after": 1, "expires_after": 1.5}, WALL_MS + 2500),
         ({"expires_after": 0.0001}, WALL_MS + 1),
         ({}, None),
@@ -111,15 +111,15 @@ async def test_an_expiry_is_a_time_or_counts_from_the_due_time(
     [
         ({"at": 1, "after": 1}, TypeError),
         ({"expires_at": 1, "expires_after": 1}, TypeError),
-        ({"at": 5, "expires_at": 5}, InvalidArgument),
-        ({"at": 5, "expires_after": 0}, InvalidArgument),
+        ({"at": 1, "expires_at": 1}, InvalidArgument),
+        ({"at": 1, "expires_after": 0}, InvalidArgument),
         ({"at": dt.datetime(2030, 1, 1)}, TypeError),  # noqa: DTZ001 - the mistake under test
         ({"after": -1}, InvalidArgument),
         ({"message_id": ""}, InvalidArgument),
         ({"message_id": "x" * 129}, InvalidArgument),
         ({"key": b""}, InvalidArgument),
         ({"meta": {"a": []}}, InvalidArgument),
-        ({"payload": "text"}, InvalidArgument),
+        ({"payload": 7}, InvalidArgument),
         ({"payload": bytes(4 * 2**20 + 1)}, InvalidArgument),
         ({"topic": "a/b"}, InvalidArgument),
         ({"acks": "most"}, InvalidArgument),

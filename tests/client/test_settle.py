@@ -208,7 +208,7 @@ async def test_invalid_durations_are_rejected(seconds: float) -> None:
         assert not node.got(m.Nack)
 
 
-@pytest.mark.parametrize("arguments", [{"delay": "1"}, {"reason": 5}])
+@pytest.mark.parametrize("arguments", [{"delay": b"1"}, {"reason": 5}])
 @both_backends
 async def test_arguments_of_other_types_are_refused(arguments: dict[str, Any]) -> None:
     async with consuming(1) as (_, _, events):

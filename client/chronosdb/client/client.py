@@ -545,12 +545,12 @@ class Client:
     @property
     def dlq(self) -> DeadLetters:
         """The API for listing, redriving and purging dead letters."""
-        return DeadLetters(self._cluster, self._topics)
+        return DeadLetters(self._cluster, self._topics, self._seams.now_ms)
 
     @property
     def schedules(self) -> Schedules:
         """The API for managing recurring schedules."""
-        return Schedules(self._cluster)
+        return Schedules(self._cluster, self._seams.now_ms)
 
     @property
     def cluster(self) -> ClusterAdmin:

@@ -7,7 +7,6 @@ last line on standard error gives the reason); 2 for invalid configuration.
 from __future__ import annotations
 
 import faulthandler
-import json
 import logging
 import signal
 import sys
@@ -26,6 +25,7 @@ from chronosdb.node.datadir.worker_identity import has_workers_identity
 from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.runtime import gc_tuning, open_files
+from chronosdb.node.runtime.log_format import JsonLines, TextLines
 from chronosdb.node.runtime.threads import shorten_switch_interval
 from chronosdb.node.workers.process import WorkerFailed
 from chronosdb.node.workers.supervisor import Ready, Supervisor
@@ -157,31 +157,9 @@ class _Announcement:
         click.echo(f"chronos-node {value.name} ready on {value.address}")
 
 
-class _JsonLines(logging.Formatter):
-    """Formats each log record as one line of JSON."""
-
-    def __init__(self, worker: str) -> None:
-        super().__init__()
-        self._labels = {"worker": worker} if worker else {}
-
-    def format(self, record: logging.LogRecord) -> str:
-        line = {
-            "ts": self.formatTime(record, "%Y-%m-%dT%H:%M:%S%z"),
-            "level": record.levelname.lower(),
-            **self._labels,
-            "logger": record.name,
-            "message": record.getMessage(),
-        }
-        if record.exc_info:
-            line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(line)
-
-
 def _set_up_logging(config: Config, worker: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
-    prefix = f"{worker} " if worker else ""
-    text = logging.Formatter(f"%(asctime)s %(levelname)-7s {prefix}%(name)s: %(message)s")
-    handler.setFormatter(_JsonLines(worker) if config.log_format == "json" else text)
+    handler.setFormatter(JsonLines(worker) if config.log_format == "json" else TextLines(worker))
     logging.basicConfig(level=config.log_level.upper(), handlers=[handler])
     # PySyncObj logs internal details; the node logs the relevant events itself.
     logging.getLogger("pysyncobj").setLevel(logging.ERROR)

@@ -22,6 +22,7 @@ from chronosdb.testing.clock import LeapingClock, WallClock
 from chronosdb.testing.deliveries import Delivered, DeliveryRecorder
 from chronosdb.testing.machine import Machine
 from chronosdb.wire import epoch_ms
+from chronosdb.wire.event import Duration, Time
 
 #: The default initial time of a broker's wall clock.
 START: Final = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
@@ -49,8 +50,8 @@ class Broker:
         ConfigError: the settings contradict each other.
     """
 
-    def __init__(self, start: dt.datetime | int = START, *, seed: int = 0, **settings: Any) -> None:
-        self._start_ms = epoch_ms(start)
+    def __init__(self, start: Time = START, *, seed: int = 0, **settings: Any) -> None:
+        self._start_ms = epoch_ms(start, "start")
         self._seed = seed
         self._settings = settings
         self._stack = AsyncExitStack()
@@ -99,7 +100,7 @@ class Broker:
     async def connect(
         self,
         *,
-        timeout: float = 10.0,  # noqa: ASYNC109 - applies to each request, not to this call
+        timeout: Duration = 10.0,  # noqa: ASYNC109 - applies to each request, not to this call
         client_name: str | None = None,
     ) -> AsyncIterator[Client]:
         """Connect a real client. The client and its consumers reconnect after a node crash.
@@ -132,7 +133,7 @@ class Broker:
         )
         await self.advance_to(self.now_ms + span // _MILLISECOND)
 
-    async def advance_to(self, when: dt.datetime | int) -> None:
+    async def advance_to(self, when: Time) -> None:
         """Advance virtual time to `when`, and return once all tasks are blocked.
 
         Time stops at each of the node's deadlines. Your own sleeping tasks wake at the next such
@@ -142,7 +143,7 @@ class Broker:
             ValueError: `when` is in the past.
             TypeError: `when` is a naive datetime.
         """
-        when_ms = epoch_ms(when)
+        when_ms = epoch_ms(when, "when")
         if when_ms < self.now_ms:
             raise ValueError(
                 f"{when} is {self.now_ms - when_ms} ms in the past, and time only goes forward;"

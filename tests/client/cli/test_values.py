@@ -7,54 +7,15 @@ import math
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from chronosdb.client.cli.output import json_line, printable
+from chronosdb.client.cli.output import json_line
 from chronosdb.client.cli.values import (
     bytes_fields,
     bytes_text,
     format_time,
     json_meta,
     parse_setting,
-    parse_time_ms,
 )
-
-
-@pytest.mark.parametrize(
-    ("text", "ms"),
-    [
-        ("1970-01-01T00:00:01Z", 1_000),
-        ("1970-01-01T02:00:00.5+02:00", 500),
-        ("1970-01-01T00:00:00.0001Z", 1),
-        ("1969-12-31T23:59:59Z", -1_000),
-        ("1900000000000", 1_900_000_000_000),
-        ("-5", -5),
-    ],
-)
-def test_times_are_parsed_and_rounded_up_to_milliseconds(text: str, ms: int) -> None:
-    assert parse_time_ms(text) == ms
-
-
-@pytest.mark.parametrize(
-    ("text", "message"),
-    [
-        ("2030-01-31T08:00:00", "has no time zone"),
-        ("2030-01-31", "has no time zone"),
-        ("tomorrow", "not a valid time"),
-        ("", "not a valid time"),
-        ("9223372036854775807", "is outside"),
-        ("9" * 30, "not a valid time"),
-    ],
-)
-def test_invalid_times_are_rejected(text: str, message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        parse_time_ms(text)
-
-
-@given(st.integers(-62_135_596_800_000, 253_402_300_799_999))
-def test_formatted_times_round_trip(ms: int) -> None:
-    assert parse_time_ms(format_time(ms)) == ms
 
 
 def test_out_of_range_years_are_formatted_as_numbers() -> None:
@@ -85,15 +46,6 @@ def test_an_unsupported_header_type_converts_to_a_string() -> None:
 
 def test_long_payloads_are_truncated() -> None:
     assert bytes_text(b"x" * 5000).endswith("x… (5000 bytes)")
-
-
-@given(st.text())
-def test_all_control_characters_are_escaped(text: str) -> None:
-    assert printable(text).isprintable()
-
-
-def test_escapes_are_readable() -> None:
-    assert printable("\x1b[2J\n") == "\\x1b[2J\\n"
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import anyio
 
-from chronosdb.client.arguments import check_count, check_name, check_rate
+from chronosdb.client.arguments import check_count, check_name, check_rate, time_ms
 from chronosdb.client.checked_column import checked_column
 from chronosdb.client.consuming.runs import Run, encode_runs, runs_of
 from chronosdb.client.meta import decode_meta
@@ -28,7 +28,7 @@ from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import NotFound
-from chronosdb.wire.event import MessageId, MetaValue, Time, epoch_ms
+from chronosdb.wire.event import MessageId, MetaValue, Time
 from chronosdb.wire.json_payload import decode_json
 from chronosdb.wire.letters import SUFFIX, FailureInfo, dead_letter_topic, split_failure_info
 
@@ -267,7 +267,8 @@ class DeadLetters:
     call `reset_group("<topic>.dlq", "chronos.redrive", to="earliest")`.
     """
 
-    def __init__(self, cluster: Cluster, topics: Topics) -> None:
+    def __init__(self, cluster: Cluster, topics: Topics, now_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
         self._cluster = cluster
         self._topics = topics
 
@@ -342,7 +343,7 @@ class DeadLetters:
             NotFound: no such topic.
             TypeError: `before` is a naive datetime.
         """
-        before_ms = None if before is None else epoch_ms(before, "before")
+        before_ms = None if before is None else time_ms("before", before, self._now_ms)
         count = 0
         async for page in self._pages(topic, _filter(ids, group, before_ms)):
             await self._settle(topic, page, "purged")

@@ -9,12 +9,21 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from chronosdb.client.arguments import check_count, check_name, check_text, span_ms
+from chronosdb.client.arguments import check_count, check_name, check_text, span_ms, time_ms
 from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.event import Meta, MetaValue, check_key, epoch_ms
+from chronosdb.wire.event import (
+    Data,
+    Duration,
+    Key,
+    Meta,
+    MetaValue,
+    Time,
+    check_key,
+)
+from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import (
     MAX_CRON_CHARS,
     MAX_PREVIEW,
@@ -23,14 +32,13 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_PAYLOAD_BYTES,
 )
 from chronosdb.wire.messages.schedules import AUTO
+from chronosdb.wire.zones import zone_name
 
 #: Only keeps values encodable; the node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62
 #: The lowest feature level of a node that accepts `AUTO`.
 _AUTO_LEVEL: Final = 1
 _CATCH_UPS: Final = ("all", "latest", "none")
-
-Time = dt.datetime | int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,24 +74,26 @@ class Schedule:
 class Schedules:
     """Management of recurring schedules, available as `Client.schedules`."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, now_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
         self._cluster = cluster
 
     async def put(
         self,
         name: str,
         topic: str,
-        payload: bytes,
+        payload: Data | None = None,
         *,
+        json: object = NO_JSON,
         cron: str | None = None,
-        every: float | None = None,
-        tz: str = "UTC",
-        key: bytes | None = None,
+        every: Duration | None = None,
+        tz: str | dt.tzinfo = "UTC",
+        key: Key | None = None,
         meta: Meta | None = None,
         gap: str = AUTO,
         fold: str = AUTO,
-        catch_up: str | float = "all",
-        jitter: float = 0.0,
+        catch_up: Duration = "all",
+        jitter: Duration = 0.0,
         start: Time | None = None,
         end: Time | None = None,
         paused: bool | None = None,
@@ -98,11 +108,12 @@ class Schedules:
             name: The schedule's unique name.
             topic: The topic to publish to.
             payload: The body of each event.
+            json: A value to encode as the payload instead.
             cron: Five fields (minute hour day month weekday), six with seconds first, or an alias
                 such as "@daily".
-            every: An interval in seconds. The first occurrence is at `start`, or one interval from
+            every: A fixed interval. The first occurrence is at `start`, or one interval from
                 now.
-            tz: The IANA time zone for `cron`.
+            tz: The IANA time zone for `cron`, by name or as a `ZoneInfo`.
             key: The routing key of each event.
             meta: The headers of each event.
             gap: For local times skipped when clocks go forward: "skip" the occurrence, or "shift"
@@ -125,12 +136,22 @@ class Schedules:
             Overloaded: there are too many schedules.
         """
         check_name("topic", topic)
-        if not isinstance(payload, bytes) or len(payload) > MAX_SCHEDULE_PAYLOAD_BYTES:
+        payload = payload_of(payload, json)
+        if len(payload) > MAX_SCHEDULE_PAYLOAD_BYTES:
             raise InvalidArgument(
-                "a schedule's payload must be bytes, of length at most"
+                "a schedule's payload must have a length in bytes of at most"
                 f" {MAX_SCHEDULE_PAYLOAD_BYTES}"
             )
-        when = _timetable(cron, every, tz, gap, fold, start=start, end=end, jitter=jitter)
+        when = _timetable(
+            cron,
+            every,
+            tz,
+            gap,
+            fold,
+            start=self._time("start", start),
+            end=self._time("end", end),
+            jitter=jitter,
+        )
         checked_key = None if key is None else check_key(key)
         raw_meta = encode_meta(meta or {})
         if len(raw_meta) > MAX_SCHEDULE_META_BYTES:
@@ -203,8 +224,8 @@ class Schedules:
         name: str | None = None,
         *,
         cron: str | None = None,
-        every: float | None = None,
-        tz: str = "UTC",
+        every: Duration | None = None,
+        tz: str | dt.tzinfo = "UTC",
         gap: str = AUTO,
         fold: str = AUTO,
         start: Time | None = None,
@@ -226,10 +247,19 @@ class Schedules:
             raise TypeError("pass either a schedule name or a rule (cron= or every=), not both")
         what: str | m.Timetable
         if name is None:
-            what = _timetable(cron, every, tz, gap, fold, start=start, end=end, jitter=0)
+            what = _timetable(
+                cron,
+                every,
+                tz,
+                gap,
+                fold,
+                start=self._time("start", start),
+                end=self._time("end", end),
+                jitter=0,
+            )
         else:
             what = _check_schedule(name)
-        after_ms = None if after is None else epoch_ms(after)
+        after_ms = self._time("after", after)
         wanted = check_count("count", count, 1, MAX_PREVIEW)
         older = what if isinstance(what, str) else _without_auto(what)
         reply = await self._cluster.call_compatible(
@@ -240,29 +270,32 @@ class Schedules:
         )
         return reply.occurrences
 
+    def _time(self, what: str, time: Time | None) -> int | None:
+        return None if time is None else time_ms(what, time, self._now_ms)
+
     async def _schedule(self, make_request: Callable[[int], m.Message]) -> Schedule:
         return _schedule((await self._cluster.call(make_request, m.ScheduleReply)).schedule)
 
 
 def _timetable(
     cron: str | None,
-    every: float | None,
-    tz: str,
+    every: Duration | None,
+    tz: str | dt.tzinfo,
     gap: str,
     fold: str,
     *,
-    start: Time | None,
-    end: Time | None,
-    jitter: float,
+    start: int | None,
+    end: int | None,
+    jitter: Duration,
 ) -> m.Timetable:
     return m.Timetable(
         cron=None if cron is None else check_text("cron", cron, MAX_CRON_CHARS),
         every_ms=None if every is None else span_ms("every", every, _SPAN_MAX_MS),
-        tz=check_text("tz", tz, 64),
+        tz=zone_name(tz),
         gap=check_text("gap", gap, 64),
         fold=check_text("fold", fold, 64),
-        start_ms=None if start is None else epoch_ms(start),
-        end_ms=None if end is None else epoch_ms(end),
+        start_ms=start,
+        end_ms=end,
         jitter_ms=span_ms("jitter", jitter, _SPAN_MAX_MS),
     )
 
@@ -275,8 +308,8 @@ def _without_auto(timetable: m.Timetable) -> m.Timetable:
     )
 
 
-def _catch_up(value: str | float) -> str | int:
-    if isinstance(value, str):
+def _catch_up(value: Duration) -> str | int:
+    if isinstance(value, str) and value.isalpha():
         if value not in _CATCH_UPS:
             raise InvalidArgument(
                 f"catch_up must be one of {', '.join(_CATCH_UPS)}, or seconds, not {value[:64]!r}"

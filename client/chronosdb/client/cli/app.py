@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Mapping, Sequence
 from importlib.metadata import EntryPoint, entry_points
 from typing import Any, Final, NoReturn
@@ -17,6 +18,7 @@ from chronosdb.client.cli.exits import Exit, outcome
 from chronosdb.client.cli.output import printable
 from chronosdb.client.cli.plugins import load_command
 from chronosdb.client.runtime.standard_streams import open_closed_streams
+from chronosdb.client.time_warning import ImplausibleTimeWarning
 
 _PLUGINS: Final = "chronosdb.commands"
 _PACKAGE: Final = "chronosdb.client.cli"
@@ -73,7 +75,9 @@ def run(argv: Sequence[str], **overrides: Any) -> int:
     Tests pass `overrides` to replace defaults, such as the function that connects to a node.
     """
     try:
-        _invoke(argv, overrides)
+        # Times were checked as text. The library sees only numbers, and would doubt a date in 1970.
+        with warnings.catch_warnings(action="ignore", category=ImplausibleTimeWarning):
+            _invoke(argv, overrides)
         sys.stdout.flush()
     except click.exceptions.Exit as done:
         return done.exit_code

@@ -11,12 +11,16 @@ import click
 from chronosdb.client import Client, Delivery, DeliveryBatch, Subscription
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.output import json_line
+from chronosdb.client.cli.time_options import (
+    cli_start,
+    tz_option,
+)
 from chronosdb.client.cli.values import (
+    Seconds,
     bytes_fields,
     bytes_text,
     format_time,
     json_meta,
-    parse_start,
     parsed_by,
 )
 from chronosdb.wire.limits import MAX_CREDITS
@@ -37,7 +41,7 @@ Start: TypeAlias = str | int
 @click.option(
     "--until-idle",
     "idle_s",
-    type=click.FloatRange(min=0, min_open=True),
+    type=Seconds(min=0, min_open=True),
     metavar="SECONDS",
     help="Stop after this many seconds without an event.",
 )
@@ -52,9 +56,10 @@ Start: TypeAlias = str | int
     "--start",
     metavar="earliest|latest|TIME",
     default="earliest",
-    callback=parsed_by(parse_start),
+    callback=parsed_by(cli_start),
     help="Starting position if the group is new.  [default: earliest]",
 )
+@tz_option
 @click.option(
     "--ack/--no-ack",
     default=True,

@@ -12,12 +12,15 @@ from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted
+from chronosdb.client.cli.time_options import (
+    cli_bound,
+    tz_option,
+)
 from chronosdb.client.cli.values import (
     bytes_fields,
     bytes_text,
     format_time,
     json_meta,
-    parse_time_ms,
     parsed_by,
 )
 
@@ -116,9 +119,10 @@ def redrive(
     "--before",
     "before_ms",
     metavar="TIME",
-    callback=parsed_by(parse_time_ms),
+    callback=parsed_by(cli_bound),
     help="Select only events that were dead-lettered before this time.",
 )
+@tz_option
 @yes_option
 @pass_app
 def purge(

@@ -10,7 +10,16 @@ from chronosdb.client import GroupInfo, GroupMove, GroupSummary
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.output import counted
-from chronosdb.client.cli.values import format_age, format_time, parse_start, parsed_by, struct_json
+from chronosdb.client.cli.time_options import (
+    cli_start,
+    tz_option,
+)
+from chronosdb.client.cli.values import (
+    format_age,
+    format_time,
+    parsed_by,
+    struct_json,
+)
 
 
 @click.group(cls=Group)
@@ -82,10 +91,11 @@ def show(app: App, topic: str, name: str) -> None:
 @click.option(
     "--to",
     required=True,
-    callback=parsed_by(parse_start),
+    callback=parsed_by(cli_start),
     metavar="earliest|latest|TIME",
     help="Where the group resumes. A time selects the first event fired at or after it.",
 )
+@tz_option
 @click.option("--dry-run", is_flag=True, help="Show the new positions without changing anything.")
 @click.option("--force", is_flag=True, help="Reset even if the group has connected members.")
 @pass_app

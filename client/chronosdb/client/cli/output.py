@@ -21,6 +21,8 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
+from chronosdb.wire.text import printable as printable  # noqa: PLC0414 - re-exported
+
 #: Progress callback: takes the bytes processed since the last call and a status text.
 Advance = Callable[[int, str], None]
 #: Minimum width of the name column in `Output.key_values`.
@@ -110,10 +112,3 @@ def json_line(value: Any) -> str:
 def counted(count: int, noun: str) -> str:
     """Format a count with its noun, such as "1 event" or "2,000 events"."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
-
-
-def printable(text: str) -> str:
-    """Escape control characters, so that published data cannot control the terminal."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

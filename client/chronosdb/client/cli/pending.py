@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 import click
 
 from chronosdb.client import ChangeResult, Client, StoredEvent
+from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.get import event_as_json
 from chronosdb.client.cli.output import counted
-from chronosdb.client.cli.values import bytes_text, format_time, parse_time_ms, parsed_by
-from chronosdb.wire.units import parse_duration_ms
+from chronosdb.client.cli.time_options import (
+    cli_bound,
+    cli_time,
+    tz_option,
+)
+from chronosdb.client.cli.values import bytes_text, format_time, parsed_by
+from chronosdb.wire.times import parse_delay_ms
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -26,8 +33,9 @@ def pending() -> None:
 
 def _filter_options(command: F) -> F:
     """Add the options that select pending events."""
-    time = parsed_by(parse_time_ms)
+    time = parsed_by(cli_bound)
     for option in (
+        tz_option,
         click.option("--key", help="Only events published with this key."),
         click.option(
             "--end",
@@ -98,6 +106,7 @@ def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: s
 @_filter_options
 @click.option("--all", "everything", is_flag=True, help="Cancel every pending event of TOPIC.")
 @click.option("--dry-run", is_flag=True, help="Count the matching events without cancelling them.")
+@yes_option
 @pass_app
 def cancel(
     app: App,
@@ -109,10 +118,12 @@ def cancel(
     key: str | None,
     everything: bool,
     dry_run: bool,
+    yes: bool,
 ) -> None:
     """Cancel pending events of TOPIC.
 
-    Select one event by ID, or many with --start, --end, --key or --all.
+    Select one event by ID, or many with --start, --end, --key or --all. On a terminal, the command
+    asks before it cancels more than one event.
     """
     if message_id is not None:
         if start_ms is not None or end_ms is not None or everything or dry_run:
@@ -124,6 +135,11 @@ def cancel(
         return
     if start_ms is None and end_ms is None and key is None and not everything:
         raise click.UsageError("No events selected: pass an ID, --start, --end, --key or --all.")
+    if not (yes or dry_run) and sys.stdin.isatty() and sys.stderr.isatty():
+        found = app.run(
+            lambda db: db.count_pending(topic, start=start_ms, end=end_ms, key=_key(key))
+        )
+        confirm(f'Cancel {counted(found, "pending event")} of topic "{topic}"?', yes=found <= 1)
     number = app.run(
         lambda db: db.cancel_where(
             topic, start=start_ms, end=end_ms, key=_key(key), dry_run=dry_run
@@ -141,14 +157,15 @@ def cancel(
 @click.option(
     "--at",
     "at_ms",
-    callback=parsed_by(parse_time_ms),
+    callback=parsed_by(cli_time),
     metavar="TIME",
     help="New due time: ISO-8601 with a zone, or epoch ms.",
 )
+@tz_option
 @click.option(
     "--after",
     "after_ms",
-    callback=parsed_by(parse_duration_ms),
+    callback=parsed_by(parse_delay_ms),
     metavar="DURATION",
     help="New delay from now, such as 30s, 5m, 2h or 1d.",
 )

@@ -12,13 +12,16 @@ from click.core import ParameterSource
 from chronosdb.client import Client, Schedule
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.output import counted
+from chronosdb.client.cli.time_options import (
+    cli_bound,
+    remember_zone,
+)
 from chronosdb.client.cli.values import (
     bytes_fields,
     bytes_text,
     format_time,
     json_meta,
     parse_header,
-    parse_time_ms,
     parsed_by,
 )
 from chronosdb.wire.units import format_duration, parse_duration_ms
@@ -35,7 +38,7 @@ def schedule() -> None:
 
 def _rule_options(command: F) -> F:
     """Add the options that define a recurrence rule."""
-    time = parsed_by(parse_time_ms)
+    time = parsed_by(cli_bound)
     for option in (
         click.option(
             "--end",
@@ -70,9 +73,11 @@ def _rule_options(command: F) -> F:
         click.option(
             "--tz",
             default="UTC",
+            is_eager=True,
+            callback=parsed_by(_zone),
             show_default=True,
             metavar="ZONE",
-            help="Time zone of --cron, such as Europe/Berlin.",
+            help="Time zone of --cron, such as Europe/Berlin. If given, also of times without one.",
         ),
         click.option(
             "--every",
@@ -89,6 +94,12 @@ def _rule_options(command: F) -> F:
     ):
         command = option(command)
     return command
+
+
+def _zone(text: str) -> str:
+    """Apply an explicit --tz to zoneless times. The default, UTC, would be a guess."""
+    source = click.get_current_context().get_parameter_source("tz")
+    return text if source is click.core.ParameterSource.DEFAULT else remember_zone(text)
 
 
 def _seconds() -> Callable[[click.Context, click.Parameter, Any], Any]:
@@ -213,7 +224,7 @@ def delete(app: App, name: str) -> None:
 @_rule_options
 @click.option(
     "--after",
-    callback=parsed_by(parse_time_ms),
+    callback=parsed_by(cli_bound),
     metavar="TIME",
     help="Show occurrences after this time.  [default: now]",
 )

@@ -13,7 +13,7 @@ from chronosdb.client import Client, NodeStats
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.live import screen
 from chronosdb.client.cli.trend import TopicTrend, Trend, bars
-from chronosdb.client.cli.values import format_age, format_bytes, struct_json
+from chronosdb.client.cli.values import Seconds, format_age, format_bytes, struct_json
 from chronosdb.wire.errors import ChronosError
 
 #: Each bar covers three minutes.
@@ -39,7 +39,7 @@ _NOTE: Final = (
 @click.option("--once", is_flag=True, help="Print one sample and exit.")
 @click.option(
     "--interval",
-    type=click.FloatRange(min=0.1, max=3600),
+    type=Seconds(min=0.1, max=3600),
     default=2.0,
     show_default=True,
     metavar="SECONDS",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import datetime as dt
 import math
 import re
 from collections.abc import Callable, Mapping
@@ -11,43 +10,31 @@ from typing import Any, Final
 
 import click
 
-from chronosdb.wire.event import MetaValue, check_time, epoch_ms
+from chronosdb.wire.epoch import format_time as format_time  # noqa: PLC0414 - re-exported
+from chronosdb.wire.event import MetaValue
+from chronosdb.wire.text import quoted
+from chronosdb.wire.times import parse_time_ms as parse_time_ms  # noqa: PLC0414
 from chronosdb.wire.units import format_bytes as format_bytes  # noqa: PLC0414 - re-exported
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
-_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-_EPOCH_MS: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 #: Human-readable output truncates payloads to this length.
 _SHOWN_CHARS: Final = 200
 
 
-def parse_time_ms(text: str) -> int:
-    """Parse an ISO-8601 time with a zone, or epoch milliseconds, into epoch milliseconds.
+class Seconds(click.FloatRange):
+    """An option type for a number of seconds that also accepts a duration such as "500ms"."""
 
-    Raises:
-        ValueError: the time is malformed, has no zone or is out of range.
-    """
-    if _EPOCH_MS.fullmatch(text):
-        return check_time(int(text))
-    try:
-        time = dt.datetime.fromisoformat(text)
-    except ValueError:
-        raise ValueError(
-            f'"{text}" is not a valid time; use ISO-8601 with a zone, such as'
-            " 2030-01-31T08:00:00Z, or epoch milliseconds"
-        ) from None
-    if time.tzinfo is None:
-        raise ValueError(f'"{text}" has no time zone; end it with Z or an offset such as +02:00')
-    return epoch_ms(time)
-
-
-def format_time(ms: int) -> str:
-    """Format epoch ms as ISO-8601 in UTC, or as a number if the year is out of range."""
-    try:
-        time = _EPOCH + dt.timedelta(milliseconds=ms)
-    except OverflowError:
-        return f"{ms}ms"
-    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            seconds = float(value)
+        except ValueError:
+            try:
+                seconds = parse_duration_ms(value) / 1000
+            except ValueError as error:
+                self.fail(str(error), param, ctx)
+        if math.isnan(seconds):
+            self.fail("nan is not a number of seconds", param, ctx)
+        return super().convert(seconds, param, ctx)
 
 
 def format_age(ms: int) -> str:
@@ -106,7 +93,7 @@ def parse_header(text: str) -> tuple[str, str]:
     """
     name, equals, value = text.partition("=")
     if not name or not equals:
-        raise ValueError(f'"{text}" is not NAME=VALUE')
+        raise ValueError(f"{quoted(text)} is not NAME=VALUE")
     return name, value
 
 
@@ -126,7 +113,7 @@ def parse_setting(text: str) -> tuple[str, int]:
         return name, parse_duration_ms(value)
     if name.endswith("_bytes"):
         return name, parse_size_bytes(value)
-    raise ValueError(f'"{value}" is not a whole number')
+    raise ValueError(f"{quoted(value)} is not a whole number")
 
 
 def parsed_by(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, Any], Any]:

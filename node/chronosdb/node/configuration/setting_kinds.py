@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any, Final
 
 from chronosdb.wire.limits import NAME_PATTERN
+from chronosdb.wire.text import quoted
 from chronosdb.wire.units import (
     format_duration,
     format_size,
     parse_duration_ms,
     parse_size_bytes,
 )
+
+_TRUE: Final = frozenset({"true", "yes", "on", "1"})
+_FALSE: Final = frozenset({"false", "no", "off", "0"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +69,13 @@ Nodes = tuple[tuple[str, Address], ...]
 
 
 def choice(*words: str) -> Kind:
-    """Return a value type that accepts exactly one of `words`."""
+    """Return a value type that accepts one of the lower-case `words`, in any case."""
 
     def read(text: str) -> str:
-        if text not in words:
-            raise ValueError(f'"{text}" is not one of: {", ".join(words)}')
-        return text
+        word = text.strip().lower()
+        if word not in words:
+            raise ValueError(f"{quoted(text)} is not one of: {', '.join(words)}")
+        return word
 
     return Kind("|".join(words), read)
 
@@ -76,7 +83,17 @@ def choice(*words: str) -> Kind:
 def _read_path(text: str) -> str:
     if not text or "\0" in text:
         raise ValueError("a path must not be empty or contain NUL")
-    return text
+    if not text.startswith("~"):
+        return text
+    if os.path.lexists(text):
+        # Version 0.1.0 took "~" literally. Expanding it now would hide that node's data.
+        return f"./{text}"
+    try:
+        return str(Path(text).expanduser())
+    except RuntimeError:
+        raise ValueError(
+            f"{quoted(text)} has no known home directory; write the full path"
+        ) from None
 
 
 def _read_path_or_nothing(text: str) -> str:
@@ -85,21 +102,25 @@ def _read_path_or_nothing(text: str) -> str:
 
 def _read_name_or_nothing(text: str) -> str:
     if text and not re.match(NAME_PATTERN, text):
-        raise ValueError(f'"{text}" is not a name: use only letters, digits, ".", "_" and "-"')
+        raise ValueError(
+            f'{quoted(text)} is not a name: use only letters, digits, ".", "_" and "-"'
+        )
     return text
 
 
 def _read_integer(text: str) -> int:
+    text = text.strip()
     # `int` would also accept "1_0", non-ASCII digits and numbers of any length.
     if not (text.isascii() and text.isdigit() and len(text) <= 18):
-        raise ValueError(f'"{text}" is not a whole number, such as 5')
+        raise ValueError(f"{quoted(text)} is not a whole number, such as 5")
     return int(text)
 
 
 def _read_boolean(text: str) -> bool:
-    if text not in {"true", "false"}:
-        raise ValueError(f'"{text}" is neither true nor false')
-    return text == "true"
+    word = text.strip().lower()
+    if word not in _TRUE | _FALSE:
+        raise ValueError(f"{quoted(text)} is neither true nor false")
+    return word in _TRUE
 
 
 def _show_boolean(value: object) -> str:
@@ -107,21 +128,21 @@ def _show_boolean(value: object) -> str:
 
 
 def _read_address(text: str) -> Address:
-    host, colon, port = text.rpartition(":")
+    host, colon, port = text.strip().rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     # An IPv6 address needs its brackets, or its last group would be taken for a port.
     if not colon or not bare or (":" in host and bare == host):
         raise ValueError(
-            f'"{text}" is not HOST:PORT, such as "127.0.0.1:9000" or "[::1]:9000";'
+            f'{quoted(text)} is not HOST:PORT, such as "127.0.0.1:9000" or "[::1]:9000";'
             ' for every address write "0.0.0.0:9000"'
         )
     if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= 65_535):
-        raise ValueError(f'the port of "{text}" is not a number from 0 to 65535')
+        raise ValueError(f"the port of {quoted(text)} is not a number from 0 to 65535")
     try:
         bare.encode("idna")
     except UnicodeError:
         raise ValueError(
-            f'"{bare}" is not a valid host: each part between dots must have 1 to 63 characters'
+            f"{quoted(bare)} is not a valid host: each part between dots must have 1 to 63 characters"
         ) from None
     return Address(bare, int(port))
 
@@ -130,12 +151,14 @@ def read_dialled(text: str) -> Address:
     """Parse an address to connect to; raise ValueError if it is malformed, wildcard or port 0."""
     address = _read_address(text)
     if address.is_wildcard or not address.port:
-        raise ValueError(f'"{text}" is not a connectable address: give a specific host and port')
+        raise ValueError(
+            f"{quoted(text)} is not a connectable address: give a specific host and port"
+        )
     return address
 
 
 def _read_address_or_off(text: str) -> Address | None:
-    return None if text == "off" else _read_address(text)
+    return None if text.strip().lower() == "off" else _read_address(text)
 
 
 def _show_address_or_off(address: Address | None) -> str:
@@ -156,9 +179,9 @@ def read_nodes(text: str) -> Nodes:
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, equals, address = part.partition("=")
         if not equals or not re.match(NAME_PATTERN, name):
-            raise ValueError(f'"{part}" is not NAME=HOST:PORT, such as "n1=10.0.0.1:9001"')
+            raise ValueError(f'{quoted(part)} is not NAME=HOST:PORT, such as "n1=10.0.0.1:9001"')
         if name in nodes:
-            raise ValueError(f'node "{name}" is given twice')
+            raise ValueError(f"node {quoted(name)} is given twice")
         nodes[name] = read_dialled(address)
     return tuple(nodes.items())
 

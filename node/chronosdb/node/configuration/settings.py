@@ -13,7 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from chronosdb.node.configuration.setting_kinds import Kind
+from chronosdb.node.configuration.setting_kinds import DURATION, SIZE, Kind
+from chronosdb.wire.text import quoted
 
 _METADATA: Final = "chronosdb.setting"
 
@@ -80,7 +81,8 @@ class Setting:
     def _text(self, raw: Any) -> str:
         if isinstance(raw, str):
             return raw
-        if type(raw) is self.kind.toml:
+        is_zero = type(raw) is int and raw == 0 and self.kind in (DURATION, SIZE)
+        if type(raw) is self.kind.toml or is_zero:
             return str(raw).lower()
         raise ValueError(f"must be written like {self.toml(self.default)}, not {raw!r:.40}")
 
@@ -139,9 +141,9 @@ def resolve(
 
 def unknown_name(name: str, source: str, known: Iterable[str]) -> str:
     """Return the error message for an unknown setting, suggesting the closest known name."""
-    close = difflib.get_close_matches(name, list(known), n=1)
+    close = difflib.get_close_matches(name[:100], list(known), n=1)
     hint = f'did you mean "{close[0]}"?' if close else "chronos-node --help lists every setting"
-    return f'unknown setting "{name}" (from {source}); {hint}'
+    return f"unknown setting {quoted(name)} (from {source}); {hint}"
 
 
 def _setting_of(field: dataclasses.Field[Any]) -> Setting:

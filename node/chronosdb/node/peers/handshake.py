@@ -234,7 +234,11 @@ class InboundHandshake:
         """
         proof = _decoded(frame, _PROOF)
         if not hmac.compare_digest(proof.mac, _mac(self._me.secret, "dialler", self._transcript)):
-            raise _rejection(Refusal.SECRET, "the connecting node does not know the cluster secret")
+            raise _rejection(
+                Refusal.SECRET,
+                "the connecting node does not know the cluster secret; the files must be identical,"
+                " including any byte order mark",
+            )
         found = self._validator.check_peer(self.peer, self._directory_id, self._level)
         if found is not None:
             refusal, text = found

@@ -20,6 +20,7 @@ from rich.console import Console
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Failure
 from chronosdb.client.cli.output import printable
+from chronosdb.client.cli.values import Seconds
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.commands.demo.audit import gather, read_histories
 from chronosdb.node.commands.demo.cluster import play_cluster
@@ -52,7 +53,7 @@ _PHASE_DIVISOR: Final = 6
 )
 @click.option(
     "--seconds",
-    type=click.FloatRange(2, 3600),
+    type=Seconds(2, 3600),
     default=30,
     show_default=True,
     help="Speed up the input records so that all fire within this many seconds.",
