@@ -174,7 +174,7 @@ class Cluster:
                 await trio.sleep(0.05)
 
     def library(
-        self, name: str = "library", *, timeout_s: float = 10.0
+        self, name: str = "library", *, timeout_s: float = 10.0, token: str | None = None
     ) -> AbstractAsyncContextManager[Client]:
         """Connect the public client to the cluster."""
         first = next(iter(self.nodes.values()))
@@ -192,6 +192,7 @@ class Cluster:
             ",".join(f"{name}:{_CLIENTS}" for name in self.nodes),
             timeout=timeout_s,
             client_name=name,
+            token=token,
             stream_factory=dial,
             seams=seams,
         )

@@ -51,7 +51,7 @@ class Broker(Machine):
         return client
 
     def library(
-        self, name: str = "library", *, timeout_s: float = 10.0
+        self, name: str = "library", *, timeout_s: float = 10.0, token: str | None = None
     ) -> AbstractAsyncContextManager[Client]:
         """Connect the public client, using this machine's clock and random source."""
         seams = Seams(
@@ -63,6 +63,7 @@ class Broker(Machine):
             "127.0.0.1:9000",
             timeout=timeout_s,
             client_name=name,
+            token=token,
             stream_factory=self.network.dial,
             seams=seams,
         )

@@ -93,10 +93,10 @@ class RawClient:
         assert self._stream is not None
         return self._stream
 
-    async def connect(self) -> None:
+    async def connect(self, token: str | None = None) -> None:
         """Open the connection and complete the handshake."""
         await self.dial()
-        await self.post(m.Hello(PROTOCOL_VERSION, "test"))
+        await self.post(m.Hello(PROTOCOL_VERSION, "test", token))
         await self._pump()
 
     async def dial(self) -> None:

@@ -5,6 +5,7 @@ It runs on trio and asyncio; start with `connect`. The blocking API is `chronosd
 
 from __future__ import annotations
 
+from chronosdb.client.administration.auth import AuthAdmin, IssuedToken
 from chronosdb.client.administration.dead_letters import DeadLetter
 from chronosdb.client.administration.schedules import Schedule
 from chronosdb.client.client import Client
@@ -33,17 +34,22 @@ from chronosdb.wire.errors import (
 )
 from chronosdb.wire.event import Event
 from chronosdb.wire.messages import (
+    Access,
     GroupInfo,
     GroupMember,
     GroupMove,
     GroupPartition,
     GroupSummary,
     NodeStats,
+    RoleInfo,
     TopicInfo,
     TopicStats,
+    UserInfo,
 )
 
 __all__ = [
+    "Access",
+    "AuthAdmin",
     "AuthError",
     "BufferedPublisher",
     "ChangeResult",
@@ -61,6 +67,7 @@ __all__ = [
     "GroupPartition",
     "GroupSummary",
     "InvalidArgument",
+    "IssuedToken",
     "LeaseLost",
     "NodeStats",
     "NotFound",
@@ -70,6 +77,7 @@ __all__ = [
     "PublishResult",
     "Replay",
     "ReplayedEvent",
+    "RoleInfo",
     "Schedule",
     "Seams",
     "Sent",
@@ -80,5 +88,6 @@ __all__ = [
     "TlsError",
     "TopicInfo",
     "TopicStats",
+    "UserInfo",
     "connect",
 ]

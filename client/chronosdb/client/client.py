@@ -10,6 +10,7 @@ from itertools import count
 import anyio
 from anyio.abc import TaskGroup
 
+from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
@@ -551,6 +552,11 @@ class Client:
     def schedules(self) -> Schedules:
         """The API for managing recurring schedules."""
         return Schedules(self._cluster, self._seams.now_ms)
+
+    @property
+    def auth(self) -> AuthAdmin:
+        """The API for managing users, roles and grants."""
+        return AuthAdmin(self._cluster, self._seams)
 
     @property
     def cluster(self) -> ClusterAdmin:

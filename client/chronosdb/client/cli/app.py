@@ -35,6 +35,7 @@ _BUILT_IN: Final = (
     EntryPoint("top", f"{_PACKAGE}.top:top", _PLUGINS),
     EntryPoint("bench", f"{_PACKAGE}.bench:bench", _PLUGINS),
     EntryPoint("cluster", f"{_PACKAGE}.cluster:cluster", _PLUGINS),
+    EntryPoint("auth", f"{_PACKAGE}.auth:auth", _PLUGINS),
     EntryPoint("completion", f"{_PACKAGE}.completion:completion", _PLUGINS),
 )
 

@@ -11,6 +11,7 @@ from typing import NamedTuple, Self
 
 from typing_extensions import override
 
+from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
@@ -84,6 +85,23 @@ class SyncClusterAdmin(SyncWrapper[ClusterAdmin]):
     set_replication = blocking(ClusterAdmin.set_replication)
     upgrade_status = blocking(ClusterAdmin.upgrade_status)
     finalize_upgrade = blocking(ClusterAdmin.finalize_upgrade)
+
+
+class SyncAuthAdmin(SyncWrapper[AuthAdmin]):
+    """The blocking version of `AuthAdmin`."""
+
+    create_user = blocking(AuthAdmin.create_user)
+    update_user = blocking(AuthAdmin.update_user)
+    rotate_token = blocking(AuthAdmin.rotate_token)
+    delete_user = blocking(AuthAdmin.delete_user)
+    users = blocking(AuthAdmin.users)
+    grant = blocking(AuthAdmin.grant)
+    revoke = blocking(AuthAdmin.revoke)
+    put_role = blocking(AuthAdmin.put_role)
+    delete_role = blocking(AuthAdmin.delete_role)
+    roles = blocking(AuthAdmin.roles)
+    can = blocking(AuthAdmin.can)
+    whoami = blocking(AuthAdmin.whoami)
 
 
 class SyncSent(SyncWrapper[Sent]):
@@ -175,6 +193,11 @@ class SyncClient(SyncWrapper[Client]):
     def dlq(self) -> SyncDeadLetters:
         """The API for listing, redriving and purging dead letters."""
         return SyncDeadLetters(self._bridge, self._wrapped.dlq)
+
+    @property
+    def auth(self) -> SyncAuthAdmin:
+        """The API for managing users, roles and grants."""
+        return SyncAuthAdmin(self._bridge, self._wrapped.auth)
 
     @property
     def cluster(self) -> SyncClusterAdmin:
