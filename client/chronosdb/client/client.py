@@ -191,6 +191,7 @@ class Client:
         expires_at: Time | None = None,
         expires_after: Duration | None = None,
         acks: str | None = None,
+        replace: bool = False,
     ) -> PublishResult:
         """Publish one event, and return once it is on disk.
 
@@ -210,18 +211,20 @@ class Client:
             expires_after: The expiry, as a duration after the due time.
             acks: The replicas that must store the event: the "leader", a "quorum" of the in-sync
                 replicas, or "all" of them. Defaults to the topic's setting.
+            replace: Store the event even if `message_id` is in use, and atomically cancel the
+                earlier event if it is still pending. Pass the same `key` as before.
 
         Raises:
             TypeError: both `at` and `after` or both expiry arguments are given, or a datetime is
                 naive.
             InvalidArgument: a value exceeds its limit, or the event expires before it is due.
             NotFound: no such topic.
-            Conflict: `message_id` was already published with different content.
+            Conflict: `message_id` is in use with different content, and `replace` is not set.
         """
         event = new_event(
             payload_of(payload, json),
             # Assign the id now: it selects the partition and must be the same on every retry.
-            message_id=self._ids.take(1)[0] if message_id is None else message_id,
+            message_id=self._ids.take(1)[0] if message_id is None and not replace else message_id,
             key=key,
             meta=meta,
             at=at,
@@ -230,6 +233,8 @@ class Client:
             expires_after=expires_after,
             now_ms=self._seams.now_ms,
         )
+        if replace:
+            return (await self.publish_many(topic, [event], acks=acks, replace=True))[0]
         check_name("topic", topic)
         acks_level = check_acks(acks)
         partitions = await self._topics.partitions(topic)
@@ -242,12 +247,13 @@ class Client:
         return (await self.publish_many(topic, [event], acks=acks))[0]
 
     async def publish_many(
-        self, topic: str, events: Iterable[Event], *, acks: str | None = None
+        self, topic: str, events: Iterable[Event], *, acks: str | None = None, replace: bool = False
     ) -> list[PublishResult]:
         """Publish several events, and return one result per event, in order.
 
         The call is not atomic. Events are sent in per-partition batches of up to 1 MiB, and each
-        batch is stored atomically. After an error, retry with the same message ids.
+        batch is stored atomically. After an error, retry with the same message ids. `acks` and
+        `replace` are as for `publish`.
 
         Raises:
             TypeError: an item is not an `Event`.
@@ -260,7 +266,7 @@ class Client:
         if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
             warn_if_implausible("schedule_ts", batch[0].schedule_ts, self._seams.now_ms)
         return await publish_events(
-            self._cluster, self._topics, topic, batch, self._ids, acks=acks_level
+            self._cluster, self._topics, topic, batch, self._ids, acks=acks_level, replace=replace
         )
 
     @asynccontextmanager
@@ -370,6 +376,7 @@ class Client:
 
         The result's `outcome` is final: "cancelled" (also if it was cancelled earlier),
         "already_fired" or "not_found". Pass the `key` the event was published with, if any.
+        Without it, an id that was published under several keys is cancelled under all of them.
 
         Raises:
             NotFound: no such topic.

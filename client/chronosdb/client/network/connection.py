@@ -22,6 +22,7 @@ from chronosdb.wire import Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     ChronosError,
+    Conflict,
     ConnectionLost,
     InvalidArgument,
     Overloaded,
@@ -176,6 +177,11 @@ class Connection:
         return reply, False
 
     def _encode(self, message: m.Message) -> bytes:
+        if not self.welcome.feature_level and (feature := m.NEEDS_LEVEL_1.get(type(message))):
+            raise Conflict(
+                f"{feature} needs feature level 1, which this node does not support: upgrade"
+                " ChronosDB on the nodes"
+            )
         data = self._session.send(message)
         if len(data) - LENGTH_BYTES > self.welcome.max_frame_bytes:
             raise InvalidArgument(
