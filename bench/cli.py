@@ -18,8 +18,10 @@ from bench.errors import BenchError
 from bench.measuring import Options, measure
 from bench.peers import suite
 from bench.pieces import (
+    blocking,
     burst,
     drain,
+    handlers,
     idle,
     latency,
     lateness,
@@ -38,7 +40,9 @@ from bench.record import read_record
 PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "publish": publish.piece,
     "latency": latency.piece,
+    "blocking": blocking.piece,
     "drain": drain.piece,
+    "handlers": handlers.piece,
     "replay": replay.piece,
     "lateness": lateness.piece,
     "steady": steady.piece,

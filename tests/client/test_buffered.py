@@ -86,7 +86,8 @@ async def test_rejected_event_does_not_fail_the_others() -> None:
         names = ["a", "bad1", "b", "c", "bad2", "d"]
         handles = {n: await buffered.send(b"", message_id=n) for n in names}
         unnamed = await buffered.send(b"")
-        await buffered.flush()
+        with pytest.raises(Conflict, match="2 of the buffered events, including 'bad1'"):
+            await buffered.flush()
         for name in ("bad1", "bad2"):
             with pytest.raises(Conflict):
                 await handles[name]
@@ -117,7 +118,8 @@ async def test_outage_fails_every_event_in_the_batch() -> None:
     async with anyio.create_task_group() as tasks:
         buffered = publisher(broker, tasks)
         handles = [await buffered.send(b"") for _ in range(3)]
-        await buffered.flush()
+        with pytest.raises(Timeout):
+            await buffered.flush()
         for handle in handles:
             with pytest.raises(Timeout):
                 await handle
@@ -227,6 +229,8 @@ async def test_overloaded_partition_does_not_affect_the_others() -> None:
             sent = [await buffered.send(b"", message_id=f"e{number}") for number in range(8)]
             await anyio.sleep(0.1)
             done = [handle.event.message_id for handle in sent if handle.done]
+            with pytest.raises(Overloaded):
+                await buffered.flush()
         refused = []
         for handle in sent:
             try:
@@ -248,3 +252,38 @@ async def test_events_of_one_key_stay_in_order() -> None:
             sent += [await buffered.send(b"", key=key) for _ in range(50)]
         offsets = [(await handle).offset for handle in sent]
     assert offsets == sorted(offsets)
+
+
+@both_backends
+async def test_flush_raises_each_unseen_failure_once() -> None:
+    async with anyio.create_task_group() as tasks:
+        buffered = publisher(Broker(), tasks)
+        seen, _ = [await buffered.send(b"", message_id=name) for name in ("bad1", "bad2")]
+        for _ in range(2):
+            with pytest.raises(Conflict):
+                await seen
+        with pytest.raises(Conflict) as raised:
+            await buffered.flush()
+        assert raised.value.details == {"failed": 1, "message_ids": ["bad2"]}
+        await buffered.flush()
+
+
+@both_backends
+async def test_flush_leaves_a_failure_to_the_task_that_awaits_it() -> None:
+    async def watch(sent) -> None:
+        with pytest.raises(Conflict):
+            await sent
+
+    async with anyio.create_task_group() as tasks:
+        buffered = publisher(Broker(), tasks)
+        tasks.start_soon(watch, await buffered.send(b"", message_id="bad"))
+        await buffered.flush()
+
+
+@both_backends
+async def test_leaving_the_block_raises_unseen_failures() -> None:
+    async with node_and_client() as (node, db):
+        node.script(m.Publish, fails_with(Conflict("taken")))
+        with pytest.raises(Conflict, match="1 of the buffered events"):
+            async with db.publisher("orders") as buffered:
+                await buffered.send(b"")

@@ -399,7 +399,8 @@ async def test_missing_topic_fails_a_batch_without_bisection() -> None:
         node.topics.clear()
         async with db.publisher("orders") as publisher:
             sent = [await publisher.send(b"") for _ in range(100)]
-            await publisher.flush()
+            with pytest.raises(NotFound):
+                await publisher.flush()
         for each in sent:
             with pytest.raises(NotFound, match="no topic orders"):
                 await each

@@ -18,6 +18,9 @@ from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams, StreamFactory
+from chronosdb.client.worker.handler import Job
+from chronosdb.client.worker.outcomes import Reject, RetryLater
+from chronosdb.client.worker.worker import Worker
 from chronosdb.wire.errors import (
     AuthError,
     ChronosError,
@@ -68,6 +71,7 @@ __all__ = [
     "GroupSummary",
     "InvalidArgument",
     "IssuedToken",
+    "Job",
     "LeaseLost",
     "NodeStats",
     "NotFound",
@@ -75,8 +79,10 @@ __all__ = [
     "Overloaded",
     "ProtocolError",
     "PublishResult",
+    "Reject",
     "Replay",
     "ReplayedEvent",
+    "RetryLater",
     "RoleInfo",
     "Schedule",
     "Seams",
@@ -89,5 +95,6 @@ __all__ = [
     "TopicInfo",
     "TopicStats",
     "UserInfo",
+    "Worker",
     "connect",
 ]

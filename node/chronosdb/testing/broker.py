@@ -20,6 +20,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from chronosdb.client import Client, Seams, connect
 from chronosdb.testing.clock import LeapingClock, WallClock
 from chronosdb.testing.deliveries import Delivered, DeliveryRecorder
+from chronosdb.testing.handler_threads import HandlerThreads
 from chronosdb.testing.machine import Machine
 from chronosdb.wire import epoch_ms
 from chronosdb.wire.event import Duration, Time
@@ -62,6 +63,7 @@ class Broker:
 
     async def __aenter__(self) -> Self:
         self._trio_clock = _mock_clock()
+        self._threads = HandlerThreads(self._trio_clock)
         self._nursery = await self._stack.enter_async_context(trio.open_nursery())
         self._machine = Machine(
             self._nursery,
@@ -108,7 +110,7 @@ class Broker:
         Arguments and errors are those of `chronosdb.client.connect`.
         """
         random = self._machine.random
-        seams = Seams(lambda: self.now_ms, random.randbytes, random.random)
+        seams = Seams(lambda: self.now_ms, random.randbytes, random.random, self._threads.wait)
         async with connect(
             "broker:9000",
             timeout=timeout,

@@ -67,6 +67,8 @@ async def test_a_buffered_publisher_finds_conflicts_with_few_requests() -> None:
         async with db.publisher("orders", linger=1, max_batch=COUNT + 2) as publisher:
             sent = [await publisher.send(b"new", message_id=str(n)) for n in range(COUNT)]
             twins = [await publisher.send(text, message_id="twin") for text in (b"one", b"two")]
+            with pytest.raises(Conflict):
+                await publisher.flush()
         for n, one in enumerate(sent):
             if n % 10:
                 with pytest.raises(Conflict, match=f"'{n}'"):

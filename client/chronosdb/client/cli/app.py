@@ -26,6 +26,7 @@ _BUILT_IN: Final = (
     EntryPoint("topic", f"{_PACKAGE}.topic:topic", _PLUGINS),
     EntryPoint("publish", f"{_PACKAGE}.publish:publish", _PLUGINS),
     EntryPoint("consume", f"{_PACKAGE}.consume:consume", _PLUGINS),
+    EntryPoint("worker", f"{_PACKAGE}.worker:worker", _PLUGINS),
     EntryPoint("replay", f"{_PACKAGE}.replay:replay", _PLUGINS),
     EntryPoint("get", f"{_PACKAGE}.get:get", _PLUGINS),
     EntryPoint("pending", f"{_PACKAGE}.pending:pending", _PLUGINS),

@@ -44,7 +44,7 @@ class App:
     connect: Connect = connect
     output: Output = field(default_factory=Output)
 
-    def run(self, task: Callable[[Client], Awaitable[T]]) -> T:
+    def run(self, task: Callable[[Client], Awaitable[T]], *, backend: str = "trio") -> T:
         """Connect to the server, run `task` with the client and return its result."""
         credentials = self.credentials.connect_arguments()
 
@@ -52,7 +52,7 @@ class App:
             async with self.connect(self.server, timeout=self.timeout_s, **credentials) as client:
                 return await task(client)
 
-        return anyio.run(body, backend="trio")
+        return anyio.run(body, backend=backend)
 
 
 def pass_app(command: Callable[Concatenate[App, P], T]) -> Callable[P, T]:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import methodcaller
 from threading import get_ident
 from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary
@@ -51,6 +52,8 @@ class Seams:
     random_bytes: Callable[[int], bytes] = os.urandom
     #: A float in [0, 1): jitter of back-off.
     unit: Callable[[], float] = random.random
+    #: Waits until a handler's thread sets the event. Virtual time must not jump meanwhile.
+    wait_for_thread: Callable[[anyio.Event], Awaitable[None]] = methodcaller("wait")
 
 
 async def resolve_host(host: str) -> list[str]:

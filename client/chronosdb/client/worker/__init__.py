@@ -1,0 +1,1 @@
+"""The worker runtime, which runs registered functions for delivered events."""

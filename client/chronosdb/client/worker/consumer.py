@@ -1,0 +1,105 @@
+"""The loop that calls one handler for each event and then acks, retries or dead-letters it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import traceback
+from collections.abc import AsyncIterator, Sequence
+from contextlib import closing, suppress
+from typing import Final
+
+import anyio
+from anyio.lowlevel import checkpoint_if_cancelled
+
+from chronosdb.client.client import Client
+from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.runtime.errors import leaf_exceptions
+from chronosdb.client.sync.bridge import Bridge
+from chronosdb.client.worker.handler import Handler, Invoke, Middleware, with_middleware
+from chronosdb.client.worker.handler_thread import HandlerThread
+from chronosdb.client.worker.outcomes import Reject, RetryLater
+from chronosdb.wire.errors import ChronosError
+
+#: It has no NullHandler, so that failures reach stderr even if logging is not configured.
+log: Final = logging.getLogger("chronosdb.worker")
+
+
+class Consumer:
+    """One handler's calls. `serve` runs in as many tasks as the handler's concurrency."""
+
+    def __init__(self, handler: Handler, middleware: Sequence[Middleware]) -> None:
+        self._handler = handler
+        self._middleware = middleware
+        #: The deadline of each running call, earliest first.
+        self._running: dict[anyio.CancelScope, float] = {}
+
+    async def serve(self, events: AsyncIterator[Delivery], db: Client, bridge: Bridge) -> None:
+        """Handle one event at a time until the subscription is closed."""
+        handler = self._handler
+        with closing(HandlerThread(handler, bridge, db)) as thread:
+            direct: Invoke = thread.invoke if handler.threaded else lambda e: handler.call(e, db)
+            invoke = with_middleware(direct, handler, self._middleware)
+            async for event in events:
+                async with event:
+                    error = await self._call(invoke, event)
+                    if error is not None:
+                        await self._fail(event, error)
+                    elif not event.settled:
+                        event.ack_nowait()
+                if handler.threaded:
+                    await thread.idle()
+
+    async def enforce_timeouts(self) -> None:
+        """Cancel calls at their deadlines. One timer for all is much cheaper than one for each."""
+        while True:
+            now_s = anyio.current_time()
+            next_s = now_s + self._handler.timeout_s
+            for scope, deadline_s in self._running.items():
+                if deadline_s > now_s:
+                    next_s = deadline_s
+                    break
+                scope.cancel()
+            await anyio.sleep_until(next_s)
+
+    async def _call(self, invoke: Invoke, event: Delivery) -> BaseException | None:
+        """Call the handler, and return the reason for its failure or None."""
+        with anyio.CancelScope() as scope:
+            self._running[scope] = anyio.current_time() + self._handler.timeout_s
+            try:
+                await invoke(event)
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - fails only this event
+                return error
+            except asyncio.CancelledError as error:
+                if (task := asyncio.current_task()) is None or task.cancelling():
+                    raise
+                return error  # The handler awaited something else that was cancelled.
+            else:
+                return None
+            finally:
+                del self._running[scope]
+        return TimeoutError(f"the handler exceeded its timeout of {self._handler.timeout_s:g} s")
+
+    async def _fail(self, event: Delivery, error: BaseException) -> None:
+        """Log a failed call, and retry or dead-letter its event."""
+        cause, *others = leaf_exceptions(error)  # A task group wraps even a single exception.
+        subject = f"{self._handler.name}: event {event.message_id!r}, attempt {event.attempt}"
+        delay, reject = None, False
+        if isinstance(cause, Reject) and not others:
+            reject, reason = True, cause.reason
+            log.warning("%s is rejected: %r", subject, reason)
+        elif isinstance(cause, RetryLater) and not others:
+            delay, reason = cause.delay, cause.reason
+            log.info("%s asks for a retry: %r", subject, reason)
+        else:
+            reason = "".join(traceback.format_exception_only(cause)).strip()
+            log.error("%s failed", subject, exc_info=error)
+        # A handler may turn its cancellation into another exception. That is not a failure.
+        await checkpoint_if_cancelled()
+        # If a request fails, the node redelivers the event when its lease ends.
+        if reject and not event.settled:
+            with suppress(ChronosError):
+                await event.dead_letter(reason)
+        if not event.settled:  # Includes a rejection that the node is too old for.
+            with suppress(ChronosError):
+                await event.nack(delay, reason)

@@ -1,0 +1,58 @@
+"""The distribution of a subscription's events to a handler's tasks, at a limited rate."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, Self
+
+import anyio
+
+from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.consuming.subscription import Subscription
+
+#: A delay up to this long is made up for, so that coarse timers do not lower the rate.
+_CATCH_UP_S: Final = 0.02
+
+
+class Intake:
+    """An iterator of deliveries that is shared by tasks that are cancelled together.
+
+    Only one task waits for the subscription, so an event does not wake all idle ones. Unlike a
+    fair lock, this lets a running task take the next event without a task switch.
+    """
+
+    def __init__(self, events: Subscription, rate: float | None, stopping: anyio.Event) -> None:
+        self._events = events
+        self._rate = rate
+        self._stopping = stopping
+        self._next_s = -math.inf
+        #: Invariant: while tasks are parked, another one is receiving or waking.
+        self._parked: list[anyio.Event] = []
+        self._receiving = self._waking = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Delivery:
+        while self._receiving:
+            self._parked.append(turn := anyio.Event())
+            await turn.wait()
+            self._waking = False
+        self._receiving = True
+        try:
+            return await (anext(self._events) if self._rate is None else self._paced(self._rate))
+        finally:
+            self._receiving = False
+            if self._parked and not self._waking:
+                self._waking = True
+                self._parked.pop().set()
+
+    async def _paced(self, rate: float) -> Delivery:
+        # Wait before taking the event, so that waiting uses neither an attempt nor the timeout.
+        with anyio.CancelScope(deadline=self._next_s):
+            await self._stopping.wait()
+        event = await anext(self._events)
+        if (now_s := anyio.current_time()) > self._next_s + _CATCH_UP_S:
+            self._next_s = now_s
+        self._next_s += 1 / rate
+        return event

@@ -1,0 +1,216 @@
+"""The public `Worker` API."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
+from typing import Final, TypeVar
+
+import anyio
+
+from chronosdb.client.arguments import (
+    check_count,
+    check_credits,
+    check_mode,
+    check_name,
+    span_ms,
+)
+from chronosdb.client.client import Client
+from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.worker.handler import Handler, Middleware
+from chronosdb.client.worker.signals import TERMINATION, on_signals
+from chronosdb.client.worker.signature import bind, is_async
+from chronosdb.client.worker.supervisor import Supervisor
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.event import Duration, Time
+
+F = TypeVar("F", bound=Callable[..., object])
+M = TypeVar("M", bound=Middleware)
+
+_MAX_CONCURRENCY: Final = 10_000
+#: The limit of timeouts and grace periods.
+_MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
+#: The default number of events that are buffered besides those being handled.
+_PREFETCH: Final = 256
+
+
+class Worker:
+    """A set of event handlers, started by `chronos worker`, `run` or `running`.
+
+    Args:
+        grace: The time that running handlers get to finish when the worker stops.
+        lifespan: A function that takes the client and returns an async context manager. The worker
+            enters it before joining any group, and exits it after draining.
+    """
+
+    def __init__(
+        self,
+        *,
+        grace: Duration = 25.0,
+        lifespan: Callable[[Client], AbstractAsyncContextManager[object]] = nullcontext,
+    ) -> None:
+        self._grace_s = _seconds("grace", grace)
+        self._lifespan = lifespan
+        self._handlers: dict[tuple[str, str], Handler] = {}
+        self._middleware: list[Middleware] = []
+        self._supervisors: list[Supervisor] = []
+
+    def handler(
+        self,
+        topic: str,
+        *,
+        group: str,
+        concurrency: int = 1,
+        timeout: Duration = 300.0,
+        rate: float | None = None,
+        mode: str = "shared",
+        start: Time = "earliest",
+        credits: int | None = None,  # noqa: A002 - public API name
+    ) -> Callable[[F], F]:
+        """Return a decorator that registers a function to handle the events of `topic`.
+
+        An `async def` function runs on the event loop, and a `def` function in threads. Returning
+        acks the event and an exception retries it; see also `RetryLater` and `Reject`.
+
+        A parameter receives the event if it is unannotated, a `Delivery` or a `SyncDelivery`, and
+        the client if it is a `Client` or `SyncClient`. Otherwise it receives the payload: as
+        `bytes`, as `str`, or as JSON decoded into its type. An undecodable event is dead-lettered.
+
+        Args:
+            topic: The topic to consume.
+            group: The consumer group to join.
+            concurrency: The maximum number of simultaneous calls in this worker.
+            timeout: The time after which a call counts as failed. An async call is cancelled.
+            rate: The maximum number of calls per second in this worker.
+            mode: The group's mode; see `Client.consume`.
+            start: The position of a new group; see `Client.consume`.
+            credits: The maximum number of events that are buffered or being handled.
+
+        Raises:
+            InvalidArgument: an argument is invalid, or the topic and group have a handler already.
+            TypeError: a parameter of the function cannot be supplied.
+        """
+        key = check_name("topic", topic), check_name("group", group)
+        check_count("concurrency", concurrency, 1, _MAX_CONCURRENCY)
+        check_mode(mode)
+        if not (timeout_s := _seconds("timeout", timeout)):
+            raise InvalidArgument("timeout must be more than 0 seconds")
+        if rate is not None and not (isinstance(rate, (int, float)) and 0 < rate < math.inf):
+            raise InvalidArgument(f"rate must be more than 0 calls per second, not {rate!r}")
+        if credits is not None and check_credits(credits) < concurrency:
+            raise InvalidArgument(f"credits must be at least the concurrency, {concurrency}")
+        prefetch = min(_PREFETCH, math.ceil(rate or _PREFETCH))
+
+        def register(function: F) -> F:
+            self._require_stopped()
+            if key in self._handlers:
+                raise InvalidArgument(
+                    f"{self._handlers[key].name} already handles topic {topic!r} in group"
+                    f" {group!r}: give each handler of a topic its own group"
+                )
+            name = getattr(function, "__name__", f"{topic}/{group}")
+            self._handlers[key] = Handler(
+                name=name,
+                call=bind(function, name),
+                threaded=not is_async(function),
+                topic=topic,
+                group=group,
+                mode=mode,
+                start=start,
+                concurrency=concurrency,
+                credits=credits or concurrency + prefetch,
+                timeout_s=timeout_s,
+                rate=rate,
+            )
+            return function
+
+        return register
+
+    def middleware(self, function: M) -> M:
+        """Register `async def function(job, call_next)` to run around every call of a handler.
+
+        `await call_next()` runs the later middleware and then the handler.
+        """
+        self._require_stopped()
+        if not is_async(function):
+            raise TypeError("middleware must be declared `async def`, also for `def` handlers")
+        self._middleware.append(function)
+        return function
+
+    async def run(self, db: Client, *, signals: bool = True) -> None:
+        """Handle events until `stop` is called or SIGTERM arrives, then drain and return.
+
+        SIGTERM is left alone if `signals` is false or the application has a handler for it.
+        Cancellation releases unfinished events without counting a failure.
+
+        Raises:
+            ChronosError: a group could not be joined, or a subscription failed permanently.
+        """
+        with (
+            self._supervised(db) as supervisor,
+            on_signals(TERMINATION, supervisor.stop) if signals else nullcontext(),
+        ):
+            async with self._lifespan(db):
+                await supervisor.run(list(self._handlers.values()))
+
+    @asynccontextmanager
+    async def running(self, db: Client) -> AsyncIterator[None]:
+        """Handle events in the background during an `async with` block, and drain at its end.
+
+        The block starts once all groups are joined. The errors of `run` are raised on entry or
+        exit. No signal handler is installed.
+        """
+        errors: list[Exception] = []
+        finished = anyio.Event()
+
+        async def run() -> None:
+            try:
+                await supervisor.run(list(self._handlers.values()))
+            except Exception as error:  # noqa: BLE001 - raised in the block's task
+                errors.append(error)
+            supervisor.ready.set()
+            finished.set()
+
+        with self._supervised(db) as supervisor:
+            async with self._lifespan(db), background_tasks() as tasks:
+                tasks.start_soon(run)
+                await supervisor.ready.wait()
+                if not errors:
+                    yield
+                    supervisor.stop()
+                    await finished.wait()
+                if errors:
+                    raise errors[0]
+
+    def stop(self, grace: Duration | None = None) -> None:
+        """Stop taking events, and give running handlers `grace` or the worker's default to finish.
+
+        Returns at once, and is safe in a handler, another thread or a signal handler.
+        """
+        grace_s = None if grace is None else _seconds("grace", grace)
+        for supervisor in self._supervisors.copy():
+            supervisor.stop(grace_s)
+
+    @contextmanager
+    def _supervised(self, db: object) -> Iterator[Supervisor]:
+        if not isinstance(db, Client):
+            raise TypeError("a worker needs the async client: use `async with connect(...) as db`")
+        if not self._handlers:
+            raise InvalidArgument(
+                "the worker has no handlers: import the modules that use @worker.handler first"
+            )
+        supervisor = Supervisor(db, self._middleware, self._grace_s)
+        self._supervisors.append(supervisor)
+        try:
+            yield supervisor
+        finally:
+            self._supervisors.remove(supervisor)
+
+    def _require_stopped(self) -> None:
+        if self._supervisors:
+            raise RuntimeError("register handlers and middleware before the worker runs")
+
+
+def _seconds(what: str, duration: Duration) -> float:
+    return span_ms(what, duration, _MAX_SPAN_MS) / 1000
