@@ -73,8 +73,8 @@ torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 an
 mixed: $(READY) ## check a mixed workload under kills and restarts: make mixed MINUTES=30
 	$(BIN)/python -m tests.process.mixed_load --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
 
-cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: make cluster-load MINUTES=30
-	$(BIN)/python -m tests.process.cluster_load --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
+cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: make cluster-load MINUTES=30 SECURE=1
+	$(BIN)/python -m tests.process.cluster_load --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1) $(if $(filter-out 0,$(SECURE)),--secure)
 
 upgrade-test: $(READY) ## roll three nodes from the released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade

@@ -31,6 +31,7 @@ from bench.pieces import (
     replay,
     replication,
     restart,
+    secure,
     steady,
     workers,
 )
@@ -52,6 +53,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "partitions": partitions.piece,
     "idle": idle.piece,
     "replication": replication.piece,
+    "secure": secure.piece,
     "workers": workers.piece,
 }
 

@@ -19,7 +19,7 @@ from bench.stopwatch import Counted, Spent, Stopwatch
 from chronosdb.client import Client, Event, connect
 
 
-async def publish(address: str, load: Load, seconds: float = inf) -> Counted:
+async def publish(address: str, load: Load, seconds: float = inf, **credentials: str) -> Counted:
     """Publish `load` for at most `seconds`; measured from the first send to the last ack."""
     sent = 0
 
@@ -31,7 +31,7 @@ async def publish(address: str, load: Load, seconds: float = inf) -> Counted:
             sent += len(events)
             yield events
 
-    async with connect(address, timeout=60) as db:
+    async with connect(address, timeout=60, **credentials) as db:
         await _make(db, load)
         batches = batches_until(time.monotonic() + seconds)
         watch = Stopwatch()

@@ -42,6 +42,7 @@ from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import Recorder, read_history, recording
 from tests.proof.recorded import Recorded
 from tests.proof.screen import print_verdict
+from tests.support.pki import Pki
 
 GROUPS: Final = (ORDERED, SHARED)
 #: The size of the ordered group.
@@ -74,6 +75,8 @@ class Plan:
     replacements: int = 2
     #: A publish must succeed within this time after a fault ends.
     healed_ms: int = HEALED_MS
+    #: Whether the cluster uses TLS and authentication.
+    secure: bool = False
 
     @property
     def horizon_ms(self) -> int:
@@ -112,13 +115,15 @@ class ClusterLoad:
     """A cluster with its workload and fault injection."""
 
     def __init__(self, directory: Path, plan: Plan, recorder: Recorder) -> None:
-        self.cluster = Cluster(directory / "nodes", NODE_OPTIONS, cables=CableProcess())
+        pki = Pki(directory / "pki") if plan.secure else None
+        self.cluster = Cluster(directory / "nodes", NODE_OPTIONS, cables=CableProcess(), pki=pki)
         self.world = World(
             lambda: self.cluster.servers,
             recorder,
             plan.seed,
             horizon_ms=plan.horizon_ms,
             groups=GROUPS,
+            credentials=self.cluster.credentials,
             hand=max(_BATCH_MIN, round(plan.rate * _BATCH_S)),
         )
         self.gauges = NodeGauges()
@@ -257,6 +262,7 @@ def _how(world: World) -> str:
 @click.option("--every", type=click.FloatRange(min=1), default=EVERY_S, show_default=True,
               help="Seconds from one fault to the next.")  # fmt: skip
 @click.option("--replacements", type=click.IntRange(min=0), default=2, show_default=True)
+@click.option("--secure", is_flag=True, help="Use TLS and authentication.")
 @click.option("--keep", is_flag=True, help="Keep the history and data even if the run passes.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
 def main(
@@ -266,12 +272,13 @@ def main(
     every: float,
     replacements: int,
     *,
+    secure: bool,
     keep: bool,
     out: Path | None,
 ) -> None:
     """Inject faults into a three-node cluster under load, and check the history."""
     with workplace("chronos-cluster-") as place:
-        plan = Plan(minutes * 60, seed, rate, every, replacements)
+        plan = Plan(minutes * 60, seed, rate, every, replacements, secure=secure)
         with progress("cluster", plan.seconds, _how) as tell:
             result, verdict = cluster_load(place.path, plan, tell)
         print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)

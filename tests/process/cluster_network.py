@@ -6,6 +6,7 @@ text, so the proxy knows both ends. Blocked data is held silently rather than dr
 
 from __future__ import annotations
 
+import ssl
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -16,6 +17,7 @@ import trio
 from chronosdb.node.peers.frames import BadFrame, FrameReader
 from chronosdb.node.peers.handshake import Hello
 from chronosdb.node.peers.streams import read_frame
+from chronosdb.wire.tls import client_context, server_context
 
 _READ_BYTES: Final = 256 * 1024
 _HELLO = msgspec.msgpack.Decoder(Hello)
@@ -27,6 +29,11 @@ class Cables:
     def __init__(self) -> None:
         self._cut: set[tuple[str, str]] = set()
         self._changed = trio.Event()
+        self._tls: tuple[ssl.SSLContext, ssl.SSLContext] | None = None
+
+    def use_tls(self, ca: str, cert: str, key: str) -> None:
+        """Decrypt and re-encrypt connections with the nodes' certificate, to read the sender."""
+        self._tls = server_context(ca, cert, key), client_context(ca)
 
     def cut(self, sender: str, receiver: str) -> None:
         """Block traffic from `sender` to `receiver`."""
@@ -54,13 +61,18 @@ class Cables:
         carry = partial(self._carry, node, port)
         await trio.serve_tcp(carry, listen, host="127.0.0.1", task_status=task_status)
 
-    async def _carry(self, node: str, port: int, dialler: trio.SocketStream) -> None:
+    async def _carry(self, node: str, port: int, dialler: trio.abc.Stream) -> None:
+        if self._tls:
+            dialler = trio.SSLStream(dialler, self._tls[0], server_side=True)
         reader = FrameReader()
         with suppress(OSError, trio.BrokenResourceError, BadFrame, msgspec.MsgspecError):
             first = await read_frame(dialler, reader)
             sender = _HELLO.decode(first).sender
             await self.passage(sender, node)
-            async with await trio.open_tcp_stream("127.0.0.1", port) as acceptor:
+            async with await trio.open_tcp_stream("127.0.0.1", port) as tcp:
+                acceptor: trio.abc.Stream = tcp
+                if self._tls:
+                    acceptor = trio.SSLStream(tcp, self._tls[1], server_hostname="127.0.0.1")
                 await acceptor.send_all(len(first).to_bytes(4, "big") + first)
                 async with trio.open_nursery() as both:
                     scope = both.cancel_scope
@@ -69,8 +81,8 @@ class Cables:
 
     async def _pump(
         self,
-        source: tuple[str, trio.SocketStream],
-        target: tuple[str, trio.SocketStream],
+        source: tuple[str, trio.abc.Stream],
+        target: tuple[str, trio.abc.Stream],
         scope: trio.CancelScope,
     ) -> None:
         """Copy one direction of a connection, and close both once its EOF can be delivered."""

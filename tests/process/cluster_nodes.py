@@ -13,6 +13,7 @@ import trio
 from chronosdb.client import connect
 from tests.process.harness import NodeProcess, chronos, free_port
 from tests.process.proxy_process import CableProcess
+from tests.support.pki import Pki
 
 FOUNDERS: Final = ("n1", "n2", "n3")
 #: An explicit cluster name, because nodes may be given different peer addresses.
@@ -56,10 +57,17 @@ class Cluster:
     """The node processes of a cluster, by name. Start and stop them with `running`."""
 
     def __init__(
-        self, directory: Path, options: Sequence[str] = (), *, cables: CableProcess | None = None
+        self,
+        directory: Path,
+        options: Sequence[str] = (),
+        *,
+        cables: CableProcess | None = None,
+        pki: Pki | None = None,
     ) -> None:
         """Route peer traffic through `cables`, if given, so that it can be blocked."""
         self.cables = cables
+        #: If set, clients and new nodes use TLS and authentication.
+        self.pki = pki
         #: The command prefix of new nodes; see `NodeProcess`.
         self.wrapper: tuple[str, ...] = ()
         self.nodes: dict[str, ClusterNode] = {}
@@ -75,6 +83,11 @@ class Cluster:
         """The comma-separated client addresses of all nodes, including stopped ones."""
         return ",".join(node.process.address for node in self.nodes.values())
 
+    @property
+    def credentials(self) -> dict[str, str]:
+        """The `tls` and `token` arguments of `connect`."""
+        return {"tls": self.pki.ca, "token": self.pki.token} if self.pki else {}
+
     @asynccontextmanager
     async def running(self, founders: Iterable[str] = FOUNDERS) -> AsyncIterator[None]:
         """Start a new cluster, wait until it is ready, and kill all nodes on exit."""
@@ -83,6 +96,8 @@ class Cluster:
         async with trio.open_nursery() as nursery:
             if self.cables is not None:
                 await self.cables.run(nursery)
+                if self.pki:
+                    self.cables.use_tls(self.pki.ca, self.pki.cert, self.pki.key)
             for name in founders:
                 await self._add(name)
             first = ",".join(f"{node.name}={node.peer_address}" for node in self.nodes.values())
@@ -128,18 +143,19 @@ class Cluster:
 
     async def command(self, *words: str) -> str:
         """Run a `chronos cluster` subcommand, assert that it succeeds, and return its output."""
-        done = await chronos("--server", self.servers, "cluster", *words)
+        login = ("--tls-ca", self.pki.ca, "--token-file", self.pki.token_file) if self.pki else ()
+        done = await chronos("--server", self.servers, *login, "cluster", *words)
         assert done.code == 0, f"chronos cluster {' '.join(words)}: {done.err or done.out}"
         return done.out
 
     async def leaders(self, topic: str) -> list[str]:
         """Return each partition's leader, or "" where there is none."""
-        async with connect(self.servers, timeout=5) as db:
+        async with connect(self.servers, timeout=5, **self.credentials) as db:
             return [one.leader for one in await db.cluster.topic(topic)]
 
     async def level(self, topic: str) -> bool:
         """Return whether every partition has a leader and a caught-up replica on every node."""
-        async with connect(self.servers, timeout=5) as db:
+        async with connect(self.servers, timeout=5, **self.credentials) as db:
             return all(
                 one.leader
                 and len(one.copies) == len(self.nodes)
@@ -161,5 +177,6 @@ class Cluster:
             *("--peer-listen", f"127.0.0.1:{node.peer_port}"),
             *("--peer-advertise", node.peer_address),
             *("--cluster-secret-file", str(self._secret)),
+            *((*self.pki.options, "--admin-token-file", self.pki.token_file) if self.pki else ()),
             *self._options,
         )

@@ -47,6 +47,8 @@ class World:
     groups: tuple[str, ...] = GROUPS
     #: A member's maximum batch size.
     hand: int = 300
+    #: The `tls` and `token` arguments of `connect`.
+    credentials: dict[str, str] = field(default_factory=dict)
     #: Counts of operations, errors and faults.
     counts: Counter[str] = field(default_factory=Counter)
     #: Recently published events, acknowledged or not.
@@ -83,7 +85,11 @@ class World:
 
         await self._reachable()
         async with connect(
-            self.servers(), timeout=timeout_s, client_name=proc, stream_factory=dial
+            self.servers(),
+            timeout=timeout_s,
+            client_name=proc,
+            stream_factory=dial,
+            **self.credentials,
         ) as client:
             yield Recorded(client, self.recorder, proc), cut
 

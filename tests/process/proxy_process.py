@@ -33,6 +33,9 @@ class CableProcess:
         run = partial(trio.run_process, stdin=subprocess.PIPE, stdout=subprocess.PIPE, check=False)
         self._process = await nursery.start(run, _COMMAND)
 
+    def use_tls(self, ca: str, cert: str, key: str) -> None:
+        self._order("tls", ca, cert, key)
+
     def cut(self, sender: str, receiver: str) -> None:
         self._order("cut", sender, receiver)
 
@@ -62,6 +65,8 @@ async def _serve_commands() -> None:
                 match msgspec.json.decode(line):
                     case ["cut", sender, receiver]:
                         cables.cut(sender, receiver)
+                    case ["tls", ca, cert, key]:
+                        cables.use_tls(ca, cert, key)
                     case ["mend"]:
                         cables.mend()
                     case ["forward", node, listen, port]:

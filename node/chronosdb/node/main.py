@@ -89,6 +89,9 @@ def run_service(
     """
     _set_up_logging(config, worker)
     faulthandler.enable()  # Print a traceback if native code crashes.
+    if config.tls_cert:
+        # Renewal hooks send SIGHUP by convention. The node notices changed files by itself.
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
     open_files.raise_limit()
     gc_tuning.collect_rarely()
     shorten_switch_interval()

@@ -32,6 +32,11 @@ OTHER = {
     "listen": "[::1]:9100",
     "http": "off",
     "insecure_i_know": "true",
+    "tls_cert": "n1.pem",
+    "tls_key": "n1.key",
+    "tls_ca": "ca.pem",
+    "tls_allow_plaintext": "true",
+    "admin_token_file": "admin.token",
     "node_id": "n1",
     "log_level": "debug",
     "log_format": "json",
@@ -83,6 +88,9 @@ OTHER = {
 
 #: Flags that some settings require.
 COMPANIONS = {
+    "tls_cert": ["--tls-key", "n1.key"],
+    "tls_key": ["--tls-cert", "n1.pem"],
+    "tls_allow_plaintext": ["--tls-cert", "n1.pem", "--tls-key", "n1.key"],
     "initial_cluster": ["--node-id", "n1"],
     "join": ["--node-id", "n4", "--cluster-name", "blue"],
 }
