@@ -26,10 +26,12 @@ from chronosdb.client.arguments import (
     check_settings,
     check_start,
     due_time,
+    span_ms,
     time_ms,
 )
 from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
+from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.lookup import find_event
@@ -69,7 +71,7 @@ from chronosdb.wire.event import (
     check_message_id,
 )
 from chronosdb.wire.json_payload import NO_JSON, payload_of
-from chronosdb.wire.limits import MAX_BATCH_EVENTS, MAX_TIME_MS, MIN_TIME_MS
+from chronosdb.wire.limits import MAX_BATCH_EVENTS, MAX_DELAY_MS, MAX_TIME_MS, MIN_TIME_MS
 from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary, NodeStats, TopicInfo
 
 
@@ -87,6 +89,7 @@ class Client:
         self._topics = Topics(cluster)
         self._ids = IdGenerator(seams)
         self._batcher = AutoBatcher(cluster, tasks, self._ids)
+        self._isolation = IsolationLock()
         self._subscriptions = count(1)
         self._streams = count(1)
 
@@ -515,6 +518,7 @@ class Client:
         credits: int = 256,  # noqa: A002 - public API name
         mode: str = "ordered",
         start: Time = "earliest",
+        max_runtime: Duration | None = None,
     ) -> AsyncIterator[Subscription]:
         """Join a consumer group, and yield a `Subscription` that iterates over deliveries.
 
@@ -527,6 +531,8 @@ class Client:
             mode: "ordered" assigns each partition to one member at a time; "shared" delivers each
                 event to any member.
             start: Where a new group starts: "earliest", "latest", an aware datetime or epoch ms.
+            max_runtime: How many seconds a lease is renewed inside `async with event:`. After that,
+                the attempt has failed. The default is ten ack timeouts, and the minimum is one.
 
         Raises:
             InvalidArgument: an argument is invalid.
@@ -539,14 +545,19 @@ class Client:
             check_start(start, "start", self._seams.now_ms()),
             self._seams.random_bytes(16).hex(),
         )
-        inbox = Inbox(check_credits(credits))
+        runtime_s = None
+        if max_runtime is not None:
+            runtime_s = span_ms("max_runtime", max_runtime, MAX_DELAY_MS) / 1000
+        inbox = Inbox(check_credits(credits), runtime_s, self._isolation)
         membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
         try:
             await membership.joined()
             yield Subscription(membership, inbox)
-        finally:
-            await membership.leave()
+        except BaseException as error:
+            await membership.leave(error)
+            raise
+        await membership.leave()
 
     # ---- administration ----------------------------------------------------------------------
 

@@ -280,10 +280,11 @@ class SyncClient(SyncWrapper[Client]):
         credits: int = 256,  # noqa: A002 - public API name
         mode: str = "ordered",
         start: str | int | dt.datetime = "earliest",
+        max_runtime: Duration | None = None,
     ) -> Iterator[SyncSubscription]:
         """Join a consumer group and yield an iterator of deliveries; see `Client.consume`."""
         subscription = self._wrapped.consume(
-            topic, group=group, credits=credits, mode=mode, start=start
+            topic, group=group, credits=credits, mode=mode, start=start, max_runtime=max_runtime
         )
         with self._bridge.enter(subscription) as events:
             yield SyncSubscription(self._bridge, events)
