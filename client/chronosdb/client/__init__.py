@@ -18,6 +18,7 @@ from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams, StreamFactory
+from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.client.worker.handler import Job
 from chronosdb.client.worker.outcomes import Reject, RetryLater
 from chronosdb.client.worker.worker import Worker
@@ -69,6 +70,7 @@ __all__ = [
     "GroupMove",
     "GroupPartition",
     "GroupSummary",
+    "ImplausibleTimeWarning",
     "InvalidArgument",
     "IssuedToken",
     "Job",

@@ -23,6 +23,7 @@ from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp, resolve_host
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Timeout
+from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS, PROTOCOL_VERSION
 
 CLIENT_NAME: Final = "chronosdb-python"
@@ -34,7 +35,7 @@ async def connect(
     *,
     token: str | None = None,
     tls: Tls = False,
-    timeout: float = 10.0,  # noqa: ASYNC109 - applies to each later request
+    timeout: Duration = 10.0,  # noqa: ASYNC109 - applies to each later request
     client_name: str | None = None,
     stream_factory: StreamFactory = open_tcp,
     seams: Seams | None = None,

@@ -163,7 +163,7 @@ def test_preview_of_a_stored_schedule_and_an_ad_hoc_rule(chronos: Lines) -> None
         (["put", "s", "orders", "x", "--cron", "0 0 * * *", "--tz", "Mars"], Exit.USAGE, "Mars"),
         (["preview"], Exit.USAGE, "NAME"),
         (["preview", "beat", "--every", "1m"], Exit.USAGE, "NAME"),
-        (["preview", "report", "--tz", "UTC", "--end", "5"], Exit.USAGE, "with --tz, --end"),
+        (["preview", "report", "--tz", "UTC", "--end", "0"], Exit.USAGE, "with --tz, --end"),
     ],
 )
 def test_invalid_arguments_print_one_error_line(

@@ -14,6 +14,7 @@ import click
 from chronosdb.client import Client, connect
 from chronosdb.client.cli.credentials import Credentials
 from chronosdb.client.cli.output import Output
+from chronosdb.client.cli.values import Seconds
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -94,7 +95,7 @@ def shared_options(*, environment: bool) -> list[click.Parameter]:
         _shared(
             ["--timeout", "timeout_s"],
             environment,
-            type=click.FloatRange(min=0, min_open=True),
+            type=Seconds(min=0, min_open=True),
             metavar="SECONDS",
             help=f"Timeout of each request.  [default: {DEFAULT_TIMEOUT_S:g}]",
         ),

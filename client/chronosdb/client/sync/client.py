@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -25,7 +24,8 @@ from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.client_thread import ClientThread, Connect
 from chronosdb.client.sync.consuming import SyncSubscription
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
-from chronosdb.wire.event import Event, Meta
+from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
+from chronosdb.wire.json_payload import NO_JSON
 from chronosdb.wire.messages import TopicInfo
 
 
@@ -34,7 +34,7 @@ def connect(
     *,
     token: str | None = None,
     tls: Tls = False,
-    timeout: float = 10.0,
+    timeout: Duration = 10.0,
     client_name: str | None = None,
 ) -> SyncClient:
     """Connect to a node or cluster, and return a blocking client.
@@ -128,19 +128,21 @@ class SyncPublisher(SyncWrapper[BufferedPublisher]):
 
     def send(
         self,
-        payload: bytes,
+        payload: Data | None = None,
         *,
-        message_id: str | None = None,
-        key: bytes | None = None,
+        json: object = NO_JSON,
+        message_id: MessageId | None = None,
+        key: Key | None = None,
         meta: Meta | None = None,
-        at: dt.datetime | int | None = None,
-        after: float | None = None,
-        expires_at: dt.datetime | int | None = None,
-        expires_after: float | None = None,
+        at: Time | None = None,
+        after: Duration | None = None,
+        expires_at: Time | None = None,
+        expires_after: Duration | None = None,
     ) -> SyncSent:
         """Buffer an event and return a handle to its result; see `BufferedPublisher.send`."""
         sent = self._send(
             payload,
+            json=json,
             message_id=message_id,
             key=key,
             meta=meta,
@@ -217,7 +219,7 @@ class SyncClient(SyncWrapper[Client]):
         replication: int | None = None,
         min_insync: int | None = None,
         acks: str | None = None,
-        retention: float | None = None,
+        retention: Duration | None = None,
         **settings: int,
     ) -> TopicInfo:
         """Create a topic unless an identical one exists; see `Client.create_topic`."""
@@ -239,7 +241,7 @@ class SyncClient(SyncWrapper[Client]):
         name: str,
         *,
         acks: str | None = None,
-        retention: float | None = None,
+        retention: Duration | None = None,
         reset: Iterable[str] = (),
         **settings: int,
     ) -> TopicInfo:
@@ -259,7 +261,7 @@ class SyncClient(SyncWrapper[Client]):
         self,
         topic: str,
         *,
-        linger: float = 0.005,
+        linger: Duration = 0.005,
         max_batch: int = 1000,
         max_buffered: int = 10_000,
         acks: str | None = None,
@@ -279,7 +281,7 @@ class SyncClient(SyncWrapper[Client]):
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
         mode: str = "ordered",
-        start: str | int | dt.datetime = "earliest",
+        start: Time = "earliest",
         max_runtime: Duration | None = None,
     ) -> Iterator[SyncSubscription]:
         """Join a consumer group and yield an iterator of deliveries; see `Client.consume`."""

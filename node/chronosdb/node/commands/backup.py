@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -25,7 +24,7 @@ from chronosdb.node.backup.repository import Repository
 from chronosdb.node.backup.restore import restore_backup
 from chronosdb.node.backup.verify import verify_backups
 from chronosdb.node.configuration.config import SETTINGS, ConfigError, resolve_config
-from chronosdb.node.configuration.setting_sources import flag_options
+from chronosdb.node.configuration.setting_sources import flag_options, read_settings_file
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, RaftError
 from chronosdb.wal import OsDisk, WalError
@@ -167,7 +166,7 @@ def restore(app: App, /, directory: str, number: int | None, **settings: Any) ->
     """
     env = Environment()
     with _reported(directory):
-        config, _ = resolve_config(settings, os.environ, lambda path: Path(path).read_bytes())
+        config, _ = resolve_config(settings, os.environ, read_settings_file)
     with _reported(config.data_dir):
         repository = Repository(env.disk, directory)
         done = restore_backup(env, repository, config, number, app.output.progress)

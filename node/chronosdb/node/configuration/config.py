@@ -7,7 +7,6 @@ import sys
 import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Final, Literal
 
 import click
@@ -33,6 +32,7 @@ from chronosdb.node.configuration.setting_sources import (
     file_layer,
     flag_layer,
     flag_options,
+    read_settings_file,
     variable_layer,
 )
 from chronosdb.node.configuration.settings import ConfigError, Layer, resolve, setting, settings_of
@@ -453,9 +453,7 @@ def node_command(run: Callable[[Config], object]) -> click.Command:
 
     def start(*, print_config: bool, **params: Any) -> None:
         try:
-            config, sources = resolve_config(
-                params, os.environ, lambda path: Path(path).read_bytes()
-            )
+            config, sources = resolve_config(params, os.environ, read_settings_file)
         except ConfigError as error:
             for problem in error.problems:
                 click.echo(f"error: {problem}", err=True)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
 import tomllib
+import unicodedata
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from chronosdb.node.configuration.settings import ConfigError, Given, Layer, Setting, unknown_name
+from chronosdb.wire.text import decode_text
 
 PREFIX: Final = "CHRONOS_"
 
@@ -59,6 +63,12 @@ def variable_layer(settings: Sequence[Setting], environ: Mapping[str, str]) -> L
     return {known[name]: Given(environ[name], name) for name in ours}
 
 
+def read_settings_file(path: str) -> bytes:
+    """Read a settings file, or just enough of an oversized one for `file_layer` to reject it."""
+    with Path(os.path.expanduser(path)).open("rb") as file:  # noqa: PTH111 - never raises
+        return file.read(MAX_FILE_BYTES + 1)
+
+
 def file_layer(settings: Sequence[Setting], content: bytes, path: str) -> Layer:
     """Return the settings in a TOML file. Tables are prefixes: `[ack] timeout` is `ack_timeout`.
 
@@ -97,11 +107,29 @@ def _is_foreign(name: str, value: str, known: Container[str]) -> bool:
 
 def _parse(content: bytes, path: str) -> dict[str, Any]:
     if len(content) > MAX_FILE_BYTES:
-        raise ConfigError([f"{path} is {len(content)} bytes; at most {MAX_FILE_BYTES} are read"])
+        raise ConfigError(
+            [f"{path} is too large for a settings file: at most {MAX_FILE_BYTES} bytes are read"]
+        )
+    text = ""
     try:
-        return tomllib.loads(content.decode())
+        text = re.sub(r"\r+\n?", "\n", decode_text(content))
+        return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # An overlong number is a plain ValueError.
-        raise ConfigError([f"{path} is not TOML: {error}"]) from None
+        raise ConfigError([f"{path} is not TOML: {error!s:.200}{_culprit(text, error)}"]) from None
+
+
+def _culprit(text: str, error: Exception) -> str:
+    """Explain a syntax error caused by missing quotes or by a pasted typographic character."""
+    place = re.search(r"at line (\d+), column (\d+)\)$", str(error))
+    if place is None:
+        return ""
+    line = text.split("\n")[int(place[1]) - 1]
+    char = line[int(place[2]) - 1 :][:1]
+    if not char.isascii():
+        return f"; replace or remove U+{ord(char):04X} {unicodedata.name(char, '')}"
+    if re.fullmatch(r"""[\w. ]+=[^"']+""", line) and "overwrite" not in str(error):
+        return '; text, durations and sizes need quotes, as in ack_timeout = "30s"'
+    return ""
 
 
 def _flatten(

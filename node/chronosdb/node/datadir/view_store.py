@@ -35,7 +35,8 @@ def open_views(env: Environment, data_dir: DataDir, write_buffer_bytes: int) -> 
     marker = data_dir.views + _MARKER_SUFFIX
     crash_report = join(data_dir.path, _CRASH_REPORT)
     if report := _read_crash_report(env.disk, crash_report):
-        logger.error("the last run of this node crashed:\n%s", report)
+        for line in filter(None, report.splitlines()):
+            logger.error("the last run of this node crashed: %s", line)
     if _SIGBUS_REPORT in report:
         env.disk.write_file_atomic(marker, b"")
     if env.disk.exists(marker):
