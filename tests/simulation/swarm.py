@@ -171,7 +171,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         settings=settings,
         topic=topic,
         partitions=r.choice((1, 1, 2, 4)),
-        groups=_groups(r),
+        groups=_groups(r, keyed=seed % 3 == 0),
         publishers=publishers,
         planners=more.choice((0, 0, 1, 2)),
         lead_ms=LEAD_MS,
@@ -229,8 +229,9 @@ def _topic(r: Random) -> dict[str, Any]:
     return r.choice(kinds)
 
 
-def _groups(r: Random) -> tuple[tuple[str, str, int], ...]:
-    kinds = (("ordered", 1), ("ordered", 2), ("shared", 1), ("shared", 3))
+def _groups(r: Random, *, keyed: bool) -> tuple[tuple[str, str, int], ...]:
+    shared = "keyed" if keyed else "shared"
+    kinds = (("ordered", 1), ("ordered", 2), (shared, 1), (shared, 3))
     return tuple(
         (f"g{number}", mode, members)
         for number, (mode, members) in enumerate(r.sample(kinds, r.choice((1, 2))))

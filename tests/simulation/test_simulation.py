@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.simulation.run import run
+from tests.simulation.swarm import swarm
 from tests.support.soak import soak_after
 from tests.tidy.repository import ROOT
 
@@ -47,3 +48,10 @@ def test_a_run_is_the_same_in_another_process() -> None:
     command = [sys.executable, "-m", "tests.simulate", "--seed", "3", "--trouble", str(TROUBLE_S)]
     there = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert there.stdout.splitlines()[-1] == f"digest {here}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", soak_after(1, [3, 1]))
+def test_a_keyed_group_keeps_each_key_in_order(nodes: int) -> None:
+    assert swarm(6, nodes, 10).groups == (("g0", "keyed", 3),)
+    assert run(6, trouble_s=10, nodes=nodes).violations == ()

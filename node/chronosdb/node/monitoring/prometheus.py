@@ -113,7 +113,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
     ),
     (
         "groups_paused",
-        "Groups paused by a limit of waiting retries or dead letters, once per partition.",
+        "Groups paused by a limit of waiting retries, dead letters or keys, once per partition.",
         lambda r: r.paused,
     ),
     (
