@@ -26,7 +26,8 @@ async def test_buffered_events_are_renewed() -> None:
         await anext(events)
         await anyio.sleep(15)
         assert renewed(node) == [(0, 9)] * 2 + [(0, 1)] + [(1, 9)] * 3
-        assert {extend.extend_ms for extend in node.got(m.Extend)} == {30_000}
+        asked = {(extend.started, extend.extend_ms) for extend in node.got(m.Extend)}
+        assert asked == {(False, 30_000), (True, 29_000)}
 
 
 @both_backends

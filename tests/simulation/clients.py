@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from itertools import count
@@ -169,6 +170,8 @@ class Member(Actor):
         self._group = group
         self._mode = mode
         self._lives = count()
+        #: The share of events that kill any member of this group.
+        self._poisoned = world.rng(f"poison of {group}").choice((0.0, 0.0, 0.02))
         #: Deliveries of this subscription that were neither acked nor nacked.
         self._left_alone = 0
 
@@ -190,11 +193,24 @@ class Member(Actor):
             until_s = trio.current_time() + self.one_of(3, 20, 1000)
             self._left_alone = 0
             async for batch in events.batches(int(self.one_of(1, 4, 500))):
+                await self._die_of_poison(batch)
                 await self._handle(batch)
                 bored = trio.current_time() > until_s and not self.world.calm.is_set()
                 # A member that has used up its credits receives nothing until it rejoins.
                 if bored or self._left_alone >= self.world.swarm.credits:
                     return
+
+    async def _die_of_poison(self, batch: RecordedBatch) -> None:
+        """End this member's process if the batch has a poisoned event and the faults are on."""
+        share = 0.0 if self.world.calm.is_set() else self._poisoned
+        for event in (one.event for one in batch):
+            if zlib.crc32(event.message_id.encode()) < share * 2**32:
+                place = {"partition": event.partition, "offset": event.offset}
+                self.world.recorder.saw(
+                    "killed", {"topic": TOPIC, "group": self._group, **place}, self.name
+                )
+                self.vanish(0.05)
+                await trio.sleep_forever()
 
     async def _handle(self, batch: RecordedBatch) -> None:
         swarm = self.world.swarm

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from tests.proof.checker.attempts import check_attempts
 from tests.proof.checker.brackets import Seen, bracket
 from tests.proof.checker.case import Case
 from tests.proof.checker.columns import Rows, Table
@@ -46,6 +47,7 @@ _CHECKS = (
     check_timers,
     check_liveness,
     check_clock,
+    check_attempts,
 )
 
 

@@ -76,11 +76,9 @@ def _events(tables: Tables, observation: Observation, log: int) -> dict[str, Any
     seen = observation.seen
     rows = len(seen["id"])
     letters = seen.get("letter", [None] * rows)
-    tables.letters.update(
-        (tables.log(letter["topic"], letter["partition"]), letter["group"], letter["offset"])
-        for letter in letters
-        if letter is not None
-    )
+    for letter in filter(None, letters):
+        origin = tables.log(letter["topic"], letter["partition"]), letter["group"], letter["offset"]
+        tables.letters[origin] = letter["reason"], observation.line
     return {
         "line": observation.line,
         "row": range(rows),

@@ -113,7 +113,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     """Check that a group's first deliveries are sent in position order.
 
     A position is excused if a disturbance after it fired may have hidden its real first delivery,
-    which could have been in flight to a disconnected member or returned unread.
+    which could have been in flight to a disconnected member or returned unread. In a shared group,
+    an event that waited in one member's buffer may also have moved to another.
     """
     first = _first_times(rows)
     overtaken = np.zeros(len(first), dtype=np.bool_)
@@ -124,6 +125,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     excused = overtaken & _disturbed(
         _disturbances(case, number, group), fired_ms - case.tables.slack_ms(), first["t"]
     )
+    if _is_shared(case, number, group):
+        excused |= overtaken & (first["sent_ms"] + case.tables.slack_ms() > fired_ms)
     verdict.judge("I6", "first deliveries", int((~excused).sum()))
     verdict.judge("I6", "excused by a loss", int(excused.sum()))
     verdict.violate_rows(
@@ -135,6 +138,13 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
             " after a higher one"
         ),
     )
+
+
+def _is_shared(case: Case, log: int, group: int) -> bool:
+    """Return whether several members joined a group in shared mode."""
+    topic = case.tables.topics.all[case.tables.log_topic(log)]
+    wanted = {"topic": topic, "group": case.tables.groups.all[group], "mode": "shared"}
+    return sum(wanted.items() <= one.args.items() for one in case.tables.asked("join")) > 1
 
 
 def _disturbed(disturbances: list[tuple[int, int]], since_ms: Int64s, until_t: Int64s) -> Mask:

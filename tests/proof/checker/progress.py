@@ -195,7 +195,7 @@ def _check_not_resent_unlogged(case: Case, acked: Rows, delivered: Rows, verdict
 
 def _check_letters(case: Case, verdict: Verdict) -> None:
     """Check that every position settled as dead-lettered has a stored dead letter."""
-    letters: set[tuple[int, str, int]] = case.tables.letters
+    letters = case.tables.letters
     for log in case.logs.values():
         for group, lives in log.lives.items():
             name = case.tables.groups.all[group]

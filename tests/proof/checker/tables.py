@@ -197,8 +197,8 @@ class Tables:
             *("line", "row", "log", "offset", "name", "series", "occurrence", "due", "content"),
         )
     )
-    #: The original log, group and offset of each stored dead letter.
-    letters: set[tuple[int, str, int]] = field(default_factory=set)
+    #: The reason and history line of each stored dead letter, by original log, group and offset.
+    letters: dict[tuple[int, str, int], tuple[str, int]] = field(default_factory=dict)
     #: The begin and end markers, by log number.
     begins: dict[int, Observation] = field(default_factory=dict)
     ends: dict[int, Observation] = field(default_factory=dict)

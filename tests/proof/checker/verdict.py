@@ -30,6 +30,7 @@ INVARIANTS: Final = {
     "I15": "after a failed write or sync nothing is acked",
     "I16": "every call returns, and publishing resumes soon after faults end",
     "I17": "a stepped clock fires nothing twice or early",
+    "I19": "only handled events use attempts; one that kills workers fails alone",
 }
 #: The number of violations per invariant that are kept in detail. All are counted.
 KEPT: Final = 20

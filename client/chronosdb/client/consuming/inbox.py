@@ -148,7 +148,7 @@ class Inbox:
                     continue
             if chunk.suspicion and (stop := self._isolate(chunk, start, stop)) == start:
                 break
-            self._hand_out(chunk, stop)
+            self._hand_out(chunk, stop, now_s)
             taken.append(Slice(chunk, start, stop))
             limit -= stop - start
         return taken
@@ -204,10 +204,10 @@ class Inbox:
             # A new exception each time: several tasks may raise it.
             raise to_error(to_failed(self._failure))
 
-    def _hand_out(self, chunk: Chunk, stop: int) -> None:
+    def _hand_out(self, chunk: Chunk, stop: int, now_s: float) -> None:
         """Take the events of the first buffered batch out of the buffer, up to index `stop`."""
         self.credits.hand_out(chunk.attachment.account, stop - chunk.handed)
-        self.leases.hand_out(chunk)
+        self.leases.hand_out(chunk, now_s)
         chunk.handed = stop
         if stop == chunk.end:
             self._chunks.popleft()
@@ -216,7 +216,7 @@ class Inbox:
         """Return the expired events at the front of the buffer to the node, which drops them."""
         buffered = range(chunk.handed, chunk.end)
         stop = next((i for i in buffered if not chunk.has_expired(i, now_s)), chunk.end)
-        self._hand_out(chunk, stop)
+        self._hand_out(chunk, stop, now_s)
         self.release(chunk, range(buffered.start, stop), "unstarted")
         chunk.attachment.clock.doubt()
 

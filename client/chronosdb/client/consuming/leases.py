@@ -32,6 +32,8 @@ class _Lease:
     buffered_until_s: float
     #: When the last lease of an event that was handed out expires.
     held_until_s: float
+    #: When the application last took an event.
+    taken_s: float = 0.0
     #: The events that were renewed after they were handed out.
     reported: set[int] = field(default_factory=set)
     #: When each event inside a `with` block reaches the maximum runtime.
@@ -120,9 +122,10 @@ class Leases:
                 else:
                     lease.buffered_until_s = renewal.requested_s + renewal.lease_s
 
-    def hand_out(self, chunk: Chunk) -> None:
+    def hand_out(self, chunk: Chunk, now_s: float) -> None:
         """Record that the application took buffered events, which keep their ack deadline."""
         lease = self._by_chunk[chunk]
+        lease.taken_s = now_s
         lease.held_until_s = max(lease.held_until_s, lease.buffered_until_s)
 
     def buffer_expired(self, chunk: Chunk, now_s: float) -> bool:
@@ -148,8 +151,9 @@ class Leases:
             if index in chunk.running:
                 left_s = lease.limits_s.setdefault(index, now_s + runtime_s) - now_s
             if index not in lease.reported:
-                yield index, chunk.lease_s, True
-            elif left_s > 0:
-                yield index, min(chunk.lease_s, left_s), True
+                left_s = max(left_s, lease.taken_s + chunk.lease_s - now_s, 0.0)
+            elif left_s <= 0:
+                continue
+            yield index, min(chunk.lease_s, left_s), True
         for index in range(chunk.handed, chunk.end):
             yield index, chunk.lease_s, False
