@@ -110,13 +110,24 @@ async def test_retries_come_at_their_time(autojump_clock):
         async with broker.connect() as db:
             await db.create_topic("t")
             await db.publish("t", b"")
-            async with db.consume("t", group="g"):
-                await broker.advance(seconds=11)
+            async with db.consume("t", group="g") as events:
+                for _ in range(2):
+                    await anext(events)
+                    await broker.advance(seconds=5)
         assert [(d.attempt, d.sent_ms - START_MS) for d in broker.deliveries] == [
             (1, 0),
             (2, 5_000),
             (3, 10_000),
         ]
+
+
+async def test_a_running_handler_keeps_its_lease_while_time_advances(chronos_broker):
+    async with chronos_broker.connect() as db:
+        await db.create_topic("t")
+        await db.publish("t", b"")
+        async with db.consume("t", group="g") as events, await anext(events):
+            await chronos_broker.advance(minutes=4)
+    assert len(chronos_broker.deliveries) == 1
 
 
 async def test_assert_never_early_reports_an_early_delivery(chronos_broker):

@@ -90,6 +90,8 @@ class Client:
         self._ids = IdGenerator(seams)
         self._batcher = AutoBatcher(cluster, tasks, self._ids)
         self._isolation = IsolationLock()
+        #: The buffers of the open subscriptions. `chronosdb.testing` waits for their renewals.
+        self._inboxes: list[Inbox] = []
         self._subscriptions = count(1)
         self._streams = count(1)
 
@@ -551,13 +553,17 @@ class Client:
         inbox = Inbox(check_credits(credits), runtime_s, self._isolation)
         membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
+        self._inboxes.append(inbox)
+        failure = None
         try:
             await membership.joined()
             yield Subscription(membership, inbox)
         except BaseException as error:
-            await membership.leave(error)
+            failure = error
             raise
-        await membership.leave()
+        finally:
+            self._inboxes.remove(inbox)
+            await membership.leave(failure)
 
     # ---- administration ----------------------------------------------------------------------
 

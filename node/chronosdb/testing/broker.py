@@ -58,6 +58,7 @@ class Broker:
         self._stack = AsyncExitStack()
         #: The highest wall-clock time before a backward step.
         self._latest_ms = self._start_ms
+        self._clients: list[Client] = []
         #: All deliveries sent to any client so far, in order.
         self.deliveries: list[Delivered] = []
 
@@ -118,6 +119,7 @@ class Broker:
             stream_factory=self._machine.network.dial,
             seams=seams,
         ) as db:
+            self._clients.append(db)
             yield db
 
     async def advance(
@@ -152,7 +154,7 @@ class Broker:
                 " use step_clock() to set the wall clock back"
             )
         await wait_all_tasks_blocked()
-        while (next_ms := self._clock.next_ms()) is not None and next_ms < when_ms:
+        while (next_ms := self._next_stop_ms()) is not None and next_ms < when_ms:
             await self._leap_to(next_ms)
         await self._leap_to(when_ms)
 
@@ -190,6 +192,16 @@ class Broker:
 
     def _make_recorder(self) -> DeliveryRecorder:
         return DeliveryRecorder(lambda: max(self.now_ms, self._latest_ms), self.deliveries.append)
+
+    def _next_stop_ms(self) -> int | None:
+        """Return the node's next deadline, or the next lease renewal for a handler if sooner."""
+        renewals_ms = [
+            self.now_ms + math.ceil(interval_s * 1000)
+            for db in self._clients
+            for inbox in db._inboxes  # noqa: SLF001
+            if inbox.credits.held and (interval_s := inbox.leases.check_interval_s)
+        ]
+        return min(filter(None, (self._clock.next_ms(), *renewals_ms)), default=None)
 
     async def _leap_to(self, when_ms: int) -> None:
         if when_ms - self.now_ms > _IDLE_TIMEOUT_MS:
