@@ -43,3 +43,20 @@ async def test_dead_letter_and_group_commands(start_node: StartNode) -> None:
     gone = await chronos("publish", "orders", "x", node=node)
     assert gone.code == 3
     assert [path.name for path in (node.data_dir / "partitions").iterdir()] == ["2-0"]
+
+
+async def test_consume_joins_a_keyed_group_and_gets_its_retried_letter(
+    start_node: StartNode,
+) -> None:
+    node = await start_node("--max-attempts", "1")
+    async with connect(node.address) as db:
+        await db.create_topic("orders")
+        for name in ("created", "paid"):
+            await db.publish("orders", b"", message_id=name, key=b"order-7")
+        async with db.consume("orders", group="g", mode="keyed") as events:
+            await (await anext(events)).nack()
+            await (await anext(events)).ack()
+    retried = await chronos("dlq", "retry", "orders", "created", node=node)
+    assert retried.out == "retried 1 dead letter\n"
+    got = await chronos("consume", "orders", "--group", "g", "--count", "1", "--json", node=node)
+    assert json.loads(got.out)["message_id"] == "created"

@@ -145,6 +145,8 @@ def read_history(source: Path | Iterable[bytes]) -> Iterator[Line]:
 
 def content_of(key: bytes | None, meta: Meta, payload: bytes) -> str:
     """Return a hash that identifies an event's key, headers and payload in a history."""
-    head = repr(sorted(meta.items())).encode() if meta else b""
+    # A redrive adds this header to an event that is otherwise the same.
+    own = sorted(item for item in meta.items() if item[0] != "chronos.original_id")
+    head = repr(own).encode() if own else b""
     lengths = b"%d %d " % (len(key or b""), len(head))
     return blake2b(b"".join((lengths, key or b"", head, payload)), digest_size=8).hexdigest()

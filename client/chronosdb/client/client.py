@@ -531,7 +531,8 @@ class Client:
             group: The group to join. It is created if it does not exist.
             credits: The maximum number of events in flight, buffered or being processed.
             mode: "ordered" assigns each partition to one member at a time; "shared" delivers each
-                event to any member.
+                event to any member; "keyed" does too, but only after the previous event of the same
+                key was acked, dead-lettered or expired.
             start: Where a new group starts: "earliest", "latest", an aware datetime or epoch ms.
             max_runtime: How many seconds a lease is renewed inside `async with event:`. After that,
                 the attempt has failed. The default is ten ack timeouts, and the minimum is one.
@@ -569,7 +570,7 @@ class Client:
 
     @property
     def dlq(self) -> DeadLetters:
-        """The API for listing, redriving and purging dead letters."""
+        """The API for listing, retrying, redriving and purging dead letters."""
         return DeadLetters(self._cluster, self._topics, self._seams.now_ms)
 
     @property

@@ -94,8 +94,8 @@ async def test_redriven_events_are_republished_unchanged_under_new_ids(clock: Mo
         redriven_ms = node.now_ms
         got = (await delivered(client))[2:]
         assert [(d.payload, d.key, d.meta) for d in got] == [
-            (b"one", b"k", {"group": "own"}),
-            (b"payload", None, {}),
+            (b"one", b"k", {"group": "own", "chronos.original_id": "a"}),
+            (b"payload", None, {"chronos.original_id": "b"}),
         ]
         assert all(d.message_id.startswith("redrive-") for d in got)
         assert all(START_MS < d.schedule_ts <= redriven_ms for d in got)
@@ -132,7 +132,7 @@ async def test_an_event_that_fails_again_is_a_letter_again(clock: MockClock) -> 
         seen = set()
         for _ in range(3):
             [letter] = await letters(db)
-            assert letter.meta == {"n": 1}
+            assert letter.meta == {"n": 1, "chronos.original_id": "a"}
             seen.add(letter.id)
             assert await db.dlq.redrive("t") == 1
             await fail_at(client, 1)
@@ -153,7 +153,10 @@ async def test_a_letter_nacked_in_the_dead_letter_topic_is_not_duplicated(
         [letter] = await letters(db)
         assert (letter.group, letter.reason, letter.meta) == ("g", "bad", {"reason": "mine"})
         assert await db.dlq.redrive("t") == 1
-        assert [d.meta for d in await delivered(client)] == [{"reason": "mine"}] * 2
+        assert [d.meta for d in await delivered(client)] == [
+            {"reason": "mine"},
+            {"reason": "mine", "chronos.original_id": "a"},
+        ]
 
 
 async def test_a_directly_published_letter_has_no_reason_and_can_be_redriven(
@@ -165,7 +168,9 @@ async def test_a_directly_published_letter_has_no_reason_and_can_be_redriven(
         [letter] = await letters(db)
         assert (letter.group, letter.reason, letter.meta) == ("", "", {"reason": 7})
         assert await db.dlq.redrive("t") == 1
-        assert [d.meta for d in await delivered(client)] == [{"reason": 7}]
+        assert [d.meta for d in await delivered(client)] == [
+            {"reason": 7, "chronos.original_id": "a"}
+        ]
 
 
 async def test_redriving_respects_its_rate_limit(clock: MockClock) -> None:

@@ -1,4 +1,4 @@
-"""Listing, redriving (republishing) and purging of dead letters.
+"""Listing, retrying, redriving (republishing) and purging of dead letters.
 
 A redrive republishes the event, then marks the dead letter as handled. The new event's id is
 derived from the dead letter, so repeating an interrupted redrive creates no duplicates.
@@ -7,6 +7,8 @@ derived from the dead letter, so repeating an interrupted redrive creates no dup
 from __future__ import annotations
 
 import hashlib
+import logging
+import math
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -27,14 +29,26 @@ from chronosdb.client.topics import Topics
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
-from chronosdb.wire.errors import NotFound
-from chronosdb.wire.event import MessageId, MetaValue, Time
+from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.event import MessageId, MetaValue, Time, check_message_id
 from chronosdb.wire.json_payload import decode_json
-from chronosdb.wire.letters import SUFFIX, FailureInfo, dead_letter_topic, split_failure_info
+from chronosdb.wire.letters import (
+    ORIGINAL_ID,
+    REDRIVE_PREFIX,
+    SUFFIX,
+    FailureInfo,
+    dead_letter_topic,
+    split_failure_info,
+    with_original_id,
+)
+from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
+
+# Not under "chronosdb.client", which is silent unless the application configures logging.
+logger = logging.getLogger("chronosdb.dlq")
 
 PAGE_ROWS: Final = 1000
 
-#: Batches per second in a rate-limited redrive.
+#: Batches per second in a rate-limited retry or redrive.
 _BATCHES_PER_SECOND: Final = 10
 
 
@@ -216,6 +230,7 @@ def _found(place: _Place, batch: EventBatch, i: int) -> Found:
         meta=decode_meta(meta),
         key=key,
     )
+    meta = with_original_id(meta, failure.message_id)
     row = Row(_new_id(place, message_id), NOW, key or b"", meta, payload, RELATIVE)
     return Found(place.partition, place.position, letter, row)
 
@@ -239,8 +254,10 @@ def _new_id(place: _Place, message_id: bytes) -> bytes:
         place.published_ms,
         place.since_ms,
         message_id,
+        ORIGINAL_ID,  # Older clients omit this header, so their ids would conflict.
     )
-    return b"redrive-" + hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest().encode()
+    digest = hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest()
+    return (REDRIVE_PREFIX + digest).encode()
 
 
 def settle_letters(
@@ -259,12 +276,30 @@ def _list(topic: str, partition: int, position: int) -> Callable[[int], m.Messag
     return lambda request: m.ListDeadLetters(request, topic, partition, position, PAGE_ROWS)
 
 
+class _Pacer:
+    """Spaces out batches of events to keep to a rate per second; None means no limit."""
+
+    def __init__(self, rate: float | None) -> None:
+        self._rate = math.inf if rate is None else check_rate(rate)
+        self._next_s = -math.inf
+        self.batch_size = max(1, int(min(PAGE_ROWS, self._rate / _BATCHES_PER_SECOND)))
+
+    async def wait(self) -> None:
+        """Wait until the next batch may start."""
+        await anyio.sleep_until(self._next_s)
+        self._next_s = anyio.current_time()
+
+    def sent(self, count: int) -> None:
+        """Delay the next batch by the time allotted to `count` events."""
+        self._next_s += count / self._rate
+
+
 class DeadLetters:
     """Dead-letter management, available as `Client.dlq`.
 
     `topic` may name the original topic or its dead-letter topic, and an id may be the dead letter's
-    or the original event's. Redriven and purged dead letters are no longer listed. To restore them,
-    call `reset_group("<topic>.dlq", "chronos.redrive", to="earliest")`.
+    or the original event's. Retried, redriven and purged dead letters are no longer listed. To
+    restore them, call `reset_group("<topic>.dlq", "chronos.redrive", to="earliest")`.
     """
 
     def __init__(self, cluster: Cluster, topics: Topics, now_ms: Callable[[], int]) -> None:
@@ -296,6 +331,62 @@ class DeadLetters:
                 return found.letter
         return None
 
+    async def retry(
+        self,
+        topic: str,
+        *,
+        ids: Iterable[str] | None = None,
+        group: str | None = None,
+        rate: float | None = None,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
+        """Deliver dead letters again to the groups that failed, and return their number.
+
+        Each event keeps its id, key, headers and payload, is due immediately, and starts again at
+        attempt 1. Other groups do not receive it. An interrupted retry is safe to repeat. Letters
+        whose group no longer exists stay listed, and a warning is logged.
+
+        Args:
+            topic: The topic whose dead letters are retried.
+            ids: Retry only these letters.
+            group: Retry only this group's letters.
+            rate: The maximum number of events per second.
+            progress: Called after each batch with the number retried so far.
+
+        Raises:
+            NotFound: no such topic or group.
+            InvalidArgument: an argument is invalid.
+            Conflict: the cluster's upgrade to this version is not finalized.
+        """
+        pacer = _Pacer(rate)
+        request = partial(
+            m.RetryDeadLetters,
+            topic=check_name("topic", topic),
+            group=None if group is None else check_name("group", group),
+            limit=pacer.batch_size,
+        )
+        retried = skipped = 0
+        for some in _id_batches(_filter(ids, group).ids):
+            remaining = None
+            while remaining is None or remaining:
+                await pacer.wait()
+                done: m.DeadLettersRetried = await self._cluster.call_upgraded(
+                    1, partial(request, ids=some, remaining=remaining), m.DeadLettersRetried
+                )
+                pacer.sent(done.retried)
+                retried, skipped = retried + done.retried, skipped + done.skipped
+                remaining = done.remaining
+                if progress is not None:
+                    progress(retried)
+        if skipped:
+            logger.warning(
+                "%d dead letter(s) of topic %s cannot be retried, because their group does not"
+                " exist or they are too large; redrive or purge them",
+                skipped,
+                topic,
+            )
+        return retried
+
     async def redrive(
         self,
         topic: str,
@@ -306,22 +397,23 @@ class DeadLetters:
     ) -> int:
         """Republish dead letters to their original topic, and return their number.
 
-        The events get new ids and are due immediately. Every group receives them, including groups
-        that acked the originals. An interrupted redrive is safe to repeat. `ids` and `group`
-        restrict the selection, and `rate` limits the events per second.
+        The events are due immediately and get new ids; the header "chronos.original_id" has the old
+        one. Every group receives them, and a warning is logged if that includes groups other than
+        the one that failed: use `retry` to avoid this. An interrupted redrive is safe to repeat.
+        `ids` and `group` restrict the selection, and `rate` limits the events per second.
 
         Raises:
             NotFound: no such topic.
             InvalidArgument: `rate` is not a positive number.
         """
-        pace = None if rate is None else check_rate(rate)
-        size = PAGE_ROWS if pace is None else max(1, int(pace / _BATCHES_PER_SECOND))
-        count, next_s = 0, anyio.current_time()
+        pacer, count = _Pacer(rate), 0
         async for page in self._pages(topic, _filter(ids, group), create_group=True):
-            for start in range(0, len(page), size):
-                portion = page[start : start + size]
-                await anyio.sleep_until(next_s)
-                next_s = anyio.current_time() + (0 if pace is None else len(portion) / pace)
+            if page and not count:
+                await self._warn_of_other_groups(page[0].letter)
+            for start in range(0, len(page), pacer.batch_size):
+                portion = page[start : start + pacer.batch_size]
+                await pacer.wait()
+                pacer.sent(len(portion))
                 await self._publish(portion)
                 await self._settle(topic, portion, "redriven")
                 count += len(portion)
@@ -353,6 +445,20 @@ class DeadLetters:
     def _pages(self, topic: str, selection: Filter, *, create_group: bool = False) -> Pages:
         return Pages(self._cluster, self._topics, topic, selection, create_group=create_group)
 
+    async def _warn_of_other_groups(self, letter: DeadLetter) -> None:
+        try:
+            topic = check_name("topic", letter.topic)
+            reply = await self._cluster.call(partial(m.ListGroups, topic=topic), m.GroupsReply)
+        except ChronosError:
+            return  # The warning is not worth failing the redrive for.
+        if others := [group.name for group in reply.groups if group.name != letter.group]:
+            logger.warning(
+                "redriven events of topic %s also go to groups that may have handled them already"
+                " (%s); retry dead letters instead to reach only the group that failed",
+                topic,
+                ", ".join(others),
+            )
+
     async def _publish(self, letters: Sequence[Found]) -> None:
         by_topic: defaultdict[str, list[Found]] = defaultdict(list)
         for found in letters:
@@ -383,6 +489,14 @@ class DeadLetters:
             partition = Partition(dead_letter_topic(topic), number)
             make_request = settle_letters(partition, runs_of(some), outcome)
             await self._cluster.call(make_request, m.Done, partition)
+
+
+def _id_batches(ids: frozenset[str] | None) -> Sequence[list[str] | None]:
+    """Split ids into lists that each fit in a request. None, which selects all, is one batch."""
+    if ids is None:
+        return [None]
+    checked = sorted(check_message_id(one).decode() for one in ids)
+    return [checked[at : at + MAX_RETRY_IDS] for at in range(0, len(checked), MAX_RETRY_IDS)]
 
 
 def _filter(

@@ -8,7 +8,8 @@ import anyio
 import anyio.to_thread
 import click
 
-from chronosdb.client import Client, Delivery, DeliveryBatch, Subscription
+from chronosdb.client import Client, Conflict, Delivery, DeliveryBatch, Subscription
+from chronosdb.client.arguments import MODES
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.cli.time_options import (
@@ -47,10 +48,10 @@ Start: TypeAlias = str | int
 )
 @click.option(
     "--mode",
-    type=click.Choice(["ordered", "shared"]),
-    default="ordered",
+    type=click.Choice(MODES),
     help="ordered: each partition is delivered to one group member at a time. shared: any member"
-    " can receive any event.  [default: ordered]",
+    " can receive any event. keyed: like shared, but the events of one key come one at a time,"
+    " in order.  [default: the mode of the group, or ordered if it is new]",
 )
 @click.option(
     "--start",
@@ -74,7 +75,7 @@ def consume(
     count: int | None,
     follow: bool,
     idle_s: float | None,
-    mode: str,
+    mode: str | None,
     start: Start,
     ack: bool,
 ) -> None:
@@ -93,11 +94,19 @@ def consume(
     # Only acks return credits, so --no-ack must request all of them up front.
     allowed = min(_CREDITS, count or _CREDITS) if ack or count is None else count
 
-    async def body(db: Client) -> None:
+    async def read(db: Client, mode: str) -> None:
         async with db.consume(
             topic, group=group, credits=allowed, mode=mode, start=start
         ) as events:
             await _print(app, topic, events, count=count, idle_s=idle_s, ack=ack)
+
+    async def body(db: Client) -> None:
+        try:
+            await read(db, mode or "ordered")
+        except Conflict:
+            if mode is not None:
+                raise
+            await read(db, (await db.group(topic, group)).mode)
 
     app.run(body)
 

@@ -1,4 +1,4 @@
-"""`chronos dlq`: inspect, redrive and purge dead letters."""
+"""`chronos dlq`: inspect, retry, redrive and purge dead letters."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ F = TypeVar("F", bound=Callable[..., object])
 
 @click.group(cls=Group)
 def dlq() -> None:
-    """Inspect, redrive and purge dead letters.
+    """Inspect, retry, redrive and purge dead letters.
 
     A dead letter is an event for which a consumer group has used up all delivery attempts.
     """
@@ -85,13 +85,42 @@ def show(app: App, topic: str, message_id: str) -> None:
         app.output.text([f"{name:<13}{value}" for name, value in _as_rows(letter)])
 
 
-@dlq.command()
-@_selection_options
-@click.option(
+_rate_option = click.option(
     "--rate",
     type=click.FloatRange(min=0, min_open=True),
-    help="Republish at most this many events per second.",
+    help="Send at most this many events per second.",
 )
+
+
+@dlq.command()
+@_selection_options
+@_rate_option
+@pass_app
+def retry(
+    app: App,
+    topic: str,
+    *,
+    ids: tuple[str, ...],
+    group: str | None,
+    everything: bool,
+    rate: float | None,
+) -> None:
+    """Deliver dead letters of TOPIC again to the group that failed.
+
+    Select them by ID, --group or --all. The events keep their ids and start again at attempt 1.
+    Other consumer groups do not receive them.
+    """
+    _require_selection(ids, group, everything)
+    with app.output.steps("retrying dead letters", None) as show:
+        count = app.run(
+            lambda db: db.dlq.retry(topic, ids=ids or None, group=group, rate=rate, progress=show)
+        )
+    _report(app, topic, ids, "retried", count)
+
+
+@dlq.command()
+@_selection_options
+@_rate_option
 @pass_app
 def redrive(
     app: App,
@@ -105,7 +134,8 @@ def redrive(
     """Republish dead letters to TOPIC, due immediately.
 
     Select them by ID, --group or --all. The events get new ids and are delivered to every consumer
-    group of TOPIC.
+    group of TOPIC. The header chronos.original_id has the old id. To reach only the group that
+    failed, use "chronos dlq retry".
     """
     _require_selection(ids, group, everything)
     chosen = ids or None

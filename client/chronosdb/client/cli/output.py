@@ -87,7 +87,7 @@ class Output:
             yield lambda nbytes, word: bar.update(task, advance=nbytes, word=word)
 
     @contextmanager
-    def steps(self, title: str, total: int) -> Iterator[Callable[[int], None]]:
+    def steps(self, title: str, total: int | None) -> Iterator[Callable[[int], None]]:
         """Show a progress bar on a terminal; yield a callback that sets the completed steps."""
         if not sys.stderr.isatty():
             yield lambda _done: None

@@ -56,6 +56,7 @@ class SyncDeadLetters(SyncWrapper[DeadLetters]):
 
     list = streaming(DeadLetters.list)
     inspect = blocking(DeadLetters.inspect)
+    retry = blocking(DeadLetters.retry)
     redrive = blocking(DeadLetters.redrive)
     purge = blocking(DeadLetters.purge)
 
@@ -193,7 +194,7 @@ class SyncClient(SyncWrapper[Client]):
 
     @property
     def dlq(self) -> SyncDeadLetters:
-        """The API for listing, redriving and purging dead letters."""
+        """The API for listing, retrying, redriving and purging dead letters."""
         return SyncDeadLetters(self._bridge, self._wrapped.dlq)
 
     @property
