@@ -43,8 +43,10 @@ class BackupSource:
             " the metadata snapshot; try again later"
         )
 
-    async def describe(self, log: m.LogName) -> m.LogRange:
+    async def describe(self, log: m.LogName, pause_ms: int | None = None) -> m.LogRange:
         """Return where the committed records of a partition's log start and end.
+
+        `pause_ms` pauses the relay of the partition's transactions; 0 resumes it.
 
         Raises:
             NotFound: the topic was deleted.
@@ -52,7 +54,7 @@ class BackupSource:
         """
         await self._topics.partitions(log.topic)
         await self._check_version(Partition(log.topic, log.partition))
-        return await self._call(log, lambda n: m.DescribeLog(n, log), m.LogRange)
+        return await self._call(log, lambda n: m.DescribeLog(n, log, pause_ms), m.LogRange)
 
     async def read(self, log: m.LogName, start: m.LogPoint, max_bytes: int) -> bytes:
         """Return one or more whole records of a partition's log, from log position `start`.

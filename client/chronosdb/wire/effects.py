@@ -7,6 +7,12 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from chronosdb.wire.batch import BatchBuilder, EventBatch
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.limits import (
+    MAX_TRANSACTION_BYTES,
+    MAX_TRANSACTION_EFFECTS,
+    MAX_TRANSACTION_TOPICS,
+)
 
 
 class Verb(IntEnum):
@@ -17,6 +23,11 @@ class Verb(IntEnum):
     REPLACE = 1
     CANCEL = 2
     RESCHEDULE = 3
+
+    @property
+    def label(self) -> str:
+        """The `group` header of a failed effect's dead letter. No consumer group has such a name."""
+        return f"({self.name.lower()})"
 
 
 class Effects(NamedTuple):
@@ -43,3 +54,17 @@ class Effects(NamedTuple):
         for part in parts:
             builder.add(part.batch, 0, part.batch.count)
         return cls(b"".join(part.verbs for part in parts), EventBatch(builder.build()))
+
+
+def check_transaction_size(topics: int, effects: int, nbytes: int) -> None:
+    """Raise InvalidArgument if a transaction exceeds one of its limits."""
+    for amount, limit, unit in (
+        (topics, MAX_TRANSACTION_TOPICS, "topics"),
+        (effects, MAX_TRANSACTION_EFFECTS, "effects"),
+        (nbytes, MAX_TRANSACTION_BYTES, "bytes"),
+    ):
+        if amount > limit:
+            raise InvalidArgument(
+                f"the transaction would have {amount:,} {unit}, but at most {limit:,} are allowed:"
+                " split the work into several transactions"
+            )

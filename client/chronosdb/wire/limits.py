@@ -43,6 +43,11 @@ MAX_REASON_CHARS: Final = 1024
 MAX_EXTEND_MS: Final = 12 * 60 * 60 * 1000
 MAX_DELAY_MS: Final = 366 * 24 * 60 * 60 * 1000
 
+#: One transaction. The bytes allow one payload of the maximum size, and fit into a peer frame.
+MAX_TRANSACTION_EFFECTS: Final = 10_000
+MAX_TRANSACTION_BYTES: Final = 6 * 1024 * 1024
+MAX_TRANSACTION_TOPICS: Final = 256
+
 #: Event ids include the schedule name and must fit in MAX_MESSAGE_ID_BYTES.
 MAX_SCHEDULE_NAME_CHARS: Final = 80
 MAX_SCHEDULE_PAYLOAD_BYTES: Final = 16 * 1024

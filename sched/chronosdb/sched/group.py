@@ -157,6 +157,11 @@ class GroupQueue:
         """Return the ranges of events that are out of attempts and wait to be dead-lettered."""
         return list(self._parked)
 
+    def is_open(self, start: int, stop: int) -> bool:
+        """Return whether none of the events numbered `[start, stop)` is acked or settled."""
+        unsettled = list(self._cursor.unsettled(start, stop))
+        return unsettled == [(start, stop)] and not self._acked.overlaps(start, stop)
+
     def is_parked(self, position: int) -> bool:
         """Return whether the event numbered `position` is waiting to be dead-lettered."""
         return position in self._parked

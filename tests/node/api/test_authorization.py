@@ -20,6 +20,10 @@ from tests.support.raw_client import event
 SUBSCRIPTION = 77
 BATCH = memoryview(encode_batch([event("a")]))
 RUNS = memoryview(array("q", [0, 1]).tobytes())
+EFFECTS = [m.TopicEffects(f"v{verb}", bytes([verb]), BATCH) for verb in range(4)]
+EFFECT_NEEDS = (
+    "publish topic v0, publish topic v1, change topic v1, change topic v2, change topic v3"
+)
 LOG = m.LogName("idle", 2, 0)
 DAILY = m.Timetable(None, 86_400_000, "UTC", "skip", "first", START_MS + 86_400_000, None, 0)
 SPEC = m.ScheduleSpec("idle", b"", None, b"", DAILY, "all")
@@ -28,6 +32,11 @@ SPEC = m.ScheduleSpec("idle", b"", None, b"", DAILY, "all")
 REQUESTS = [
     (m.Publish(0, "idle", 0, BATCH), "publish topic idle"),
     (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
+    (
+        m.Commit(0, "t", "g", 0, SUBSCRIPTION, 0, RUNS, bytes(16), EFFECTS),
+        f"consume group t g, {EFFECT_NEEDS}",
+    ),
+    (m.Transact(0, b"id", EFFECTS), f"publish session, {EFFECT_NEEDS}"),
     (m.Get(0, "idle", 0, b"a"), "read topic idle"),
     (m.Change(0, "idle", 0, b"a", None), "change topic idle"),
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.records import GroupSnapshot, Kind, RetryRow, SettleReason
@@ -19,6 +19,7 @@ from chronosdb.sched import Cursor
 from chronosdb.wal import Draft, KeyValue, Log, LogOptions, MemoryKV, Record
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.batch import RELATIVE
+from chronosdb.wire.messages import LogName
 from tests.support.memory_disk import MemoryDisk
 
 DOCUMENT: Final = (Path(__file__).parents[3] / "node" / "FORMAT.md").read_text()
@@ -40,6 +41,7 @@ def third() -> EventBatch:
 
 def example_records() -> list[Draft]:
     second = T_MS + 1000
+    target, serial = LogName("t", 8, 0), relay_records.Serial(1, 2, 0)
     moved = due({2: T_MS + 9000})
     return [
         records.epoch_start("n1", T_MS, 1),
@@ -54,6 +56,9 @@ def example_records() -> list[Draft]:
         carried(),
         records.groups([billing()], second, 1),
         records.atomic([records.receipt(b"t", 3, second, 1)]),
+        relay_records.enqueue([relay_records.Entry(target, b"\0", bytes(third().blob))], second, 1),
+        relay_records.received({b"s": serial}, second, 1),
+        relay_records.relayed(target, serial, second, 1),
     ]
 
 

@@ -156,6 +156,7 @@ from chronosdb.wire.messages.topics import (
     TopicsReply,
     UpdateTopic,
 )
+from chronosdb.wire.messages.transactions import Commit, Committed, TopicEffects, Transact
 from chronosdb.wire.messages.upgrade import (
     DescribeUpgrade,
     FinalizeUpgrade,
@@ -174,6 +175,8 @@ ClientMessage: TypeAlias = (
     | ListTopics
     | Publish
     | Replace
+    | Commit
+    | Transact
     | Get
     | ListPending
     | CountPending
@@ -242,6 +245,7 @@ ServerMessage: TypeAlias = (
     | TopicsReply
     | LeadersChanged
     | Published
+    | Committed
     | GetReply
     | PendingPage
     | Counted
@@ -279,11 +283,39 @@ ServerMessage: TypeAlias = (
 #: Messages that may exceed MAX_CONTROL_FRAME_BYTES: those with columns, and listings that only
 #: clients decode.
 LARGE_TAGS: Final = frozenset(
-    {13, 14, 20, 21, 23, 25, 33, 34, 36, 42, 46, 48, 51, 56, 57, 64, 71, 81, 101, 105, 140}
+    {
+        13,
+        14,
+        20,
+        21,
+        23,
+        25,
+        33,
+        34,
+        36,
+        42,
+        46,
+        48,
+        51,
+        56,
+        57,
+        64,
+        71,
+        81,
+        101,
+        105,
+        140,
+        141,
+        142,
+    }
     | {120, 121, 122, 123}
 )
 #: Requests that a node below feature level 1 cannot decode, and the feature that each belongs to.
-NEEDS_LEVEL_1: Final[dict[type[Message], str]] = {Replace: "replacing events"}
+NEEDS_LEVEL_1: Final[dict[type[Message], str]] = {
+    Replace: "replacing events",
+    Commit: "a transaction",
+    Transact: "a transaction",
+}
 
 encode = msgspec.msgpack.Encoder().encode
 decode_from_client = msgspec.msgpack.Decoder(ClientMessage).decode
@@ -309,6 +341,8 @@ __all__ = [
     "Closing",
     "ClusterReply",
     "ClusterState",
+    "Commit",
+    "Committed",
     "CopyState",
     "Count",
     "CountPending",
@@ -421,10 +455,12 @@ __all__ = [
     "SubscriptionId",
     "Timetable",
     "TokenInfo",
+    "TopicEffects",
     "TopicInfo",
     "TopicReply",
     "TopicStats",
     "TopicsReply",
+    "Transact",
     "TransferLeader",
     "Unsubscribe",
     "UpdateTopic",

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from chronosdb.wire.messages.base import (
     Answer,
@@ -66,6 +68,8 @@ class DescribeLog(Message, frozen=True, array_like=True, tag=102):
 
     request: RequestId
     log: LogName
+    #: Relay none of the partition's transactions for this long; 0 ends such a pause.
+    pause_ms: Annotated[int, Meta(ge=0, le=600_000)] | None = None
 
 
 class LogRange(Answer, frozen=True, array_like=True, tag=103):
@@ -77,6 +81,8 @@ class LogRange(Answer, frozen=True, array_like=True, tag=103):
     start: LogPoint
     end: LogPoint
     redrive_digest: str
+    #: Changes when the partition relays effects. Empty if it has never sent or received any.
+    relay_digest: str = ""
 
 
 class ReadLog(Message, frozen=True, array_like=True, tag=104):

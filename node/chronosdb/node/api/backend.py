@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.events import Forwarder
+from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
@@ -35,6 +36,7 @@ class Backend:
 
     broker: Broker
     forwarder: Forwarder
+    transactions: Transactions
     consumers: Consumers
     groups: GroupAdmin
     letters: LetterRetrier

@@ -34,6 +34,7 @@ from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
+from chronosdb.node.api.operations.transactions import TransactionOperations
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.wire import messages as m
 
@@ -41,6 +42,7 @@ from chronosdb.wire import messages as m
 class Session(
     EventOperations,
     SubscriptionOperations,
+    TransactionOperations,
     ReplayOperations,
     TopicOperations,
     GroupOperations,

@@ -16,6 +16,7 @@ from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.events import Forwarder
 from chronosdb.node.api.service import Service
+from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.app.clustered import ClusterMode
 from chronosdb.node.app.mode import NodeMode
 from chronosdb.node.app.standalone import StandaloneMode
@@ -280,6 +281,7 @@ class Node:
         return Backend(
             broker,
             Forwarder(broker, metadata, fanout),
+            Transactions(broker, fanout, env.clock.now_ms),
             consumers,
             GroupAdmin(broker, consumers, fanout, env.clock),
             LetterRetrier(broker, consumers, metadata, fanout),
@@ -327,6 +329,7 @@ def _install_hooks(
     """Subscribe the node's components to partition lifecycle events."""
 
     def led(partition: Partition) -> None:
+        backend.broker.relay.watch(partition)
         settings.add(partition)
         backend.consumers.led(partition)
 

@@ -143,7 +143,7 @@ class _Copier:
                 return replace(self._draft, created_ms=created_ms, metadata=blob, logs=logs), view
         raise Overloaded(
             f"no consistent backup after {_ROUNDS} attempts: retention deletes records faster than"
-            " they are copied, or dead-letter topics keep being created. Retry when the cluster"
+            " they are copied, or topics or their leaders keep changing. Retry when the cluster"
             " is less busy"
         )
 

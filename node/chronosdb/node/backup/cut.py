@@ -10,6 +10,9 @@ the second write without the first:
   again until no redrive happened in between.
 
 A restored node may repeat such a publish. It uses the same message id, and is deduplicated.
+
+Transactions relay effects between any two partitions, in both directions, so no order suits them.
+Their relays pause while the ends are chosen. Commits go on meanwhile.
 """
 
 from __future__ import annotations
@@ -31,6 +34,10 @@ from chronosdb.wire.messages import LogName, LogRange
 
 _REDRIVE_TIMEOUT_S: Final = 120.0
 _REDRIVE_RETRY_S: Final = 0.05
+#: A relay resumes by itself after this long, in case the backup is interrupted.
+_PAUSE_MS: Final = 10_000
+_PAUSE_PER_LOG_MS: Final = 20
+_PAUSE_MAX_MS: Final = 600_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,25 +57,25 @@ async def read_metadata(source: BackupSource) -> ClusterView:
 async def take_cut(source: BackupSource) -> Cut | None:
     """Choose the snapshot to back up: the metadata, and a matching range of each log.
 
-    Return None if a concurrent topic change made the snapshot inconsistent. The caller should then
-    retry.
+    Return None if a concurrent topic change or failover made the snapshot inconsistent. The caller
+    should then retry.
 
     Raises:
         Overloaded: dead letters were redriven continuously until the timeout.
     """
     before = await read_metadata(source)
-    families = defaultdict[str, list[TopicInfo]](list)
-    for name, topic in sorted(before.topics.items()):
-        families[_source_topic(name)].append(topic)
-    ranges: dict[LogName, LogRange] = {}
-    for family in families.values():
-        ranges |= await _cut_family(source, family)
+    ranges = await _cut_all(source, before)
+    relaying = [log for log, span in ranges.items() if span.relay_digest]
+    if relaying:
+        ranges = await _cut_paused(source, before, relaying)
     after = await read_metadata(source)
     view = without_deleted_topics(before, after)
     logs = _logs(view.topics.values())
     created = after.topics.keys() - view.topics.keys()
     if any(name.removesuffix(SUFFIX) in view.topics for name in created):
         return None  # The first dead letters of a topic may be settled in the cut.
+    if relaying and created:
+        return None  # The cut may hold a transaction with effects on a new topic.
     if not all(log in ranges for log in logs):
         return None
     # A group that only a log knew of would be invisible, and still hold back retention.
@@ -92,6 +99,39 @@ def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView
         groups={key: group for key, group in view.groups.items() if group.topic in topics},
         schedules={name: one for name, one in view.schedules.items() if one.topic in topics},
     )
+
+
+async def _cut_all(source: BackupSource, view: ClusterView) -> dict[LogName, LogRange]:
+    families = defaultdict[str, list[TopicInfo]](list)
+    for name, topic in sorted(view.topics.items()):
+        families[_source_topic(name)].append(topic)
+    ranges: dict[LogName, LogRange] = {}
+    for family in families.values():
+        ranges |= await _cut_family(source, family)
+    return ranges
+
+
+async def _cut_paused(
+    source: BackupSource, view: ClusterView, relaying: Sequence[LogName]
+) -> dict[LogName, LogRange]:
+    """Choose all log ranges while relays pause. Return none if any partition relayed meanwhile."""
+    logs = _logs(view.topics.values())
+    pause_ms = min(_PAUSE_MS + _PAUSE_PER_LOG_MS * len(logs), _PAUSE_MAX_MS)
+    before = await _relay_digests(source, relaying, pause_ms)
+    ranges = await _cut_all(source, view)
+    after = await _relay_digests(source, list(dict.fromkeys([*relaying, *logs])), 0)
+    return ranges if before == after else {}
+
+
+async def _relay_digests(
+    source: BackupSource, logs: Sequence[LogName], pause_ms: int
+) -> dict[LogName, str]:
+    digests = {}
+    for log in logs:
+        with suppress(NotFound):
+            if digest := (await source.describe(log, pause_ms)).relay_digest:
+                digests[log] = digest
+    return digests
 
 
 async def _cut_family(source: BackupSource, family: Sequence[TopicInfo]) -> dict[LogName, LogRange]:

@@ -72,11 +72,16 @@ class Exporter:
             history.state.epoch,
         )
         digest = _redrive_digest(partition)
+        if request.pause_ms is not None:
+            partition.relay_gate.pause(request.pause_ms)
+        relays = f"{epoch}-{partition.relay_gate.steps}" if history.state.outbox.is_used else ""
         try:
             end = await self._in_thread(lambda: history.log.point(end_lsn))
         except OutOfRange as error:
             raise Overloaded(f"the log changed while it was read ({error}); try again") from None
-        return m.LogRange(request.request, log_point(start, 0), log_point(end, epoch), digest)
+        return m.LogRange(
+            request.request, log_point(start, 0), log_point(end, epoch), digest, relays
+        )
 
     async def read_log(self, request: m.ReadLog) -> m.LogPage:
         """Return a page of committed log records."""

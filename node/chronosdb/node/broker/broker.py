@@ -6,13 +6,14 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import trio
 
 from chronosdb.node.broker.dead_letters import DeadLetterPublisher
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
+from chronosdb.node.broker.relay import Relay
 from chronosdb.node.broker.router import Router
 from chronosdb.node.broker.topic_rules import (
     check_settings,
@@ -44,6 +45,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+#: Logs the transactions that have no input event. It holds no events.
+TRANSACTION_TOPIC: Final = "_transactions"
+
 
 class Broker:
     """Topics and partitions of one node."""
@@ -66,6 +70,7 @@ class Broker:
         self._changing = KeyedLock[str]()
         self.router = Router(self, fanout)
         self._dead_letters = DeadLetterPublisher(self, self.router)
+        self.relay = Relay(self, self.router, fanout)
         self._stopping = False
         opener.on_dead_letters = self._dead_letters.post
 
@@ -80,12 +85,14 @@ class Broker:
             self._nursery = nursery
             await nursery.start(self._partition_manager.run)
             nursery.start_soon(self._dead_letters.run)
+            nursery.start_soon(self.relay.run)
             task_status.started()
 
     def stop(self) -> None:
         """Begin a graceful stop. Each partition first finishes the requests that it has queued."""
         self._stopping = True
         self._dead_letters.stop()
+        self.relay.stop()
         self._partition_manager.stop()
 
     def topics(self) -> list[TopicInfo]:
@@ -210,6 +217,14 @@ class Broker:
             if source is not None:  # It may have been updated meanwhile.
                 await self.run_shielded(partial(align_dead_letter_topic, self._metadata, source))
             return info
+
+    async def transaction_topic(self) -> TopicInfo:
+        """Return the topic for transactions without an input event, creating it if necessary."""
+        with suppress(NotFound):
+            return await self.lookup(partial(self.topic, TRANSACTION_TOPIC))
+        window_ms = self._defaults.commit.dedup_window_ms
+        settings = {"retention_ms": window_ms, "dedup_window_ms": window_ms}
+        return (await self.create_topic(TRANSACTION_TOPIC, 1, settings))[0]
 
     async def update_topic(
         self,

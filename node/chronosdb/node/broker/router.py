@@ -116,23 +116,29 @@ class Router:
 
     async def request(self, topic: str, index: int, message: m.Message, response: type[A]) -> A:
         """Send an internal request to a partition's remote leader. Raises ChronosError."""
-        leader = self._remote_leader(topic, index)
+        leader = self.remote_leader(topic, index)
         async with self._internal:
             return await self._fanout.request(leader, message, response)
 
     async def forward(
         self,
-        message: f.ForwardPublish | f.RetryLetters | m.Replace | m.Get | m.Change,
+        message: f.ForwardPublish
+        | f.ForwardTransact
+        | f.RetryLetters
+        | m.Replace
+        | m.Get
+        | m.Change,
         response: type[A],
     ) -> A:
         """Send a client's request to a remote leader. The timeout includes time spent queued."""
-        leader = self._remote_leader(message.topic, message.partition)
+        leader = self.remote_leader(message.topic, message.partition)
         with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
             async with self._forwarded:
                 return await self._fanout.request(leader, message, response)
         raise timeout_error()
 
-    def _remote_leader(self, topic: str, index: int) -> str:
+    def remote_leader(self, topic: str, index: int) -> str:
+        """Return the other node that leads a partition. Raises Overloaded if there is none."""
         leader = self._topics.topic(topic).leaders[index]
         if leader in {"", self._fanout.me}:
             raise Overloaded(f"partition {index} of topic {topic!r} has no leader now; try again")

@@ -125,6 +125,7 @@ class GroupAdmin:
         Raises:
             NotFound: no such topic.
             Conflict: the topic has consumers on a reachable node.
+            Overloaded: its transactions have not reached all other topics yet.
         """
         if self._fanout.standalone:
             await self._broker.run_shielded(partial(self._delete_topic_blocking_joins, topic))
@@ -133,11 +134,15 @@ class GroupAdmin:
         info = await self._broker.lookup(lambda: self._broker.topic(topic))
         parts = await self._collect(f.ListGroupParts(topic), f.GroupParts)
         _check_no_consumers(topic, merge.consumed(parts.values()))
+        if any(part.relaying for part in parts.values()):
+            raise _still_relaying(topic)
         await self._broker.delete_topic(info)
         self._consumers.forget(topic)
 
     async def _delete_topic_blocking_joins(self, topic: str) -> None:
         _check_no_consumers(topic, self._consumers.groups_with_members(topic))
+        if self._broker.relay.is_relaying(topic):
+            raise _still_relaying(topic)
         with self._consumers.closed(topic):
             await self._broker.delete_topic(self._broker.topic(topic))
 
@@ -334,3 +339,10 @@ def _check_no_consumers(topic: str, groups: Sequence[str]) -> None:
             f"topic {topic!r} is being consumed by group {', '.join(groups[:5])}: stop the"
             " consumers first"
         )
+
+
+def _still_relaying(topic: str) -> Overloaded:
+    return Overloaded(
+        f"cannot delete topic {topic!r} yet: effects of its committed transactions still wait for"
+        " other topics; try again when those accept writes"
+    )

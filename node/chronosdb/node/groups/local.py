@@ -38,7 +38,8 @@ class LocalGroups:
             )
             for info in self._broker.groups(topic)
         ]
-        return GroupParts([partition.id.partition for partition in led], groups)
+        relaying = self._broker.relay.is_relaying(topic)
+        return GroupParts([partition.id.partition for partition in led], groups, relaying)
 
     def describe(self, topic: str, name: str) -> GroupInfo:
         """Describe the local part of a group, leaving its mode and creation time empty.

@@ -107,6 +107,16 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[Reading], float]]]] = (
         lambda r: r.waiting,
     ),
     (
+        "effects_waiting",
+        "Effects of committed transactions that wait for another partition.",
+        lambda r: r.unrelayed,
+    ),
+    (
+        "effects_waiting_seconds",
+        "Age of the oldest effect that waits for another partition.",
+        lambda r: r.unrelayed_ms / 1000,
+    ),
+    (
         "dead_letters_waiting",
         "Deliveries that are out of attempts and not in the dead-letter topic yet.",
         lambda r: r.dead_letters,

@@ -37,6 +37,9 @@ class Reading:
     dead_letters: int = 0
     #: Groups at a limit of waiting retries or dead letters, once per partition.
     paused: int = 0
+    #: Committed effects that wait for other partitions, and the age of the oldest.
+    unrelayed: int = 0
+    unrelayed_ms: int = 0
     #: Maxima over partitions: log bytes since the checkpoint, and log time minus wall time.
     checkpoint_lag_bytes: int = 0
     log_ahead_ms: int = 0
@@ -68,6 +71,9 @@ class Reading:
             self.waiting += progress.retrying
             self.dead_letters += progress.dead_letters
             self.paused += progress.is_paused
+        self.unrelayed += partition.state.outbox.backlog
+        if (oldest := partition.state.outbox.oldest) is not None:
+            self.unrelayed_ms = max(self.unrelayed_ms, now_ms - oldest.ts_ms)
         unsaved = partition.state.applied_lsn - partition.state.saved_lsn
         self.checkpoint_lag_bytes = max(self.checkpoint_lag_bytes, unsaved)
         self.log_ahead_ms = max(self.log_ahead_ms, partition.state.applied_ms - now_ms)
@@ -127,6 +133,8 @@ def combined(readings: Sequence[Reading], topic: str) -> Reading:
         total.waiting += one.waiting
         total.dead_letters += one.dead_letters
         total.paused += one.paused
+        total.unrelayed += one.unrelayed
+        total.unrelayed_ms = max(total.unrelayed_ms, one.unrelayed_ms)
         total.checkpoint_lag_bytes = max(total.checkpoint_lag_bytes, one.checkpoint_lag_bytes)
         total.log_ahead_ms = max(total.log_ahead_ms, one.log_ahead_ms)
         total.wheel_timers += one.wheel_timers

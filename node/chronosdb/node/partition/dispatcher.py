@@ -46,6 +46,8 @@ _SLICE_COST: Final = 4
 _RETRY_ROWS: Final = 4096
 #: Smaller backward steps of the clock do not adjust leases and retries.
 _STEP_MS: Final = 1000
+#: The time that a lease has left, at least, when its transaction starts to be written.
+_COMMIT_MS: Final = 5000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The dead-letter reason of an event that kept crashing its consumers.
@@ -343,6 +345,32 @@ class Dispatcher:
         recovered = self._recovered.get(name) is group.saved
         end = self._committer.end_position if recovered else 0
         self._settle(name, self._acked(group, runs, end, member), SettleReason.ACKED, outcome)
+
+    def holds(
+        self, name: str, member: Member, leases: Iterable[tuple[int, int, int]], since_ms: int
+    ) -> bool:
+        """Tell whether a member holds all these (start, stop, attempt) leases.
+
+        The leases then last for a while, so that none expires while a transaction is written.
+        """
+        group = self._groups.get(name)
+        if group is None or since_ms not in {0, group.saved.since_ms}:
+            return False
+        deadline_ms = self._env.clock.now_ms() + min(_COMMIT_MS, group.queue.policy.ack_timeout_ms)
+        return all(
+            group.queue.is_open(start, stop)
+            and group.queue.extend(start, stop, member.id, attempt, deadline_ms) == stop - start
+            for start, stop, attempt in leases
+        )
+
+    def transacted(self, name: str, runs: Sequence[Run]) -> None:
+        """End the leases of events that a committed transaction has acknowledged."""
+        group = self._groups[name]
+        self._acked(group, runs, 0)
+        for run in runs:
+            group.queue.commit(*run)
+        if group.keyed:
+            self.wake()
 
     def purge(self, name: str, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
         """Make a consumer group skip the given events, even if they were never delivered.

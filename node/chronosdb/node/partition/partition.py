@@ -16,7 +16,9 @@ from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
+from chronosdb.node.partition.relay_gate import RelayGate
 from chronosdb.node.partition.stored.reader import first_since
+from chronosdb.node.partition.stored.relay_records import Numbered, Serial
 from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, LogTrimmer, RetentionLimits
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
@@ -38,13 +40,19 @@ from chronosdb.node.partition.writing.proposals import (
     PublishProposal,
 )
 from chronosdb.node.partition.writing.replace import ReplaceProposal
+from chronosdb.node.partition.writing.transactions import (
+    CommitProposal,
+    CommitResult,
+    ReceiveProposal,
+    Transaction,
+)
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import PolicyError, RetryPolicy
 from chronosdb.wal import KeyValue, Log, LogOptions
 from chronosdb.wire import EventBatch
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Overloaded
 from chronosdb.wire.letters import SUFFIX
-from chronosdb.wire.messages import REDRIVE_GROUP
+from chronosdb.wire.messages import REDRIVE_GROUP, LogName
 
 logger = logging.getLogger(__name__)
 
@@ -87,6 +95,7 @@ class Partition:
         self._replication = replication
         self._threads = env.threads
         self._max_batch_bytes = max_batch_bytes
+        self.relay_gate = RelayGate()
         self._stopping = False
         #: Set when the log is closed, after `stop`.
         self.closed = trio.Event()
@@ -287,6 +296,35 @@ class Partition:
         except (Overloaded, NotLeader) as error:
             self._counters.record_outcome(error)
             raise
+
+    @property
+    def transaction_bytes(self) -> int:
+        """The size limit of a transaction's record, which is the same for all topics."""
+        limit = self._max_batch_bytes
+        return limit * 4 // 5 if self.id.topic.endswith(SUFFIX) else limit
+
+    def commit(
+        self, transaction: Transaction, outcome: Callable[[CommitResult | ChronosError], None]
+    ) -> None:
+        """Commit a transaction, and call `outcome`. Raises Overloaded or NotLeader."""
+        self.committer.submit(
+            CommitProposal(self._name, self.transaction_bytes, transaction, outcome)
+        )
+
+    def receive(
+        self,
+        source: bytes,
+        entries: Sequence[Numbered],
+        outcome: Callable[[Serial | ChronosError], None],
+    ) -> None:
+        """Apply effects from another partition's outbox. Raises Overloaded or NotLeader."""
+        self.committer.submit(
+            ReceiveProposal(self._name, self.transaction_bytes, source, entries, outcome)
+        )
+
+    @property
+    def _name(self) -> LogName:
+        return LogName(self.id.topic, self.id.topic_id, self.id.partition)
 
     def create_group(self, name: str, start: str | int, outcome: Outcome) -> None:
         """Create a group at "earliest", "latest" or a time in ms, unless it already exists."""

@@ -17,7 +17,8 @@ from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.messages import Message, Millis, Name, PartitionId
 from chronosdb.wire.messages.base import ChosenOf, Count
 from chronosdb.wire.messages.dead_letters import LetterIds
-from chronosdb.wire.messages.events import Acks
+from chronosdb.wire.messages.events import Acks, RequestToken
+from chronosdb.wire.messages.transactions import AllEffects
 from chronosdb.wire.unreadable import UNREADABLE
 
 T = TypeVar("T")
@@ -62,6 +63,8 @@ class GroupParts(Message, frozen=True, array_like=True, tag=202):
 
     partitions: list[int]
     groups: list[GroupPart]
+    #: Whether committed transactions still wait there for other topics.
+    relaying: bool = False
 
 
 class LockGroup(Message, frozen=True, array_like=True, tag=203):
@@ -187,6 +190,29 @@ class RetryLetters(Message, frozen=True, array_like=True, tag=230):
     limit: Count = 0
 
 
+class ForwardTransact(Message, frozen=True, array_like=True, tag=235):
+    """Forward an authorized `Transact` to the partition that logs it. Response: `Committed`."""
+
+    topic: Name
+    partition: PartitionId
+    token: RequestToken
+    effects: AllEffects
+
+
+class RelayEffects(Message, frozen=True, array_like=True, tag=236):
+    """Apply consecutive outbox entries, each a serial, verbs and a batch. Response: `EffectsApplied`."""
+
+    source: bytes
+    target: m.LogName
+    entries: list[tuple[tuple[int, int, int], bytes, bytes]]
+
+
+class EffectsApplied(Message, frozen=True, array_like=True, tag=237):
+    """The serial of the last entry that the target has committed from this source."""
+
+    serial: tuple[int, int, int]
+
+
 PeerRequest: TypeAlias = (
     m.Publish
     | m.Get  # Needs feature level 1.
@@ -203,6 +229,8 @@ PeerRequest: TypeAlias = (
     | ResetCursors
     | EndGroup
     | ForwardPublish
+    | ForwardTransact  # Needs feature level 1.
+    | RelayEffects  # Needs feature level 1.
     | ReadNode
     | RetryLetters
 )
@@ -219,6 +247,8 @@ PeerResponse: TypeAlias = (
     | GroupParts
     | GroupLocked
     | GroupEnded
+    | m.Committed
+    | EffectsApplied
     | NodeReading
 )
 

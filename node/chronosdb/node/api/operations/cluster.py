@@ -119,12 +119,12 @@ class ClusterOperations(BaseSession):
         return await self._backend.exporter.read_metadata(m.ReadMetadata(NO_REQUEST, version, skip))
 
     @operation(Action.OPERATE, on_cluster, m.DescribeLog, audited=False)
-    async def describe_log(self, log: m.LogName) -> m.LogRange:
+    async def describe_log(self, log: m.LogName, pause_ms: int | None = None) -> m.LogRange:
         """Return the start and end of a partition's committed log.
 
         If the partition has never been used, this call does not create a log for it.
         """
-        return await self._backend.exporter.describe_log(m.DescribeLog(NO_REQUEST, log))
+        return await self._backend.exporter.describe_log(m.DescribeLog(NO_REQUEST, log, pause_ms))
 
     @operation(Action.OPERATE, on_cluster, m.ReadLog, also=_read_all, audited=False)
     async def read_log(

@@ -184,6 +184,8 @@ class Requests:
             await self._call(number, route, message)
         elif route := _CONCURRENT.get(type(message)):
             work = partial(self._call, number, route, message)
+        elif isinstance(message, (m.Commit, m.Transact)):
+            work = self._transaction(message)
         elif isinstance(message, m.Subscribe):
             done = partial(self._respond, number, None)
             work = await self.session.submit_subscribe(message, client=self._client_name, done=done)
@@ -218,6 +220,17 @@ class Requests:
         )
         self._follow(message.topic)
         self.inflight_bytes += nbytes
+
+    def _transaction(self, message: m.Commit | m.Transact) -> Work:
+        route = Route(Session.commit) if isinstance(message, m.Commit) else Route(Session.transact)
+        size = sum(len(one.batch) for one in message.effects)
+        self.inflight_bytes += size
+
+        async def work() -> None:
+            await self._call(message.request, route, message)
+            self.inflight_bytes -= size
+
+        return work
 
     async def _call(self, number: int, route: Route, message: m.Message) -> None:
         try:

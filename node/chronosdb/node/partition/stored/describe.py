@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from chronosdb.node.partition.stored import records
+from msgspec.structs import asdict
+
+from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.sched import Cursor
 from chronosdb.wal import Record
+from chronosdb.wire.effects import Verb
 
 
 def describe(record: Record) -> dict[str, Any]:
@@ -74,7 +77,24 @@ def _describe_atomic(record: Record) -> dict[str, Any] | None:
         case Kind.RECEIPT:
             receipt = records.read_receipt(record)
             return {"kind": "receipt", "token": receipt.token.hex(), "result": receipt.result}
+        case Kind.ENQUEUE:
+            entries = [_describe_entry(entry) for _, entry in relay_records.read_enqueue(record)]
+            return {"kind": "enqueue", "entries": entries}
+        case Kind.RECEIVED:
+            serials = relay_records.read_received(record).items()
+            return {"kind": "received", "sources": {log.hex(): list(at) for log, at in serials}}
+        case Kind.RELAYED:
+            target, serial = relay_records.read_relayed(record)
+            return {"kind": "relayed", **asdict(target), "serial": list(serial)}
     return None
+
+
+def _describe_entry(entry: relay_records.Entry) -> dict[str, Any]:
+    effects = [
+        {"verb": Verb(verb).name.lower(), "message_id": message_id.decode(errors="replace")}
+        for verb, message_id in zip(entry.verbs, entry.effects.batch.ids(), strict=True)
+    ]
+    return {**asdict(entry.target), "effects": effects}
 
 
 def _carried(carry: Carry) -> list[dict[str, Any]]:

@@ -17,6 +17,9 @@ CARRY    9    events carried forward, see carry.py
 GROUPS   10   msgpack [[retries as in RETRY, cursor, since_ms], …]: a snapshot of all groups
 ATOMIC   13   other records that apply together, see `atomic`              offsets = events
 RECEIPT  14   msgpack [token, result]: a request was carried out
+ENQUEUE  15   effects for other partitions, see relay_records.py
+RECEIVED 16   the last effects applied from other partitions
+RELAYED  17   the last effects that another partition has confirmed
 ======== ==== ============================================================ =====================
 
 A record's `ts_ms` is the leader's clock when it was appended: the `published_ts` of its events, the
@@ -63,6 +66,9 @@ class Kind(IntEnum):
     GROUPS = 10
     ATOMIC = 13
     RECEIPT = 14
+    ENQUEUE = 15
+    RECEIVED = 16
+    RELAYED = 17
 
 
 class SettleReason(IntEnum):

@@ -6,13 +6,15 @@ in the log.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import numpy as np
 
-from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Load
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.proposals import Outcome
+from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft, Point
 from chronosdb.wire.errors import ChronosError, Conflict
@@ -97,6 +99,17 @@ class GroupsProposal:
 
     def refused(self, error: ChronosError) -> None:
         self._outcome(error)
+
+
+def rewrite_received(
+    serials: Mapping[bytes, relay_records.Serial], outcome: Outcome
+) -> WriteProposal:
+    """Build a write request that restates how far other partitions' effects have been applied."""
+
+    def draft(staging: Staging) -> Draft:
+        return relay_records.received(serials, staging.now_ms, staging.epoch)
+
+    return WriteProposal(draft, outcome, _OVERHEAD * len(serials), sheddable=True, exclusive=True)
 
 
 def settled(state: PartitionState) -> int:

@@ -3,7 +3,7 @@
 The steps are ordered so that a crash at any point loses nothing:
 
 1. Copy the events that are still needed to the end of the log (CARRY records).
-2. Append a snapshot of the consumer groups (a GROUPS record).
+2. Append a snapshot of the consumer groups (GROUPS) and of the relayed effects (RECEIVED).
 3. Checkpoint the partition's state, so that the next start need not rebuild it.
 4. Delete the segments.
 
@@ -17,13 +17,19 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import trio
 
 from chronosdb.node.partition.stored.carry import BYTES_MAX, Load
 from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix
-from chronosdb.node.partition.trimming.rewrite import CarryProposal, GroupsProposal, settled
+from chronosdb.node.partition.trimming.rewrite import (
+    CarryProposal,
+    GroupsProposal,
+    rewrite_received,
+    settled,
+)
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
@@ -43,6 +49,8 @@ _PASS_BYTES: Final = 1024 * 1024 * 1024
 _PAUSE_S: Final = 0.004
 #: The committer updates its dedup window only once a second.
 _WINDOW_SLACK_MS: Final = 2000
+#: The most that one source takes in a RECEIVED record.
+_SERIAL_BYTES: Final = 64
 _END: Final = object()
 
 
@@ -188,7 +196,9 @@ class LogTrimmer:
         if required_group is not None and required_group not in self._state.groups:
             return ()
         self._committer.observe_time()
-        return self._expired(now_ms, settled(self._state))
+        expired = self._expired(now_ms, settled(self._state))
+        unrelayed = self._state.outbox.oldest
+        return [one for one in expired if unrelayed is None or one.end.lsn < unrelayed.end_lsn]
 
     def _expired(self, now_ms: int, position: int) -> Sequence[SegmentInfo]:
         """Return the oldest segments that retention may delete.
@@ -228,6 +238,7 @@ class LogTrimmer:
         budget = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
         prefix = Prefix(self._log, cut.lsn, cancelled, budget)
         carried = await self._carry(prefix)
+        await self._rewrite_received()
         self._check_settings()
         await self._write(partial(GroupsProposal, cut, self._window_ms, self._record_bytes))
         while self._may_save(cut) and not self._stopping:
@@ -250,6 +261,11 @@ class LogTrimmer:
             cut.offset,
             carried,
         )
+
+    async def _rewrite_received(self) -> None:
+        serials = iter(list(self._state.outbox.received.items()))
+        while some := dict(islice(serials, self._record_bytes // _SERIAL_BYTES)):
+            await self._write(partial(rewrite_received, some))
 
     def _check_settings(self) -> None:
         if self._outdated:

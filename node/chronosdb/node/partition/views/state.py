@@ -28,6 +28,7 @@ from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
 from chronosdb.node.partition.views.log_age import LogAge
+from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.sched import CorruptStateError, Cursor, RetryRows, RetryTable
@@ -38,6 +39,7 @@ logger = logging.getLogger(__name__)
 _META_KEY: Final = b"meta"
 _EXPIRED_KEY: Final = b"forgotten"
 _AGE_KEY: Final = b"age"
+_OUTBOX_KEY: Final = b"outbox"
 _GROUPS: Final = b"group:"
 _IDS: Final = b"id:"
 _RECEIPTS: Final = b"receipt:"
@@ -125,6 +127,7 @@ class PartitionState:
         self.dedup = DedupIndex(store.namespaced(_IDS), lambda o: o in self.timers.pending)
         #: The results of replacements and transactions by token, for at least the dedup window.
         self.receipts = DedupIndex(store.namespaced(_RECEIPTS), lambda _: False)
+        self.outbox = Outbox()
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.index = EventIndex(log)
         self._dedup_expiry = DedupExpiry(
@@ -232,6 +235,8 @@ class PartitionState:
             case Kind.RECEIPT:
                 receipt = records.read_receipt(record)
                 self.receipts.add({receipt.token: receipt.result})
+            case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED:
+                self.outbox.apply(record)
             case Kind.EPOCH:
                 pass
             case _:
@@ -354,6 +359,7 @@ class PartitionState:
             _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
             _prefixed(_CARRIED, self.carried.begin_checkpoint()),
             self._saved_groups(),
+            self.outbox.begin_checkpoint(_OUTBOX_KEY),
             [(_AGE_KEY, self.age.to_bytes())],
             [(_META_KEY, msgspec.msgpack.encode(meta))],
         )
@@ -408,6 +414,7 @@ class PartitionState:
         self._dedup_expiry.begin_at(Place(0, 0) if forgotten is None else _decode_place(forgotten))
         self.age = LogAge(self._store.get(_AGE_KEY))
         self.timers.load()
+        self.outbox = Outbox(self._store.get(_OUTBOX_KEY))
         for key, raw in self._store.scan(_GROUPS, _GROUPS[:-1] + b";"):
             saved = _decode_group(raw)
             self.groups[key[len(_GROUPS) :].decode()] = GroupState.of(saved)
@@ -422,6 +429,7 @@ class PartitionState:
         self.timers.begin_rebuild()
         self.carried.clear()
         self.groups.clear()
+        self.outbox = Outbox()
         self._ended.clear()
         self.epochs.clear()
         self.age = LogAge()

@@ -30,7 +30,6 @@ from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
-from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Staging
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
@@ -83,6 +82,8 @@ class _Group:
     expired: Due
     #: `expired`, plus this group's new events that are already due.
     fired: Due
+    #: Whether it stores new data, which must stay out of the disk's emergency reserve.
+    adds_data: bool
 
 
 @dataclass(slots=True)
@@ -283,7 +284,7 @@ class Committer:
         self._checkpointer.changed()  # A new leader inherits the lag before it has written anything.
         admitted = []
         for proposal in proposals:
-            if isinstance(proposal, PublishProposal):
+            if proposal.sheddable and not proposal.exclusive:
                 self._counters.throttled += 1
                 proposal.refused(
                     Overloaded(
@@ -324,6 +325,7 @@ class Committer:
         # An exclusive proposal is the only one in its group: see `ProposalQueue.take`.
         exclusive = bool(proposals) and proposals[0].exclusive
         sync = exclusive or self._must_sync(now_ms, writes=bool(group.drafts))
+        sync |= decisions.staging.has_effects
         waiting = group.proposals
         if group.drafts or sync:
             try:
@@ -437,7 +439,10 @@ class Committer:
         fired = joined([staging.remaining(expired), *staging.due]).ordered()
         if fired.size:
             drafts.append(records.fire(fired, now_ms, staging.epoch))
-        return _Group(decisions.accepted, *coalesce(drafts, staging.published), expired, fired)
+        adds_data = bool(staging.published) or staging.has_effects
+        return _Group(
+            decisions.accepted, *coalesce(drafts, staging.published), expired, fired, adds_data
+        )
 
     def _must_sync(self, now_ms: int, *, writes: bool) -> bool:
         if self._options.fsync != "periodic":
@@ -456,7 +461,7 @@ class Committer:
     def _append(self, group: _Group) -> list[Record]:
         """Reserve space and append a group commit to the log. Runs in a worker thread."""
         nbytes = sum(draft.nbytes for draft in group.drafts)
-        self._log.reserve(nbytes, emergency=not group.published)
+        self._log.reserve(nbytes, emergency=not group.adds_data)
         return self._log.append(group.drafts)
 
     async def _save_space(self, group: _Group, error: DiskFull) -> None:

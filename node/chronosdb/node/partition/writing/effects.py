@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -20,6 +20,9 @@ from chronosdb.wire.batch import NOW
 from chronosdb.wire.effects import Effects, Verb
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, ids_taken
 from chronosdb.wire.event import check_expiry
+
+#: Bytes of fixed columns per event (see `chronosdb.wire.batch`).
+_ROW_BYTES: Final = 20
 
 
 class Existing(NamedTuple):
@@ -65,6 +68,13 @@ class EffectPlan:
         """The change in the number of pending events."""
         now_ms = self._staging.now_ms
         return sum(self._due_ms[i] > now_ms for i in self._new) - len(self._cancelled)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the bodies that `stage` returns."""
+        ends, batch = self._batch.body_ends, self._batch
+        events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
+        return events + 16 * len(self._moved) + 8 * len(self._cancelled)
 
     def stage(self) -> list[Draft]:
         """Stage the changes, and return their records in the order in which they apply."""

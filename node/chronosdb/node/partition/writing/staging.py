@@ -18,10 +18,12 @@ from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Stored
+from chronosdb.node.partition.stored.relay_records import Serial
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import GroupState, PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits
+from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import ChronosError
 
@@ -61,6 +63,13 @@ class Staging:
     moved: dict[int, int] = field(default_factory=dict)
     #: This group's change to the number of pending events, not counting timers that fire.
     waiting: int = 0
+    #: The positions that this group's transactions acknowledge, by consumer group.
+    acknowledged: dict[str, RunSet] = field(default_factory=dict)
+    #: The last relayed entry that this group applies, by source.
+    received: dict[bytes, Serial] = field(default_factory=dict)
+    #: Whether this group holds a transaction's effects. Other partitions rely on those, so they are
+    #: synced in every fsync mode.
+    has_effects: bool = False
     _receipts: dict[bytes, int] = field(default_factory=dict)
 
     @property

@@ -1,0 +1,69 @@
+"""Messages that commit transactions."""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta, Struct
+
+from chronosdb.wire.limits import (
+    MAX_MESSAGE_ID_BYTES,
+    MAX_TRANSACTION_EFFECTS,
+    MAX_TRANSACTION_TOPICS,
+)
+from chronosdb.wire.messages.base import (
+    Answer,
+    Message,
+    Millis,
+    Name,
+    PartitionId,
+    RequestId,
+    SubscriptionId,
+)
+from chronosdb.wire.messages.events import RequestToken
+
+
+class TopicEffects(Struct, frozen=True, array_like=True):
+    """A transaction's effects on one topic; see `chronosdb.wire.effects.Effects`."""
+
+    topic: Name
+    verbs: Annotated[bytes, Meta(min_length=1, max_length=MAX_TRANSACTION_EFFECTS)]
+    batch: memoryview
+
+
+AllEffects: TypeAlias = Annotated[list[TopicEffects], Meta(max_length=MAX_TRANSACTION_TOPICS)]
+
+
+class Commit(Message, frozen=True, array_like=True, tag=141):
+    """Acknowledge deliveries of one partition and commit effects, if the leases are still held.
+
+    `leases` holds (start, stop, attempt) triples of i64: ranges of positions, in ascending order.
+
+    `subscription` must be None on any connection but the one that received the deliveries. The
+    request then only learns whether an earlier one with the same `token` was committed.
+    """
+
+    request: RequestId
+    topic: Name
+    group: Name
+    partition: PartitionId
+    subscription: SubscriptionId | None
+    since_ms: Millis
+    leases: memoryview
+    token: RequestToken
+    effects: AllEffects
+
+
+class Transact(Message, frozen=True, array_like=True, tag=142):
+    """Commit effects without an input event, unless `transaction_id` has been committed before."""
+
+    request: RequestId
+    transaction_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
+    effects: AllEffects
+
+
+class Committed(Answer, frozen=True, array_like=True, tag=143):
+    """Confirmation that a transaction is durable. A `duplicate` was committed by an earlier request."""
+
+    committed_ms: Millis
+    duplicate: bool

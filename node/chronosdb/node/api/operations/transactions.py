@@ -1,0 +1,82 @@
+"""Operations that commit transactions."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from chronosdb.node.api.access import Action, Kind, Permission, Resource
+from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.operation import operation
+from chronosdb.node.api.resources import on_group, on_session
+from chronosdb.node.api.transactions import decode_leases
+from chronosdb.node.partition.writing.transactions import Inputs
+from chronosdb.wire import messages as m
+from chronosdb.wire.effects import Verb
+from chronosdb.wire.errors import InvalidArgument
+
+_VERBS: Final = {
+    Action.PUBLISH: {Verb.PUBLISH, Verb.REPLACE},
+    Action.CHANGE: {Verb.REPLACE, Verb.CANCEL, Verb.RESCHEDULE},
+}
+
+
+def _of_effects(*_: object, effects: list[m.TopicEffects], **__: object) -> tuple[Permission, ...]:
+    """Return the permissions that the effects would need as separate requests."""
+    return tuple(
+        Permission(action, Resource(Kind.TOPIC, one.topic))
+        for one in effects
+        for action, verbs in _VERBS.items()
+        if not verbs.isdisjoint(one.verbs)
+    )
+
+
+class TransactionOperations(BaseSession):
+    """The `Session` methods that commit transactions."""
+
+    @operation(Action.CONSUME, on_group, m.Commit, _of_effects)
+    async def commit(
+        self,
+        topic: str,
+        group: str,
+        partition: int,
+        *,
+        subscription: int | None,
+        since_ms: int,
+        leases: memoryview,
+        token: bytes,
+        effects: list[m.TopicEffects],
+    ) -> m.Committed:
+        """Acknowledge deliveries and commit effects atomically, or raise LeaseLost and do neither.
+
+        `token` must be unique to the transaction. Repeating it returns the first outcome.
+        """
+        self._admit(effects)
+        held = decode_leases(leases)
+        runs = [(start, stop) for start, stop, _ in held]
+        member = None if subscription is None else self._subscriptions.get(subscription)
+        leader = await self._partition(topic, partition)
+
+        def are_leased() -> bool:
+            return member is not None and leader.dispatcher.holds(group, member, held, since_ms)
+
+        inputs = Inputs(group, runs, are_leased, partial(leader.dispatcher.transacted, group, runs))
+        return await self._backend.transactions.commit(leader, token, inputs, effects)
+
+    @operation(Action.PUBLISH, on_session, m.Transact, _of_effects)
+    async def transact(
+        self, transaction_id: bytes, *, effects: list[m.TopicEffects]
+    ) -> m.Committed:
+        """Commit effects atomically, unless this user has committed the id before. Works on any node."""
+        if not effects:  # It would write to the log without needing any permission.
+            raise InvalidArgument("a transaction without an input event needs at least one effect")
+        self._admit(effects)
+        return await self._backend.transactions.transact(
+            self.principal.name, transaction_id, effects
+        )
+
+    def _admit(self, effects: list[m.TopicEffects]) -> None:
+        self._backend.forwarder.require_upgraded("a transaction")
+        if any(max(one.verbs) > Verb.RESCHEDULE for one in effects):
+            raise InvalidArgument("an effect has an unknown verb; 0 to 3 are allowed")
+        self.policy.charge(sum(len(one.verbs) for one in effects))

@@ -1,0 +1,152 @@
+"""Validates transactions, routes their effects to partitions, and commits them."""
+
+from __future__ import annotations
+
+import struct
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
+from hashlib import blake2b
+from itertools import pairwise
+from typing import Final
+
+import trio
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import await_callback_in_time
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.writing.limits import Limits
+from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, Transaction
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
+from chronosdb.node.runtime.future import await_callback
+from chronosdb.wire import EventBatch, partition_for
+from chronosdb.wire import messages as m
+from chronosdb.wire.effects import Effects, Verb, check_transaction_size
+from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
+from chronosdb.wire.limits import MAX_ACK_RUNS
+
+#: The longest that a transaction without an input event waits for its effects to become visible.
+_FLUSH_S: Final = 1.0
+#: A cancel or reschedule without a key is copied to every partition of its topic.
+_COPIES_MAX: Final = 100_000
+
+
+class Transactions:
+    """Commits the transactions that this node receives."""
+
+    def __init__(self, broker: Broker, fanout: Fanout, now_ms: Callable[[], int]) -> None:
+        self._broker = broker
+        self._now_ms = now_ms
+        fanout.serve(ForwardTransact, self._transact_here)
+
+    async def commit(
+        self, leader: Partition, token: bytes, inputs: Inputs, effects: Sequence[m.TopicEffects]
+    ) -> m.Committed:
+        """Commit effects together with the ack of `inputs`, which are deliveries of `leader`."""
+        transaction = Transaction(token, await self._routed(effects), inputs)
+        result: CommitResult = await await_callback(partial(leader.commit, transaction))
+        return m.Committed(NO_REQUEST, *result)
+
+    async def transact(
+        self, user: str, transaction_id: bytes, effects: list[m.TopicEffects]
+    ) -> m.Committed:
+        """Commit effects in the internal topic that remembers each user's transaction ids."""
+        _check_size(effects)
+        token = blake2b(m.encode((user, transaction_id)), digest_size=16).digest()
+        topic = await self._broker.transaction_topic()
+        index = partition_for(None, token, topic.partitions)
+        request = ForwardTransact(topic.name, index, token, effects)
+        await self._broker.ensure_open(topic.name, index)
+        if self._broker.router.here(topic.name, index) is None:
+            return await self._broker.router.forward(request, m.Committed)
+        return await self._transact_here("", request)
+
+    async def _transact_here(self, _peer: str, request: ForwardTransact) -> m.Committed:
+        leader = await self._broker.lookup(
+            partial(self._broker.partition, request.topic, request.partition)
+        )
+        effects = await self._routed(request.effects)
+        commit = partial(leader.commit, Transaction(request.token, effects))
+        result: CommitResult = await await_callback_in_time(commit)
+        if not isinstance(effects, ChronosError):
+            with trio.move_on_after(_FLUSH_S):
+                await self._broker.relay.flush(leader, effects)
+        return m.Committed(NO_REQUEST, *result)
+
+    async def _routed(
+        self, effects: Sequence[m.TopicEffects]
+    ) -> dict[m.LogName, Effects] | ChronosError:
+        """Split effects by partition. An error is returned, because a repeated commit ignores it."""
+        try:
+            return await self._broker.lookup(partial(self._route, effects))
+        except (NotFound, InvalidArgument) as error:
+            return error
+
+    def _route(self, all_effects: Sequence[m.TopicEffects]) -> dict[m.LogName, Effects]:
+        _check_size(all_effects)
+        if len({one.topic for one in all_effects}) < len(all_effects):
+            raise InvalidArgument("a transaction must list all its effects on a topic together")
+        routed: dict[m.LogName, Effects] = {}
+        copies = 0
+        for one in all_effects:
+            topic, effects = self._broker.topic(one.topic), _decoded(one)
+            if max_delay_ms := self._broker.max_delay_ms(topic.name):
+                Limits(topic.name, max_delay_ms, 0).check_due(
+                    max(effects.batch.due), self._now_ms()
+                )
+            if topic.partitions == 1:
+                routed[m.LogName(topic.name, topic.id, 0)] = effects
+                continue
+            for index, indices in _by_partition(
+                effects, topic.partitions, _COPIES_MAX - copies
+            ).items():
+                routed[m.LogName(topic.name, topic.id, index)] = effects.select(indices)
+                copies += len(indices)
+        return routed
+
+
+def decode_leases(raw: memoryview) -> list[tuple[int, int, int]]:
+    """Decode the (start, stop, attempt) triples of a `Commit`. Raises InvalidArgument."""
+    if len(raw) % 24 or not 1 <= len(raw) // 24 <= MAX_ACK_RUNS:
+        raise InvalidArgument(f"a transaction acknowledges 1 to {MAX_ACK_RUNS} ranges of positions")
+    leases: list[tuple[int, int, int]] = list(struct.iter_unpack("<qqq", raw))
+    is_ascending = all(first[1] <= second[0] for first, second in pairwise(leases))
+    if not is_ascending or not all(0 <= start < stop for start, stop, _ in leases):
+        raise InvalidArgument("a transaction's ranges of positions must be ascending and not empty")
+    return leases
+
+
+def _check_size(effects: Sequence[m.TopicEffects]) -> None:
+    count, nbytes = sum(len(one.verbs) for one in effects), sum(len(one.batch) for one in effects)
+    check_transaction_size(len(effects), count, nbytes)
+
+
+def _decoded(one: m.TopicEffects) -> Effects:
+    batch = EventBatch(one.batch)
+    batch.check_limits()
+    if len(one.verbs) != batch.count:
+        raise InvalidArgument(f"each effect on topic {one.topic!r} needs exactly one verb")
+    for i, verb in enumerate(one.verbs):
+        if verb >= Verb.CANCEL and (batch.payload_len[i] or batch.meta_len[i]):
+            raise InvalidArgument("a cancel or reschedule takes neither a payload nor headers")
+    return Effects(one.verbs, batch)
+
+
+def _by_partition(effects: Effects, partitions: int, copies_left: int) -> dict[int, list[int]]:
+    """Return the indices of the effects that each partition must apply."""
+    found: defaultdict[int, list[int]] = defaultdict(list)
+    for i, message_id in enumerate(effects.batch.ids()):
+        key = effects.batch.key(i)
+        if key is not None or effects.verbs[i] < Verb.CANCEL:
+            found[partition_for(key, message_id, partitions)].append(i)
+            continue
+        copies_left -= partitions
+        if copies_left < 0:
+            raise InvalidArgument(
+                "a cancel or reschedule without a key goes to every partition, and this transaction"
+                f" would need more than {_COPIES_MAX} copies: pass keys, or split the transaction"
+            )
+        for index in range(partitions):
+            found[index].append(i)
+    return found

@@ -1,0 +1,258 @@
+"""Relays the effects of committed transactions from a partition's outbox to other partitions.
+
+Each pair of source and target has its own task, so an unreachable target delays no other. The task
+sends entries in order and repeats them until they are confirmed. The target stores the serial of
+the last entry together with its effects, and so applies each entry once (guarantee I20).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol, TypeVar
+
+import trio
+
+from chronosdb.node.broker import dead_letters, router
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored import records, relay_records
+from chronosdb.node.partition.stored.relay_records import (
+    NO_SERIAL,
+    Entry,
+    Numbered,
+    Serial,
+    leading,
+)
+from chronosdb.node.partition.writing import failed_effects
+from chronosdb.node.partition.writing.proposals import WriteProposal
+from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.raft import TopicInfo
+from chronosdb.wal import Draft
+from chronosdb.wire.effects import Effects
+from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.messages import LogName
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+#: A lane that has caught up collects entries for this long, to share the target's fsync among them.
+_LINGER_S: Final = 0.01
+#: A busy lane logs its progress this often. Later entries are only sent again after a failover.
+_CONFIRM_S: Final = 0.1
+_RETRY_MIN_S: Final = 0.05
+_RETRY_MAX_S: Final = 1.0
+_WARN_S: Final = 10.0
+#: Concurrent requests to one other node, which serves 512 at a time for all nodes.
+_REQUESTS_PER_NODE: Final = 64
+
+
+class Topics(router.Topics, dead_letters.Topics, Protocol):
+    """The part of the broker that the relay uses."""
+
+    async def lookup(self, find: Callable[[], T]) -> T:
+        """Run a metadata lookup, and repeat it on the latest metadata if it raises NotFound."""
+        ...
+
+
+@dataclass(slots=True)
+class _Lane:
+    source: Partition
+    target: LogName
+    #: The target has applied the entries up to this one.
+    applied: Serial = NO_SERIAL
+    #: Set, and replaced, when `applied` grows.
+    progress: trio.Event = field(default_factory=trio.Event)
+    #: Set when a client waits for this lane, which then does not linger.
+    awaited: Signal = field(default_factory=Signal)
+    failing: bool = False
+
+    @property
+    def queue(self) -> Sequence[Numbered]:
+        return self.source.state.outbox.queues.get(self.target, ())
+
+    @property
+    def is_behind(self) -> bool:
+        return bool(self.queue) and self.queue[-1][0] > self.applied
+
+
+class Relay:
+    """Sends the outboxes of the partitions that this node leads, and receives those of others."""
+
+    def __init__(self, topics: Topics, routes: router.Router, fanout: Fanout) -> None:
+        self._topics = topics
+        self._router = routes
+        self._fanout = fanout
+        #: Invariant: each has a task, or is in `_unstarted`.
+        self._lanes: dict[tuple[Partition, LogName], _Lane] = {}
+        self._unstarted: deque[_Lane] = deque()
+        self._limiters: dict[str, trio.CapacityLimiter] = {}
+        #: Held by a failing lane, so that a stuck target ties up a single request.
+        self._probing = KeyedLock[LogName]()
+        self._wake = Signal()
+        self._scope = trio.CancelScope()
+        fanout.serve(f.RelayEffects, self._receive)
+
+    def watch(self, source: Partition) -> None:
+        """Relay a partition's outbox for as long as this node leads the partition."""
+        outbox = source.state.outbox
+        outbox.on_added = partial(self._open_lane, source)
+        for target in outbox.queues:
+            self._open_lane(source, target)
+
+    async def flush(self, source: Partition, targets: Iterable[LogName]) -> None:
+        """Wait until the targets have applied the entries queued so far. Call with a timeout."""
+        lanes = [self._lanes.get((source, target)) for target in targets]
+        for lane, last in [(lane, lane.queue[-1][0]) for lane in lanes if lane and lane.queue]:
+            while lane.applied < last and not lane.failing:
+                lane.awaited.set()
+                await lane.progress.wait()
+
+    def is_relaying(self, topic: str) -> bool:
+        """Tell whether this node's partitions of a topic hold effects for other topics."""
+        return any(source.id.topic == topic != target.topic for source, target in self._lanes)
+
+    def stop(self) -> None:
+        """Stop relaying. Each partition's next leader continues from its log."""
+        self._scope.cancel()
+
+    async def run(self) -> None:
+        """Relay effects until stopped."""
+        with self._scope:
+            async with trio.open_nursery() as nursery:
+                while True:
+                    while self._unstarted:
+                        nursery.start_soon(self._drain, self._unstarted.popleft())
+                    await self._wake.wait()
+
+    def _open_lane(self, source: Partition, target: LogName) -> None:
+        if (source, target) not in self._lanes and not source.stopping:
+            self._lanes[source, target] = lane = _Lane(source, target)
+            self._unstarted.append(lane)
+            self._wake.set()
+
+    async def _drain(self, lane: _Lane) -> None:
+        source, target = lane.source, lane.target
+        delay_s, warn_at_s = _RETRY_MIN_S, trio.current_time() + _WARN_S
+        while lane.queue and not source.stopping:
+            try:
+                await self._relay_some(lane)
+            except ChronosError as error:
+                lane.failing = True
+                if trio.current_time() >= warn_at_s:
+                    warn_at_s = trio.current_time() + 6 * _WARN_S
+                    logger.warning(
+                        "cannot relay transactions of partition %s/%d to %s/%d, will retry: %s",
+                        source.id.topic,
+                        source.id.partition,
+                        target.topic,
+                        target.partition,
+                        error,
+                    )
+                await trio.sleep(delay_s)
+                delay_s = min(2 * delay_s, _RETRY_MAX_S)
+            else:
+                delay_s, warn_at_s = _RETRY_MIN_S, trio.current_time() + _WARN_S
+        del self._lanes[source, target]
+
+    async def _relay_some(self, lane: _Lane) -> None:
+        """Send entries for a moment, then log how far the target has got."""
+        source, confirm_at_s = lane.source, trio.current_time() + _CONFIRM_S
+        while lane.is_behind and trio.current_time() < confirm_at_s and not source.stopping:
+            await source.relay_gate.step()
+            unsent = (one for one in lane.queue if one[0] > lane.applied)
+            # Probe with one entry: requests that time out pile up at the target.
+            entries = leading(unsent, 0 if lane.failing else source.transaction_bytes)
+            newest = lane.queue[-1][0]
+            if (topic := await self._resolve(lane.target)) is None:
+                lane.failing = False
+                await _confirm(lane, entries[-1][0], [entry for _, entry in entries])
+                return
+            async with self._probing.exclusive(lane.target) if lane.failing else nullcontext():
+                lane.applied = await self._send(lane, topic, entries)
+            lane.progress.set()
+            lane.progress, lane.failing = trio.Event(), False
+            if lane.applied >= newest:
+                with trio.move_on_after(_LINGER_S):
+                    await lane.awaited.wait()
+        await _confirm(lane, lane.applied)
+
+    async def _resolve(self, target: LogName) -> TopicInfo | None:
+        """Return the target's topic, or None if it has been deleted."""
+        if not target.topic_id:
+            return await self._topics.dead_letter_topic(target.topic)
+        try:
+            return await self._topics.lookup(partial(self._topic_of, target))
+        except NotFound:
+            return None
+
+    def _topic_of(self, target: LogName) -> TopicInfo:
+        topic = self._topics.topic(target.topic)
+        if topic.id != target.topic_id:
+            raise NotFound(f"topic {target.topic!r} was deleted and created again")
+        return topic
+
+    async def _send(self, lane: _Lane, topic: TopicInfo, entries: Sequence[Numbered]) -> Serial:
+        target = LogName(topic.name, topic.id, lane.target.partition)
+        # A source's dead letters and its effects on a dead-letter topic are separate sequences.
+        source = lane.source.id.log_id + (b"" if lane.target.topic_id else b"!")
+        request = f.RelayEffects(
+            source, target, [(at, one.verbs, one.batch) for at, one in entries]
+        )
+        await self._topics.ensure_open(topic.name, target.partition)
+        if self._router.here(topic.name, target.partition) is not None:
+            response = await self._receive(self._fanout.me, request)
+        else:
+            leader = self._router.remote_leader(topic.name, target.partition)
+            async with self._limiters.setdefault(leader, trio.CapacityLimiter(_REQUESTS_PER_NODE)):
+                response = await self._fanout.request(leader, request, f.EffectsApplied)
+        return min(Serial(*response.serial), entries[-1][0])
+
+    async def _receive(self, _peer: str, request: f.RelayEffects) -> f.EffectsApplied:
+        target = request.target
+        partition = self._topics.partition(self._topic_of(target).name, target.partition)
+        entries = [
+            (Serial(*at), Entry(target, verbs, batch)) for at, verbs, batch in request.entries
+        ]
+        receive = partial(partition.receive, request.source, entries)
+        return f.EffectsApplied(await router.await_callback_in_time(receive))
+
+
+async def _confirm(lane: _Lane, last: Serial, orphans: Sequence[Entry] = ()) -> None:
+    """Remove the entries up to `last` from the outbox, and dead-letter those of a deleted topic."""
+    source = lane.source
+
+    def draft(staging: Staging) -> Draft:
+        relayed = relay_records.relayed(lane.target, last, staging.now_ms, staging.epoch)
+        if not orphans:
+            return relayed
+        effects = Effects.joined([entry.effects for entry in orphans])
+        letters = failed_effects.dead_letters(
+            lane.target,
+            effects,
+            dict.fromkeys(range(len(effects.verbs)), "the topic was deleted"),
+            origin=(source.id.log_id, last),
+            now_ms=staging.now_ms,
+            record_bytes=source.transaction_bytes,
+        )
+        staging.has_effects = True
+        return records.atomic(
+            [relayed, relay_records.enqueue(letters, staging.now_ms, staging.epoch)]
+        )
+
+    nbytes = sum(entry.weight for entry in orphans)
+    await source.relay_gate.step()
+    await await_callback(
+        lambda outcome: source.committer.submit(
+            WriteProposal(draft, outcome, nbytes, sheddable=bool(orphans))
+        )
+    )

@@ -1,0 +1,28 @@
+"""A gate that lets a backup pause the relay of a partition's outbox."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+import trio
+
+_POLL_S: Final = 0.02
+
+
+class RelayGate:
+    """Counts the relay's steps, so that a backup can verify that its pause held."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self._until_s = -inf
+
+    def pause(self, duration_ms: int) -> None:
+        """Start no step for `duration_ms`; 0 ends a pause."""
+        self._until_s = trio.current_time() + duration_ms / 1000
+
+    async def step(self) -> None:
+        """Wait until entries may be sent or confirmed."""
+        while trio.current_time() < self._until_s:  # noqa: ASYNC110 - the deadline can move
+            await trio.sleep(_POLL_S)
+        self.steps += 1

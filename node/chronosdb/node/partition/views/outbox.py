@@ -1,0 +1,96 @@
+"""A partition's committed effects that other partitions have yet to confirm."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from chronosdb.node.partition.stored import relay_records
+from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.relay_records import NO_SERIAL, Entry, Numbered, Serial
+from chronosdb.wal import Record
+from chronosdb.wire.errors import Overloaded
+from chronosdb.wire.messages import LogName
+
+#: The backlog of one target at which further transactions for it are refused.
+_TARGET_BYTES: Final = 16 * 1024 * 1024
+#: Above this total, only targets with a small backlog take more.
+_TOTAL_BYTES: Final = 64 * 1024 * 1024
+_SMALL_BYTES: Final = 64 * 1024
+#: The memory of an entry besides its batch.
+_ENTRY_BYTES: Final = 512
+
+_decode: Final = msgspec.msgpack.Decoder(tuple[list[Numbered], dict[bytes, Serial]]).decode
+
+
+class Outbox:
+    """The queue of outgoing effects for each target, and the last effect received from each source."""
+
+    def __init__(self, saved: bytes | None = None) -> None:
+        #: Invariant: each queue is in serial order, and none is empty.
+        self.queues: dict[LogName, deque[Numbered]] = {}
+        #: By the source's log id. Entries up to these have been applied (guarantee I20).
+        self.received: dict[bytes, Serial] = {}
+        #: The number of queued effects.
+        self.backlog = 0
+        #: Whether the partition has sent or received any effect.
+        self.is_used = saved is not None
+        #: Called with the target of each new entry.
+        self.on_added: Callable[[LogName], None] = lambda _: None
+        self._nbytes = Counter[LogName]()
+        if saved is not None:
+            entries, self.received = _decode(saved)
+            self._add(entries)
+
+    @property
+    def oldest(self) -> Serial | None:
+        """The serial of the oldest queued entry. Retention must keep its record."""
+        return min((queue[0][0] for queue in self.queues.values()), default=None)
+
+    def check_capacity(self, target: LogName) -> None:
+        """Raise Overloaded if the backlog for `target` is at its limit."""
+        nbytes = self._nbytes[target]
+        if nbytes >= _TARGET_BYTES or (
+            nbytes >= _SMALL_BYTES and self._nbytes.total() >= _TOTAL_BYTES
+        ):
+            raise Overloaded(
+                f"{nbytes} bytes of earlier transactions still wait for partition {target.partition}"
+                f" of topic {target.topic!r}; nothing was committed: try again when it has caught up"
+            )
+
+    def apply(self, record: Record) -> None:
+        """Apply an ENQUEUE, RECEIVED or RELAYED record."""
+        self.is_used = True
+        if record.kind == Kind.ENQUEUE:
+            self._add(relay_records.read_enqueue(record))
+        elif record.kind == Kind.RELAYED:
+            self._remove(*relay_records.read_relayed(record))
+        else:
+            for source, serial in relay_records.read_received(record).items():
+                self.received[source] = max(serial, self.received.get(source, NO_SERIAL))
+
+    def begin_checkpoint(self, key: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Copy the state now, and encode it lazily in the checkpoint thread."""
+        entries = [numbered for queue in self.queues.values() for numbered in queue]
+        copies = [(entries, dict(self.received))] if self.is_used else []
+        return ((key, msgspec.msgpack.encode(copy)) for copy in copies)
+
+    def _add(self, entries: Iterable[Numbered]) -> None:
+        for serial, entry in entries:
+            self.queues.setdefault(entry.target, deque()).append((serial, entry))
+            self._count(entry, 1)
+            self.on_added(entry.target)
+
+    def _remove(self, target: LogName, last: Serial) -> None:
+        queue = self.queues.get(target)
+        while queue and queue[0][0] <= last:
+            self._count(queue.popleft()[1], -1)
+            if not queue:
+                del self.queues[target], self._nbytes[target]
+
+    def _count(self, entry: Entry, sign: int) -> None:
+        self.backlog += sign * len(entry.verbs)
+        self._nbytes[entry.target] += sign * (len(entry.batch) + _ENTRY_BYTES)
