@@ -18,6 +18,8 @@ _RECORD_BYTES: Final = 16 * 1024
 _WRITE_BYTES: Final = 256 * 1024
 #: The first byte of a connection is the type of an alert or handshake record.
 _FIRST_BYTES: Final = (b"\x15", b"\x16")
+#: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name.
+_NO_CHECK_TIME: Final = 0x200000
 
 _UNTRUSTED: Final = "check that the CA file (--tls-ca) holds the CA that issued it"
 _WRONG_NAME: Final = "connect by a name that it lists, or reissue it with this name"
@@ -63,9 +65,10 @@ def server_context(ca: str, cert: str, key: str) -> ssl.SSLContext:
 
 
 def pinned_context(certificate: bytes) -> ssl.SSLContext:
-    """Build a client's context that trusts one DER-encoded certificate, under any host name."""
+    """Build a client's context that trusts one DER certificate, whatever its names or dates."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, "", "", "")
     context.check_hostname = False
+    context.verify_flags |= _NO_CHECK_TIME
     context.load_verify_locations(cadata=certificate)
     return context
 
