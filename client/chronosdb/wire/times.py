@@ -38,7 +38,7 @@ _TIME: Final = re.compile(
     (?: (?P<iso> \d{{4}}-\d\d-\d\d | \d{{8}} | \d{{4}}-?W\d\d(?:-?\d)? )
       | (?P<year_first> \d{{4}} [-/.] \d\d? [-/.] \d\d? )
       | (?:[a-z]{{3}},\ )? (?P<named> \d\d?\ (?:{"|".join(_MONTHS)})\ \d{{4}} ) )
-    (?: [T_\ ] (?P<hour> \d\d | \d(?!\d) )
+    (?: (?: [T_\ ] | [-:/@] (?=[\d:.]+[z+-]) ) (?P<hour> \d\d | \d(?!\d) )
         (?: :? (?P<minute>\d\d) (?: :? (?P<second>\d\d) (?: [.,] (?P<fraction>\d+) )? )? )?
         (?: \ ? (?P<half>[ap]m)\b )? )?
     \ ? (?P<offset> (?:utc|gmt)? [+-] [\d:]+ | (?:z|utc|gmt)\b )?
@@ -160,7 +160,7 @@ def _time_of_day(match: re.Match[str]) -> dt.time:
 
 
 def _written_zone(match: re.Match[str], local: dt.datetime) -> dt.tzinfo | None:
-    """Return the zone that a time states. An offset takes precedence over a name after it."""
+    """Return the zone that a time states, as an offset, a name or both."""
     offset, name = match["offset"], match["name"]
     if offset is None:
         if name is None:
@@ -176,9 +176,19 @@ def _written_zone(match: re.Match[str], local: dt.datetime) -> dt.tzinfo | None:
         raise _invalid(match.string, f"{offset} is not an offset from UTC")
     if not match["hour"] and offset.startswith("-"):
         raise _invalid(match.string, f"{offset} could be an offset or a time on {local.date()}")
-    if name and name.lower() in {"am", "pm", "bc"}:
-        raise _invalid(match.string, f"{name} cannot follow the zone")
+    if name and not _agrees(name, local, zone):
+        raise _invalid(match.string, f"{name} does not match the offset {offset}")
     return zone
+
+
+def _agrees(name: str, local: dt.datetime, offset: dt.timezone) -> bool:
+    """Check a name after an offset, as in Java's "+01:00[Europe/Paris]" and Go's "+0100 CET"."""
+    if "/" not in name:
+        return re.fullmatch(r"[A-Z]{3,5}", name) is not None
+    zone = parse_zone(name)
+    return any(
+        zone.utcoffset(local.replace(fold=fold)) == offset.utcoffset(None) for fold in (0, 1)
+    )
 
 
 def _check_occurs_once(text: str, time: dt.datetime) -> None:
