@@ -19,7 +19,7 @@ from chronosdb.client.cli.bench_stats import Round, Spread, spreads
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import Advance, counted
-from chronosdb.client.cli.values import format_bytes, parsed_by
+from chronosdb.client.cli.values import Size, format_bytes, parsed_by
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Event
 from chronosdb.wire.limits import MAX_BATCH_EVENTS, MAX_PAYLOAD_BYTES
@@ -56,7 +56,7 @@ class Load:
 )
 @click.option(
     "--size",
-    type=click.IntRange(0, MAX_PAYLOAD_BYTES),
+    type=Size(0, MAX_PAYLOAD_BYTES),
     default=256,
     show_default=True,
     help="Payload size in bytes.",

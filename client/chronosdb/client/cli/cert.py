@@ -18,6 +18,7 @@ from chronosdb.client.cli.cluster_secrets import (
     read_ca,
 )
 from chronosdb.client.cli.context import App, Command, pass_app
+from chronosdb.client.cli.values import HomePath
 from chronosdb.client.runtime.seams import Seams
 
 _NAME: Final = re.compile(r"[\w.-]+(@[\w.-]+)?", re.ASCII)
@@ -28,7 +29,7 @@ _NAME: Final = re.compile(r"[\w.-]+(@[\w.-]+)?", re.ASCII)
 @click.option(
     "--dir",
     "directory",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=HomePath(path_type=Path, file_okay=False),
     required=True,
     help="Directory that holds ca.pem and ca.key, and receives the new files.",
 )

@@ -20,13 +20,13 @@ from chronosdb.client.cli.cluster_files import (
 )
 from chronosdb.client.cli.cluster_secrets import check_hosts, security_files
 from chronosdb.client.cli.context import App, Command, pass_app
-from chronosdb.client.cli.values import parsed_by
+from chronosdb.client.cli.values import HomePath, parsed_by
 
 
 @click.command(cls=Command)
 @click.argument("nodes", required=False, callback=parsed_by(parse_nodes))
 @click.option(
-    "--out", type=click.Path(path_type=Path), required=True, help="Directory to write the files to."
+    "--out", type=HomePath(path_type=Path), required=True, help="Directory to write the files to."
 )
 @click.option(
     "--name",

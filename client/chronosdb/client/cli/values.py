@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import math
+import os
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -35,6 +36,24 @@ class Seconds(click.FloatRange):
         if math.isnan(seconds):
             self.fail("nan is not a number of seconds", param, ctx)
         return super().convert(seconds, param, ctx)
+
+
+class Size(click.IntRange):
+    """An option type for a number of bytes that also accepts a size such as "4KiB"."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            size = parse_size_bytes(value) if str(value)[-1:].isalpha() else value
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        return super().convert(size, param, ctx)
+
+
+class HomePath(click.Path):
+    """An option type for a path that expands "~", which a shell leaves alone in `--out=~/x`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(os.path.expanduser(value), param, ctx)  # noqa: PTH111 - never raises
 
 
 def format_age(ms: int) -> str:
