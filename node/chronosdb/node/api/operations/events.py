@@ -44,8 +44,7 @@ class EventOperations(BaseSession):
         partitions: int = 0,
     ) -> events.PublishResult:
         """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
-        checked = _checked_batch(batch)
-        self.policy.charge(checked.count)
+        checked = self._admit(batch)
         request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
         return await self._backend.forwarder.publish(request, checked)
 
@@ -65,8 +64,7 @@ class EventOperations(BaseSession):
         `token` must be unique to the request. Repeating it returns the first result.
         """
         self._backend.forwarder.require_upgraded("replacing events")
-        checked = _checked_batch(batch)
-        self.policy.charge(checked.count)
+        checked = self._admit(batch)
         request = m.Replace(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
         return await self._backend.forwarder.publish(request, checked)
 
@@ -107,7 +105,7 @@ class EventOperations(BaseSession):
         done: Done[m.Published],
     ) -> None:
         """Queue a batch of events for writing to a partition that this node leads."""
-        checked, stored = _checked_batch(batch), partial(_report, done)
+        checked, stored = self._admit(batch), partial(_report, done)
         (await self._partition(topic, partition, partitions)).publish(checked, stored, acks)
 
     @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
@@ -124,7 +122,7 @@ class EventOperations(BaseSession):
     ) -> None:
         """Queue a `replace` for a partition that this node leads."""
         self._backend.forwarder.require_upgraded("replacing events")
-        checked, stored = _checked_batch(batch), partial(_report, done)
+        checked, stored = self._admit(batch), partial(_report, done)
         (await self._partition(topic, partition, partitions)).publish(checked, stored, acks, token)
 
     @operation(Action.READ, on_topic, m.Get)
@@ -225,15 +223,16 @@ class EventOperations(BaseSession):
             count = await await_callback(partial(leader.cancel_many, offsets, due_ms))
         return m.CancelledWhere(NO_REQUEST, count, page.next)
 
+    def _admit(self, blob: bytes | memoryview) -> EventBatch:
+        """Validate a batch, and count its events against the user's publish rate."""
+        batch = EventBatch(blob)
+        batch.check_limits()
+        self.policy.charge(batch.count)
+        return batch
+
 
 def _report(done: Done[m.Published], result: Placement | ChronosError) -> None:
     done(result if isinstance(result, ChronosError) else events.encode_placement(result))
-
-
-def _checked_batch(blob: bytes | memoryview) -> EventBatch:
-    batch = EventBatch(blob)
-    batch.check_limits()
-    return batch
 
 
 def _check_due(due_ms: int) -> None:

@@ -89,7 +89,9 @@ class GroupOperations(BaseSession):
         await self._open(topic, partition)
         await self._redrive.settle(topic, partition, decode_runs(runs), _SETTLE_REASONS[outcome])
 
-    @operation(Action.CHANGE, _on_dead_letters, m.RetryDeadLetters, _publishing_to_source)
+    @operation(
+        Action.CHANGE, _on_dead_letters, m.RetryDeadLetters, _publishing_to_source, audited=True
+    )
     async def retry_dead_letters(
         self,
         topic: str,
