@@ -68,7 +68,7 @@ async def _run(loaded: Worker, db: Client, grace_s: float | None) -> None:
             os._exit(Exit.INTERRUPTED)
         loaded.stop(graces.pop(0))
 
-    with on_signals((*TERMINATION, signal.SIGINT), stop):
+    with on_signals((*TERMINATION, signal.SIGINT), stop, replace=True):
         try:
             await loaded.run(db, signals=False)
         except ChronosError:

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from typing import Final
 
 import anyio
-from anyio.lowlevel import checkpoint_if_cancelled
+from anyio.lowlevel import checkpoint_if_cancelled, current_token
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
@@ -31,6 +31,7 @@ class Consumer:
     def __init__(self, handler: Handler, middleware: Sequence[Middleware]) -> None:
         self._handler = handler
         self._middleware = middleware
+        self._now = current_token().backend_class.current_time
         #: The deadline of each running call, earliest first.
         self._running: dict[anyio.CancelScope, float] = {}
 
@@ -40,20 +41,35 @@ class Consumer:
         with closing(HandlerThread(handler, bridge, db)) as thread:
             direct: Invoke = thread.invoke if handler.threaded else lambda e: handler.call(e, db)
             invoke = with_middleware(direct, handler, self._middleware)
-            async for event in events:
-                async with event:
-                    error = await self._call(invoke, event)
-                    if error is not None:
-                        await self._fail(event, error)
-                    elif not event.settled:
-                        event.ack_nowait()
-                if handler.threaded:
-                    await thread.idle()
+            with suppress(StopAsyncIteration):
+                while True:
+                    await self._serve_until_failure(events, invoke, thread)
+
+    async def _serve_until_failure(
+        self, events: AsyncIterator[Delivery], invoke: Invoke, thread: HandlerThread
+    ) -> None:
+        """Handle events in one cancel scope, because a new scope costs a third of an empty call."""
+        event, error = None, None
+        try:
+            with anyio.CancelScope() as scope:
+                while error is None and not scope.cancel_called:
+                    if self._handler.threaded:
+                        await thread.idle()
+                    event = await anext(events)
+                    error = await self._call(invoke, event, scope)
+            if scope.cancelled_caught:
+                timeout_s = self._handler.timeout_s
+                error = TimeoutError(f"the handler exceeded its timeout of {timeout_s:g} s")
+            if event is not None and error is not None:
+                await self._fail(event, error)
+        finally:
+            if event is not None and not event.settled:
+                event.release()
 
     async def enforce_timeouts(self) -> None:
         """Cancel calls at their deadlines. One timer for all is much cheaper than one for each."""
         while True:
-            now_s = anyio.current_time()
+            now_s = self._now()
             next_s = now_s + self._handler.timeout_s
             for scope, deadline_s in self._running.items():
                 if deadline_s > now_s:
@@ -62,23 +78,25 @@ class Consumer:
                 scope.cancel()
             await anyio.sleep_until(next_s)
 
-    async def _call(self, invoke: Invoke, event: Delivery) -> BaseException | None:
-        """Call the handler, and return the reason for its failure or None."""
-        with anyio.CancelScope() as scope:
-            self._running[scope] = anyio.current_time() + self._handler.timeout_s
-            try:
-                await invoke(event)
-            except (Exception, SystemExit) as error:  # noqa: BLE001 - fails only this event
-                return error
-            except asyncio.CancelledError as error:
-                if (task := asyncio.current_task()) is None or task.cancelling():
-                    raise
-                return error  # The handler awaited something else that was cancelled.
-            else:
-                return None
-            finally:
-                del self._running[scope]
-        return TimeoutError(f"the handler exceeded its timeout of {self._handler.timeout_s:g} s")
+    async def _call(
+        self, invoke: Invoke, event: Delivery, scope: anyio.CancelScope
+    ) -> BaseException | None:
+        """Call the handler and ack the event, or return the handler's exception."""
+        event.keep_alive()
+        self._running[scope] = self._now() + self._handler.timeout_s
+        try:
+            await invoke(event)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - fails only this event
+            return error
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            return error  # The handler awaited something else that was cancelled.
+        finally:
+            del self._running[scope]
+        if not event.settled:
+            event.ack_nowait()
+        return None
 
     async def _fail(self, event: Delivery, error: BaseException) -> None:
         """Log a failed call, and retry or dead-letter its event."""

@@ -17,13 +17,15 @@ _replaced: dict[int, Any] = {}
 
 
 @contextmanager
-def on_signals(numbers: Iterable[int], listener: Callable[[], None]) -> Iterator[None]:
-    """Call `listener` for signals that the application neither handles nor ignores itself."""
+def on_signals(
+    numbers: Iterable[int], listener: Callable[[], None], *, replace: bool = False
+) -> Iterator[None]:
+    """Call `listener` for signals that have no handler yet, or with `replace`, for all."""
     _listeners.append(listener)
     try:
         with suppress(ValueError):  # Only the main thread can set handlers.
             for number in numbers:
-                if signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
+                if replace or signal.getsignal(number) is signal.SIG_DFL:
                     _replaced[number] = signal.signal(number, _notify)
         yield
     finally:

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from typing import Final
 
 import anyio
+from anyio.lowlevel import current_token
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.subscription import Subscription
@@ -31,6 +32,8 @@ class Supervisor:
         self._middleware = middleware
         self._grace_s = grace_s
         self._schedule = loop_scheduler()
+        # `anyio.current_time` works only in tasks, not in scheduled callbacks.
+        self._now = current_token().backend_class.current_time
         #: Set once every handler has joined its group.
         self.ready = anyio.Event()
         self._stopping = anyio.Event()
@@ -95,6 +98,6 @@ class Supervisor:
         if not self._stopping.is_set():
             log.info("stopping: running handlers have %g s to finish", grace_s)
         self._stopping.set()
-        self._scope.deadline = min(self._scope.deadline, anyio.current_time() + grace_s)
+        self._scope.deadline = min(self._scope.deadline, self._now() + grace_s)
         for subscription in self._subscriptions:
             subscription.close()

@@ -1,0 +1,14 @@
+"""The code in docs/workers.md."""
+
+from __future__ import annotations
+
+from tests.tidy.doc_runner import steps
+from tests.tidy.repository import read
+
+
+async def test_the_guide_passes_its_own_test(chronos_broker) -> None:
+    names = {"__name__": __name__}
+    for step in steps(read("docs/workers.md")):
+        if step.language == "python":
+            exec(compile(step.body, "docs/workers.md", "exec", dont_inherit=True), names)
+    await names["test_an_order_is_billed"](chronos_broker)

@@ -1,0 +1,288 @@
+"""The worker runtime against a real node in virtual time."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+import pytest
+import trio
+
+from chronosdb.client import (
+    Client,
+    Delivery,
+    Event,
+    InvalidArgument,
+    NotFound,
+    Reject,
+    RetryLater,
+    Worker,
+)
+from chronosdb.client.sync import SyncClient, SyncDelivery
+
+
+@dataclass
+class Order:
+    number: int
+
+
+class Opaque: ...
+
+
+@pytest.fixture
+async def db(chronos_broker):
+    async with chronos_broker.connect() as client:
+        await client.create_topic("t", max_attempts=2, ack_timeout_ms=2000, backoff_ms=100)
+        yield client
+
+
+def worker_of(function, **options) -> Worker:
+    worker = Worker(grace=5)
+    worker.handler("t", group="g", **options)(function)
+    return worker
+
+
+async def run_for(seconds: float, worker: Worker, db: Client, events: int = 1) -> None:
+    await db.publish_many("t", [Event(payload=b'{"number": 7}')] * events)
+    async with worker.running(db):
+        await trio.sleep(seconds)
+
+
+async def outcome(db: Client) -> tuple[int, list[str]]:
+    """Return the number of unfinished events and the reasons of the dead letters."""
+    [group] = await db.groups("t")
+    return group.lag, [letter.reason async for letter in db.dlq.list("t")]
+
+
+async def test_concurrency_is_reached_and_not_exceeded(db) -> None:
+    began, starts = trio.current_time(), []
+
+    async def handle(_event) -> None:
+        starts.append(round(trio.current_time() - began))
+        await trio.sleep(10)  # Five ack timeouts.
+
+    await run_for(35, worker_of(handle, concurrency=3), db, events=7)
+    assert starts == [0, 0, 0, 10, 10, 10, 20]
+    assert await outcome(db) == (0, [])
+
+
+@pytest.mark.parametrize("threaded", [False, True])
+@pytest.mark.parametrize(
+    ("error", "attempts", "reason"),
+    [
+        (ValueError("no"), [1, 2], "ValueError: no"),
+        (SystemExit(3), [1, 2], "SystemExit: 3"),
+        (StopAsyncIteration(), [1, 2], "StopAsyncIteration"),
+        (RetryLater(1, "busy"), [1, 2], "busy"),
+        (Reject("fraud"), [1], "fraud"),
+        (ExceptionGroup("tasks", [Reject("fraud")]), [1], "fraud"),
+    ],
+)
+async def test_an_exception_decides_the_outcome(db, threaded, error, attempts, reason) -> None:
+    seen = []
+
+    def handle(event) -> None:
+        seen.append(event.attempt)
+        raise error
+
+    async def handle_async(event) -> None:
+        handle(event)
+
+    await run_for(5, worker_of(handle if threaded else handle_async), db)
+    assert seen == attempts
+    assert await outcome(db) == (0, [reason])
+
+
+@pytest.mark.parametrize("explicit", [False, True])
+async def test_a_retry_waits_for_the_requested_delay(db, explicit) -> None:
+    times = []
+
+    async def handle(event) -> None:
+        times.append(trio.current_time())
+        if event.attempt == 1:
+            if not explicit:
+                raise RetryLater("1m")
+            await event.nack(60)
+
+    await run_for(70, worker_of(handle), db)
+    assert times[-1] - times[0] == pytest.approx(60, abs=0.1)
+
+
+async def test_a_timeout_cancels_the_call_and_counts_as_a_failure(db) -> None:
+    spans = []
+
+    async def handle() -> None:
+        began = trio.current_time()
+        try:
+            await trio.sleep_forever()
+        finally:
+            spans.append(trio.current_time() - began)
+
+    await run_for(70, worker_of(handle, timeout=30), db)
+    assert spans == pytest.approx([30, 30])
+    assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 30 s"])
+
+
+async def test_a_thread_that_timed_out_takes_no_event_until_it_returns(db) -> None:
+    unblock = threading.Event()
+
+    def handle() -> None:
+        unblock.wait(30)
+
+    await db.update_topic("t", max_attempts=1)
+    await db.publish_many("t", [Event(payload=b"")] * 3)
+    async with worker_of(handle, timeout=0.1).running(db):
+        await trio.sleep(0.4)
+        while not (await outcome(db))[1]:  # noqa: ASYNC110
+            await trio.sleep(0.01)
+        assert len((await outcome(db))[1]) == 1
+        unblock.set()
+
+
+async def test_the_rate_limit_spaces_calls_and_does_not_delay_stopping(db) -> None:
+    began, calls = trio.current_time(), []
+
+    async def handle(event) -> None:
+        calls.append((round(trio.current_time() - began), event.attempt))
+
+    await run_for(61, worker_of(handle, rate=1 / 30, concurrency=4), db, events=9)
+    assert calls == [(0, 1), (30, 1), (60, 1)]
+    assert trio.current_time() - began < 62
+
+
+async def test_stopping_finishes_running_calls_and_starts_no_more(db) -> None:
+    async def handle() -> None:
+        await trio.sleep(3)
+
+    await run_for(1, worker_of(handle, concurrency=2), db, events=10)
+    assert await outcome(db) == (8, [])
+
+
+async def test_the_end_of_the_grace_period_is_not_a_failure(db) -> None:
+    async def handle() -> None:
+        await trio.sleep_forever()
+
+    began, worker = trio.current_time(), worker_of(handle)
+    for events in (1, 0, 0, 0, 0, 0):
+        await run_for(1, worker, db, events)
+    assert trio.current_time() - began == pytest.approx(36, abs=1)
+    assert await outcome(db) == (1, [])
+
+
+async def test_a_worker_outlives_an_outage(db, chronos_broker) -> None:
+    async def handle() -> None:
+        await trio.sleep(1)
+
+    await db.publish_many("t", [Event(payload=b"")] * 5)
+    async with worker_of(handle).running(db):
+        await trio.sleep(1.5)
+        await chronos_broker.crash()
+        await trio.sleep(60)
+        await chronos_broker.restart()
+        await trio.sleep(20)
+    assert await outcome(db) == (0, [])
+
+
+async def test_annotations_select_the_arguments(db) -> None:
+    seen = []
+
+    async def handle(order: Order, event: Delivery, raw: bytes, *, client: Client, n=1) -> None:
+        seen.append((order, event.attempt, raw, client, n))
+
+    await run_for(1, worker_of(handle), db)
+    assert seen == [(Order(7), 1, b'{"number": 7}', db, 1)]
+
+
+@pytest.mark.parametrize(
+    ("payload", "reason"),
+    [(b'{"number": "x"}', "$.number"), (b"\xff", "malformed"), (b"", "trunc")],
+)
+async def test_an_undecodable_payload_is_a_dead_letter(db, chronos_broker, payload, reason) -> None:
+    async def handle(_order: Order) -> None: ...
+
+    await db.publish("t", payload)
+    await run_for(1, worker_of(handle), db, events=0)
+    _, [found] = await outcome(db)
+    assert found.startswith("cannot decode the payload as Order: ")
+    assert reason in found
+    assert len(chronos_broker.deliveries) == 1
+
+
+async def test_advancing_the_clock_waits_for_threads(db, chronos_broker) -> None:
+    def handle(event: SyncDelivery, client: SyncClient) -> None:
+        time.sleep(0.02)
+        client.publish("t", event.payload, after="30d")
+
+    await db.publish("t", b"", after="1d")
+    async with worker_of(handle).running(db):
+        await chronos_broker.advance(days=2)
+        assert await db.count_pending("t") == 1
+    assert await outcome(db) == (0, [])
+
+
+async def test_lifespan_and_middleware_enclose_the_handler(db) -> None:
+    steps, topic = [], ContextVar("topic")
+
+    @asynccontextmanager
+    async def lifespan(_db):
+        steps.append("start")
+        yield
+        steps.append("end")
+
+    worker = Worker(lifespan=lifespan)
+
+    @worker.middleware
+    async def outer(job, call_next) -> None:
+        topic.set(job.topic)
+        steps.append(await call_next())
+
+    @worker.middleware
+    async def inner(job, call_next) -> str:
+        return f"{job.handler} saw {await call_next()}"
+
+    @worker.handler("t", group="g")
+    def handle() -> str:
+        worker.stop()
+        return topic.get()
+
+    await db.publish("t", b"")
+    await worker.run(db)
+    assert steps == ["start", "handle saw t", "end"]
+
+
+async def test_a_missing_topic_fails_the_start(db) -> None:
+    worker = worker_of(lambda: None)
+    worker.handler("missing", group="g")(lambda: None)
+    with pytest.raises(NotFound):
+        async with worker.running(db):
+            sys.exit("the block must not run")
+    assert not (await db.group("t", "g")).members
+
+
+async def test_a_coroutine_that_never_ran_is_not_acked(db) -> None:
+    await run_for(5, worker_of(lambda: outcome(db)), db)
+    assert "declare it `async def`" in (await outcome(db))[1][0]
+
+
+def test_unusable_handlers_are_rejected_on_registration() -> None:
+    def opaque(_payload: list[Opaque]) -> None: ...
+    def wrong_client(_db: Client) -> None: ...
+    def ambiguous(_event, _db) -> None: ...
+    def generator():
+        yield
+
+    for function in (opaque, wrong_client, ambiguous, generator):
+        with pytest.raises(TypeError, match=function.__name__):
+            worker_of(function)
+    with pytest.raises(InvalidArgument, match="its own group"):
+        worker_of(lambda: None).handler("t", group="g")(lambda: None)
+
+
+@pytest.mark.parametrize("name", ["concurrency", "timeout", "rate", "credits", "mode"])
+def test_invalid_options_are_rejected(name) -> None:
+    with pytest.raises(InvalidArgument, match=name):
+        Worker().handler("t", group="g", **{name: 0})

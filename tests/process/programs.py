@@ -1,0 +1,60 @@
+"""Application processes, such as workers and web servers, that use a node."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Self
+
+import trio
+
+
+class Program:
+    """A script of this environment, which is killed with its children when the block ends."""
+
+    def __init__(self, directory: Path, server: str, script: str, *arguments: str) -> None:
+        self._home = tempfile.TemporaryDirectory()
+        self._output = Path(self._home.name, "output")
+        home = dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), self._home.name)
+        with self._output.open("ab") as output:
+            self.process = subprocess.Popen(
+                [Path(sys.executable).with_name(script), *arguments],
+                cwd=directory,
+                env=os.environ | home | {"CHRONOS_SERVER": server, "PYTHONUNBUFFERED": "1"},
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+        self._home.cleanup()
+
+    @property
+    def output(self) -> str:
+        return self._output.read_text()
+
+    async def prints(self, text: str, times: int = 1) -> None:
+        with trio.move_on_after(30):
+            while self.output.count(text) < times and self.process.poll() is None:  # noqa: ASYNC110
+                await trio.sleep(0.02)
+        assert self.output.count(text) >= times, self.output
+
+    async def exits(self, code: int = 0) -> None:
+        assert await trio.to_thread.run_sync(self.process.wait, 20) == code, self.output
+
+    async def stop(self) -> None:
+        """Send SIGTERM, and expect the exit code 0."""
+        self.process.terminate()
+        await self.exits()
