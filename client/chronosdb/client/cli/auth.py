@@ -59,7 +59,7 @@ def user() -> None:
 @_rate_option
 @pass_app
 def create_user(
-    app: App, name: str, grants: tuple[str, ...], roles: tuple[str, ...], **settings: Any
+    app: App, /, name: str, grants: tuple[str, ...], roles: tuple[str, ...], **settings: Any
 ) -> None:
     """Create a user and print its token, once. With --certificate, no token is issued."""
 
@@ -90,7 +90,7 @@ def list_users(app: App) -> None:
 @_connections_option
 @_rate_option
 @pass_app
-def update_user(app: App, name: str, **settings: Any) -> None:
+def update_user(app: App, /, name: str, **settings: Any) -> None:
     """Change a user's limits or certificate name."""
     if all(value is None for value in settings.values()):
         raise click.UsageError("Give at least one setting to change.")
@@ -109,7 +109,7 @@ def update_user(app: App, name: str, **settings: Any) -> None:
 )
 @_expiry_option
 @pass_app
-def rotate(app: App, name: str, **times: str) -> None:
+def rotate(app: App, /, name: str, **times: str) -> None:
     """Replace a user's token and print the new one, once."""
     _show_token(app, app.run(lambda db: db.auth.rotate_token(name, **times)))
 

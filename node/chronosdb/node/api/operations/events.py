@@ -44,7 +44,7 @@ class EventOperations(BaseSession):
         partitions: int = 0,
     ) -> events.PublishResult:
         """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
-        checked = self._admit(batch)
+        checked = self._admit_batch(batch)
         request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
         return await self._backend.forwarder.publish(request, checked)
 
@@ -64,7 +64,7 @@ class EventOperations(BaseSession):
         `token` must be unique to the request. Repeating it returns the first result.
         """
         self._backend.forwarder.require_upgraded("replacing events")
-        checked = self._admit(batch)
+        checked = self._admit_batch(batch)
         request = m.Replace(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
         return await self._backend.forwarder.publish(request, checked)
 
@@ -105,7 +105,7 @@ class EventOperations(BaseSession):
         done: Done[m.Published],
     ) -> None:
         """Queue a batch of events for writing to a partition that this node leads."""
-        checked, stored = self._admit(batch), partial(_report, done)
+        checked, stored = self._admit_batch(batch), partial(_report, done)
         (await self._partition(topic, partition, partitions)).publish(checked, stored, acks)
 
     @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
@@ -122,7 +122,7 @@ class EventOperations(BaseSession):
     ) -> None:
         """Queue a `replace` for a partition that this node leads."""
         self._backend.forwarder.require_upgraded("replacing events")
-        checked, stored = self._admit(batch), partial(_report, done)
+        checked, stored = self._admit_batch(batch), partial(_report, done)
         (await self._partition(topic, partition, partitions)).publish(checked, stored, acks, token)
 
     @operation(Action.READ, on_topic, m.Get)
@@ -223,7 +223,7 @@ class EventOperations(BaseSession):
             count = await await_callback(partial(leader.cancel_many, offsets, due_ms))
         return m.CancelledWhere(NO_REQUEST, count, page.next)
 
-    def _admit(self, blob: bytes | memoryview) -> EventBatch:
+    def _admit_batch(self, blob: bytes | memoryview) -> EventBatch:
         """Validate a batch, and count its events against the user's publish rate."""
         batch = EventBatch(blob)
         batch.check_limits()
