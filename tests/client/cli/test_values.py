@@ -10,6 +10,9 @@ import pytest
 
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.cli.values import (
+    HomePath,
+    Seconds,
+    Size,
     bytes_fields,
     bytes_text,
     format_time,
@@ -75,3 +78,13 @@ def test_settings_are_parsed_with_or_without_a_unit(text: str, setting: tuple[st
 def test_invalid_settings_are_rejected(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         parse_setting(text)
+
+
+def test_numeric_options_take_a_bare_number_or_a_unit() -> None:
+    assert Seconds()("0.5") == Seconds()("500ms") == 0.5
+    assert Size()("4096") == Size()("4KiB") == 4096
+
+
+def test_path_options_expand_a_tilde(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/home/ann")
+    assert HomePath()("~/certs") == "/home/ann/certs"

@@ -180,8 +180,8 @@ def test_a_table_is_a_prefix() -> None:
     [
         (["--ack-timeout", "30"], 'ack_timeout (from --ack-timeout): "30" has no unit'),
         (
-            ["--ack-timeout", "30sec"],
-            'unknown unit "sec"; a duration ends in one of ms, s, m, h, d',
+            ["--ack-timeout", "30sek"],
+            'unknown unit "sek"; a duration ends in one of ms, s, m, h, d',
         ),
         (["--ack-timeout", "30MB"], 'unknown unit "MB"'),
         (["--ack-timeout", "-5s"], "is not a duration"),
@@ -189,7 +189,7 @@ def test_a_table_is_a_prefix() -> None:
         (["--ack-timeout", "9" * 400 + "s"], "is not a duration"),
         (["--ack-timeout", "1ms"], '"1ms" is too small; the minimum is 10ms'),
         (["--ack-timeout", "13h"], '"13h" is too large; the maximum is 12h'),
-        (["--segment-bytes", "512mb"], 'unknown unit "mb"'),
+        (["--segment-bytes", "512mx"], 'unknown unit "mx"'),
         (["--segment-bytes", "30s"], "a size ends in one of B, KB, KiB"),
         (["--max-attempts", "0"], "the minimum is 1"),
         (["--max-attempts", "five"], '"five" is not a whole number'),
@@ -237,7 +237,7 @@ def test_a_bad_flag_is_refused_by_name(argv: list[str], says: str) -> None:
         ("x = " + "[" * 5000, "node.toml is not TOML"),
         ("x = " + "9" * 5000, "node.toml is not TOML"),
         ("a." * 999 + "b = 1", 'unknown setting "a.a.a.a.'),
-        ("#" * (1024 * 1024 + 1), "at most 1048576 are read"),
+        ("#" * (1024 * 1024 + 1), "at most 1048576 bytes are read"),
     ],
 )
 def test_a_bad_file_is_refused_by_name(text: str, says: str) -> None:
@@ -343,7 +343,7 @@ def test_node_toml_is_the_printed_defaults() -> None:
     assert (CONFIGS / "node.toml").read_text() == render_config(Config())
 
 
-@given(st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1))
+@given(st.text(st.characters(exclude_characters="\0~", exclude_categories=["Cs"]), min_size=1))
 def test_printed_configuration_reads_back(path: str) -> None:
     config = Config(data_dir=path, listen=Address("::1", 1), http=None, dedup_window_ms=90_061_001)
     assert load_toml(render_config(config)) == config

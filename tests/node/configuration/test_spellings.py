@@ -33,6 +33,7 @@ def test_byte_order_marks_and_line_endings_make_no_difference(encoding: str, new
         ("workers = 1".encode("utf-16-le"), "UTF-16"),
         ("ack_timeout = “45s”\n".encode(), "QUOTATION MARK"),
         ('ack_timeout\xa0= "45s"\n'.encode(), "NO-BREAK SPACE"),
+        (b"```toml\n", "Markdown"),
         (b"ack_timeout = 45s\n", "need quotes"),
     ],
 )

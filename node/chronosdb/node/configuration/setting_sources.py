@@ -119,12 +119,14 @@ def _parse(content: bytes, path: str) -> dict[str, Any]:
 
 
 def _culprit(text: str, error: Exception) -> str:
-    """Explain a syntax error caused by missing quotes or by a pasted typographic character."""
+    """Explain a syntax error caused by missing quotes or by pasting from a document."""
     place = re.search(r"at line (\d+), column (\d+)\)$", str(error))
     if place is None:
         return ""
     line = text.split("\n")[int(place[1]) - 1]
     char = line[int(place[2]) - 1 :][:1]
+    if line.startswith("```"):
+        return "; remove the Markdown code fence"
     if not char.isascii():
         return f"; replace or remove U+{ord(char):04X} {unicodedata.name(char, '')}"
     if re.fullmatch(r"""[\w. ]+=[^"']+""", line) and "overwrite" not in str(error):
