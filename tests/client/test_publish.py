@@ -292,14 +292,14 @@ async def test_rejection_does_not_mask_an_unknown_outcome(refuses: Script, *, fi
 
 
 @both_backends
-async def test_partly_overloaded_publish_reports_an_unknown_outcome() -> None:
+async def test_partly_overloaded_publish_reports_what_was_stored() -> None:
     async with node_and_client() as (node, db):
         node.script(
             m.Publish,
             lambda peer, it: peer.node._answer(peer, it),
             *[fails_with(Overloaded("full"))] * 100,
         )
-        with pytest.raises(Timeout, match="full; the outcome of the other events is unknown"):
+        with pytest.raises(Timeout, match="4,096 of 8,192 events were stored"):
             await db.publish_many("orders", [Event(payload=b"")] * (2 * FRAME_EVENTS))
 
 

@@ -89,17 +89,19 @@ class FakeBroker:
         *,
         message_id: str | None = None,
         acks: str | None = None,
+        replace: bool = False,
         **facts: Any,
     ) -> PublishResult:
         name = message_id or f"made-{len(self.stored)}"
         event = new_event(payload, message_id=name, now_ms=lambda: NOW_MS, **facts)
-        return (await self.publish_many(topic, [event], acks=acks))[0]
+        return (await self.publish_many(topic, [event], acks=acks, replace=replace))[0]
 
     async def publish_many(
-        self, topic: str, events: Sequence[Event], *, acks: str | None = None
+        self, topic: str, events: Sequence[Event], *, acks: str | None = None, replace: bool = False
     ) -> list[PublishResult]:
         """Store all events or none, as a real partition does."""
         self.options["acks"] = acks
+        assert not replace
         await self.topic(topic)
         for event in events:
             known = self.stored.get(event.message_id or "")

@@ -89,19 +89,40 @@ def test_publish_one_event(chronos: Run, broker: FakeBroker, printed: Callable[[
     options = ["--id", "pay-42", "--key", "u7", "--meta", "a=1", "--meta", "b=x=y"]
     time = ["--at", "2030-01-01T00:00:00Z"]
     assert chronos("publish", "orders", "hello", *options, *time, "--json") is Exit.OK
-    assert printed() == [{"message_id": "pay-42", "partition": 0, "offset": 0, "duplicate": False}]
+    assert printed() == [
+        {"message_id": "pay-42", "partition": 0, "offset": 0, "duplicate": False, "state": None}
+    ]
     event = broker.published[0]
     assert (event.payload, event.key, event.meta) == (b"hello", b"u7", {"a": "1", "b": "x=y"})
     assert event.schedule_ts == 1_893_456_000_000
 
 
 def test_publish_expiry_options(chronos: Run, broker: FakeBroker) -> None:
-    chronos("publish", "orders", "x", "--at", "5", "--expires-at", "2030-01-01T00:00:00Z")
-    chronos("publish", "orders", "x", "--at", "5", "--expires-after", "1.5s")
+    chronos(
+        "publish",
+        "orders",
+        "x",
+        "--at",
+        "1970-01-01T00:00:00.005Z",
+        "--expires-at",
+        "2030-01-01T00:00:00Z",
+    )
+    chronos("publish", "orders", "x", "--at", "1970-01-01T00:00:00.005Z", "--expires-after", "1.5s")
     assert [event.expires_ts for event in broker.published] == [1_893_456_000_000, 1505]
-    both = ("--expires-at", "9", "--expires-after", "1s")
+    both = ("--expires-at", "1970-01-01T00:00:00.009Z", "--expires-after", "1s")
     assert chronos("publish", "orders", "x", *both) is Exit.USAGE
-    assert chronos("publish", "orders", "x", "--at", "5", "--expires-at", "5") is Exit.USAGE
+    assert (
+        chronos(
+            "publish",
+            "orders",
+            "x",
+            "--at",
+            "1970-01-01T00:00:00.005Z",
+            "--expires-at",
+            "1970-01-01T00:00:00.005Z",
+        )
+        is Exit.USAGE
+    )
 
 
 def test_publish_after_is_relative_to_now(chronos: Run, broker: FakeBroker) -> None:
@@ -126,7 +147,10 @@ def test_a_non_utf8_payload_is_preserved(chronos: Run, broker: FakeBroker) -> No
     ("argv", "message"),
     [
         ([], "pass a PAYLOAD or --file FILE"),
-        (["x", "--at", "5", "--after", "5s"], "--at and --after cannot be combined"),
+        (
+            ["x", "--at", "1970-01-01T00:00:00.005Z", "--after", "5s"],
+            "--at and --after cannot be combined",
+        ),
         (["x", "--at", "2030-01-01T00:00:00"], "has no time zone"),
         (["x", "--after", "5"], "has no unit"),
         (["x", "--meta", "novalue"], "is not NAME=VALUE"),
@@ -155,7 +179,18 @@ def test_publish_usage_errors_send_no_request(
 
 
 def test_get_shows_an_event(chronos: Run, printed: Callable[[], Any]) -> None:
-    chronos("publish", "orders", "hello", "--id", "a", "--key", "k", "--at", "5", "--json")
+    chronos(
+        "publish",
+        "orders",
+        "hello",
+        "--id",
+        "a",
+        "--key",
+        "k",
+        "--at",
+        "1970-01-01T00:00:00.005Z",
+        "--json",
+    )
     chronos("get", "orders", "a", "--json")
     assert printed()[1] == {
         "topic": "orders",
@@ -192,7 +227,17 @@ def test_an_unknown_id_is_not_found(chronos: Run, capsys: pytest.CaptureFixture[
 def five(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
     """Publish five events."""
     for n in range(5):
-        chronos("publish", "orders", f"p{n}", "--id", str(n), "--at", "5", "--key", "k")
+        chronos(
+            "publish",
+            "orders",
+            f"p{n}",
+            "--id",
+            str(n),
+            "--at",
+            "1970-01-01T00:00:00.005Z",
+            "--key",
+            "k",
+        )
     capsys.readouterr()
 
 

@@ -28,9 +28,18 @@ def lines_file(tmp_path: Path, *lines: object) -> str:
 def test_publish_file_skips_blank_lines_and_generates_missing_ids(
     chronos: Run, broker: FakeBroker, printed: Callable[[], Any], tmp_path: Path
 ) -> None:
-    path = lines_file(tmp_path, {"payload": "a", "id": "1"}, "", {"payload": "b", "at": 5})
+    path = lines_file(tmp_path, {"payload": "a", "id": "1"}, "", {"payload": "b", "at": 0})
     assert chronos("publish", "orders", "--file", path, "--json") is Exit.OK
-    assert printed() == [{"topic": "orders", "published": 2, "duplicates": 0, "skipped": 0}]
+    assert printed() == [
+        {
+            "topic": "orders",
+            "published": 2,
+            "duplicates": 0,
+            "skipped": 0,
+            "cancelled": 0,
+            "unconfirmed": 0,
+        }
+    ]
     assert [event.payload for event in broker.published] == [b"a", b"b"]
     assert len(broker.published[1].message_id or "") == 32
 
@@ -44,17 +53,6 @@ def test_publish_from_stdin_without_a_final_newline(
     assert [event.payload for event in broker.published] == [b"a", b"b"]
 
 
-def test_a_bad_line_stops_the_file_by_default(
-    chronos: Run, broker: FakeBroker, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    path = lines_file(tmp_path, {"payload": "a"}, {"payload": 5}, {"payload": "c"})
-    assert chronos("publish", "orders", "--file", path) is Exit.ERROR
-    out, err = capsys.readouterr()
-    assert out == "published 1 event to orders\n"
-    assert err.startswith("error: line 2: Expected `str | null`, got `int` - at `$.payload`; fix")
-    assert [event.payload for event in broker.published] == [b"a"]
-
-
 def test_bad_lines_can_be_skipped(
     chronos: Run, broker: FakeBroker, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -63,7 +61,7 @@ def test_bad_lines_can_be_skipped(
     out, err = capsys.readouterr()
     assert out == "published 2 events to orders\n"
     assert [line.split(":")[0] for line in err.splitlines()] == ["line 2", "line 4", "error"]
-    assert err.splitlines()[-1] == "error: skipped 2 rejected lines; see the messages above"
+    assert err.splitlines()[-1].startswith("error: skipped 2 rejected lines; see the messages")
     assert [event.payload for event in broker.published] == [b"a", b"c"]
 
 

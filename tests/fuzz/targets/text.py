@@ -11,7 +11,9 @@ from typing import Any
 
 import msgspec
 
-from chronosdb.client.cli.jsonl import LineSplitter, parse_line
+from chronosdb.client.cli.importing.fields import parse_event
+from chronosdb.client.cli.importing.formats import read_records
+from chronosdb.client.cli.importing.text import UnreadableInput
 from chronosdb.client.cli.values import (
     format_time,
     parse_setting,
@@ -135,27 +137,29 @@ def _config(data: bytes) -> Feature:
 
 
 def _jsonl(data: bytes) -> Feature:
-    """Check that chunking does not affect lines, and each line is rejected or publishable."""
-    lines = _split(data, len(data) or 1)
-    assert lines == _split(data, 3)
-    features = [_line(line) for _, line in lines]
+    """Check that chunking does not affect records, and each one is rejected or publishable."""
+    records = _split(data, len(data) or 1)
+    assert records == _split(data, 3)
+    features = [_line(content) for _, content in records]
     return features[0] if features else None
 
 
-def _split(data: bytes, step: int) -> list[tuple[int, bytes]]:
-    splitter = LineSplitter()
-    lines = [
-        line for at in range(0, len(data), step) for line in splitter.feed(data[at : at + step])
-    ]
-    return lines + splitter.rest()
-
-
-def _line(line: bytes) -> Feature:
+def _split(data: bytes, step: int) -> list[tuple[int, str]]:
+    batches = read_records(data[at : at + step] for at in range(0, len(data), step))
     try:
-        event = parse_line(line, lambda: NOW_MS)
-        columns = columns_of([event], _NEW_IDS)
+        return [(record.line, str(record.content)) for batch in batches for record in batch]
+    except UnreadableInput:
+        return []
+
+
+def _line(line: str) -> Feature:
+    try:
+        event = parse_event(line, NOW_MS)
     except ValueError as error:
         return error_feature(error)
+    if event is None:
+        return "cancelled"
+    columns = columns_of([event], _NEW_IDS)
     batch = EventBatch(columns.encode([0]))
     batch.check_limits()
     assert batch.payload(0) == event.payload
@@ -219,6 +223,8 @@ _JSON_VALUES: tuple[Any, ...] = (
 _LINES = (
     b'{"payload":"hello","id":"pay-42","key":"u7","at":"2030-01-31T08:00:00Z","meta":{"k":"v"}}\n',
     b'{"payload_b64":"aGVsbG8=","after":"30s"}\n{"payload":"","at":1900000000000}',
+    b'[{"payload":{"a":"}"},"id":7},\n{"payload":"b","state":"cancelled"}]',
+    b'Title\r\nID;At;Payload\r\n1;2030-01-31 08:00Z;"a;""b""\nc"\r\n',
 )
 _CRONS = (
     *(

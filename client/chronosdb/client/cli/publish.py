@@ -1,10 +1,10 @@
-"""`chronos publish`: publish one event from arguments, or many from JSON lines."""
+"""`chronos publish`: publish one event from arguments, or many from a file."""
 
 from __future__ import annotations
 
 import os
-from dataclasses import asdict
-from functools import partial
+import re
+from collections.abc import Sequence
 from io import BufferedIOBase
 from typing import Any, Final
 
@@ -12,14 +12,15 @@ import click
 
 from chronosdb.client import Client, PublishResult
 from chronosdb.client.arguments import ACKS
-from chronosdb.client.cli.bulk import BulkCounters, BulkPublisher
 from chronosdb.client.cli.context import App, Command, pass_app
-from chronosdb.client.cli.exits import Failure
-from chronosdb.client.cli.output import counted
-from chronosdb.client.cli.values import parse_header, parse_time_ms, parsed_by, struct_json
-from chronosdb.client.runtime.seams import Seams
-from chronosdb.wire.units import parse_duration_ms
+from chronosdb.client.cli.importing.command import check_file, publish_file
+from chronosdb.client.cli.importing.event_file import EventFile
+from chronosdb.client.cli.time_options import cli_time, current_zone, tz_option
+from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
+from chronosdb.wire.text import quoted
+from chronosdb.wire.times import is_now, parse_delay_ms
 
+_FILE_OPTIONS: Final = ("dry_run", "encoding", "columns", "import_id")
 _EVENT_OPTIONS: Final = (
     *("payload", "at_ms", "after_ms", "expires_at_ms", "expires_after_ms"),
     *("message_id", "key", "meta"),
@@ -30,15 +31,36 @@ _EVENT_OPTIONS: Final = (
 _HELP: Final = """\
 Publish one event, or a file of events, to TOPIC.
 
-Without --at or --after, the event is due immediately. With --file, each line is a JSON object:
+Without --at or --after, the event is due immediately. --file reads JSON lines, a JSON array, or CSV
+with the field names in a header row:
 
 \b
 {"payload": "text", "id": "pay-42", "key": "u7",
  "at": "2030-01-31T08:00:00Z", "meta": {"k": "v"}}
 
 Use "payload_b64" and "key_b64" for binary data. "at", "after", "expires_at" and "expires_after"
-take the same values as the options of those names.
+take the same values as the options of those names. A file is checked before anything is published;
+a pipe is published as it arrives.
 """
+
+
+def _parse_due(text: str) -> int | str:
+    """Parse --at. "now" is left to the node's clock, so that a repeated command is a duplicate."""
+    return text if is_now(text) else cli_time(text)
+
+
+def _parse_encoding(name: str) -> str:
+    try:
+        "".encode(name)
+    except LookupError:
+        raise ValueError(f"{quoted(name)} is not a text encoding, such as windows-1252") from None
+    return name
+
+
+def _parse_import_id(text: str) -> str:
+    if not re.fullmatch(r"[!-~]{1,100}", text):
+        raise ValueError("it must be 1 to 100 ASCII characters without spaces")
+    return text
 
 
 @click.command(cls=Command, help=_HELP)
@@ -48,34 +70,40 @@ take the same values as the options of those names.
     "--at",
     "at_ms",
     metavar="TIME",
-    callback=parsed_by(parse_time_ms),
+    callback=parsed_by(_parse_due),
     help="Due time: ISO-8601 with a zone, or epoch ms.",
 )
 @click.option(
     "--after",
     "after_ms",
     metavar="DURATION",
-    callback=parsed_by(parse_duration_ms),
+    callback=parsed_by(parse_delay_ms),
     help="Delay until the event is due, such as 30s, 5m, 2h or 1d.",
 )
 @click.option(
     "--expires-at",
     "expires_at_ms",
     metavar="TIME",
-    callback=parsed_by(parse_time_ms),
+    callback=parsed_by(cli_time),
     help="Expire the event at this time. Expired events are not delivered.",
 )
 @click.option(
     "--expires-after",
     "expires_after_ms",
     metavar="DURATION",
-    callback=parsed_by(parse_duration_ms),
+    callback=parsed_by(parse_delay_ms),
     help="Expire the event this long after its due time.",
 )
+@tz_option
 @click.option(
     "--id",
     "message_id",
     help="Message id. Republishing an id within the dedup window does not store a second event.",
+)
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace the event that has the same id, instead of reporting a duplicate or conflict.",
 )
 @click.option("--key", help="Partitioning key. Events with the same key go to the same partition.")
 @click.option(
@@ -95,7 +123,7 @@ take the same values as the options of those names.
     "--file",
     "source",
     type=click.File("rb"),
-    help='Publish the events of this JSON Lines file; "-" reads stdin.',
+    help='Publish the events of this JSON or CSV file; "-" reads stdin.',
 )
 @click.option(
     "--on-error",
@@ -104,32 +132,86 @@ take the same values as the options of those names.
     show_default=True,
     help="Whether to stop at a rejected line of --file or skip it.",
 )
+@click.option(
+    "--dry-run", is_flag=True, help="Only check --file and count its events. Needs no node."
+)
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    callback=parsed_by(_parse_encoding),
+    help="Encoding of --file, such as windows-1252.  [default: detect UTF-8, UTF-16 or UTF-32]",
+)
+@click.option(
+    "--column",
+    "columns",
+    metavar="TITLE=FIELD",
+    multiple=True,
+    callback=parsed_by(parse_header),
+    help="Read a CSV column as this field, or ignore it if FIELD is empty. Repeatable.",
+)
+@click.option(
+    "--import-id",
+    metavar="NAME",
+    callback=parsed_by(_parse_import_id),
+    help="Derive missing ids in --file from NAME and the line number, so that a rerun with the same"
+    " NAME stores nothing twice.  [default: a new name, printed if the import fails]",
+)
 @pass_app
 def publish(
     app: App,
     /,
     topic: str,
+    *,
     source: BufferedIOBase | None,
     on_error: str,
+    dry_run: bool,
+    encoding: str | None,
+    columns: tuple[tuple[str, str], ...],
+    import_id: str | None,
     acks: str | None,
+    replace: bool,
     **event_options: Any,
 ) -> None:
     """Publish one event or a file of events."""
-    given = [name for name in _EVENT_OPTIONS if event_options[name] not in (None, ())]
-    if source is not None:
-        if given:
-            params = click.get_current_context().command.params
-            names = ", ".join(param.opts[0] for param in params if param.name in given)
-            raise click.UsageError(
-                f"--file cannot be combined with {names}; set these values in each JSON line."
-            )
-        _publish_file(app, topic, source, acks, skip=on_error == "skip")
-    elif "payload" not in given:
+    if source is None:
+        if names := _given(_FILE_OPTIONS):
+            raise click.UsageError(f"{names} can be used only with --file.")
+        _check_payload(app, event_options["payload"])
+        _publish_one(app, topic, acks=acks, replace=replace, **event_options)
+        return
+    if names := _given(_EVENT_OPTIONS):
+        raise click.UsageError(
+            f"--file cannot be combined with {names}; set these values in each line of the file."
+        )
+    file = EventFile(source, encoding=encoding, renames=dict(columns), zone=current_zone())
+    skip = on_error == "skip"
+    if dry_run:
+        check_file(app, topic, file, skip=skip)
+    else:
+        publish_file(app, topic, file, skip=skip, import_id=import_id, acks=acks, replace=replace)
+
+
+def _given(names: Sequence[str]) -> str:
+    """List those of the named parameters that are on the command line."""
+    context = click.get_current_context()
+    typed = click.core.ParameterSource.COMMANDLINE
+    given = [name for name in names if context.get_parameter_source(name) is typed]
+    return ", ".join(param.opts[0] for param in context.command.params if param.name in given)
+
+
+def _check_payload(app: App, payload: str | None) -> None:
+    """Catch a PAYLOAD that was meant for --file. A path can be a real payload, so it only warns."""
+    if payload is None:
         raise click.UsageError(
             "Nothing to publish: pass a PAYLOAD or --file FILE (--file - reads stdin)."
         )
-    else:
-        _publish_one(app, topic, acks=acks, **event_options)
+    if payload == "-":
+        raise click.UsageError('PAYLOAD cannot be "-"; to read events from stdin, pass --file -.')
+    if os.path.isfile(payload):  # noqa: PTH113 - Path.is_file raises for a long name
+        app.output.note(
+            f"warning: the payload is the text {quoted(payload)}, not the content of that file;"
+            " to publish the events in a file, use --file"
+        )
 
 
 def _publish_one(
@@ -137,7 +219,7 @@ def _publish_one(
     topic: str,
     *,
     payload: str,
-    at_ms: int | None,
+    at_ms: int | str | None,
     after_ms: int | None,
     expires_at_ms: int | None,
     expires_after_ms: int | None,
@@ -145,7 +227,10 @@ def _publish_one(
     key: str | None,
     meta: tuple[tuple[str, str], ...],
     acks: str | None,
+    replace: bool,
 ) -> None:
+    if replace and message_id is None:
+        raise click.UsageError("--replace needs the --id of the event to replace.")
     if at_ms is not None and after_ms is not None:
         raise click.UsageError("--at and --after cannot be combined.")
     if expires_at_ms is not None and expires_after_ms is not None:
@@ -163,54 +248,18 @@ def _publish_one(
             expires_at=expires_at_ms,
             expires_after=_seconds(expires_after_ms),
             acks=acks,
+            replace=replace,
         )
 
     result = app.run(send)
     if app.json:
         app.output.json(struct_json(result))
         return
-    duplicate = "  (duplicate: already stored)" if result.duplicate else ""
+    state = f", {result.state}" if result.state else ""
+    duplicate = f"  (duplicate: already stored{state})" if result.duplicate else ""
     place = f"partition {result.partition}  offset {result.offset}"
     app.output.text([f"{result.message_id}  {place}{duplicate}"])
 
 
-def _publish_file(
-    app: App, topic: str, source: BufferedIOBase, acks: str | None, *, skip: bool
-) -> None:
-    on_bad_line = app.output.note if skip else None
-
-    async def send(db: Client) -> BulkCounters:
-        # Look the topic up first, so that a missing topic is not blamed on line 1.
-        partitions = (await db.topic(topic)).partitions
-        store = partial(db.publish_many, topic, acks=acks)
-        publisher = BulkPublisher(store, on_bad_line, Seams(), partitions=partitions)
-        try:
-            with app.output.progress(f"publishing to {topic}", _size(source)) as advance:
-                await publisher.publish(source, advance)
-        finally:
-            _report(app, topic, publisher.counters)
-        return publisher.counters
-
-    skipped = app.run(send).skipped
-    if skipped:
-        raise Failure(f"skipped {counted(skipped, 'rejected line')}; see the messages above")
-
-
-def _report(app: App, topic: str, counters: BulkCounters) -> None:
-    if app.json:
-        app.output.json({"topic": topic, **asdict(counters)})
-        return
-    duplicates = f", {counters.duplicates:,} of them already stored" if counters.duplicates else ""
-    app.output.text([f"published {counted(counters.published, 'event')} to {topic}{duplicates}"])
-
-
 def _seconds(ms: int | None) -> float | None:
     return None if ms is None else ms / 1000
-
-
-def _size(source: BufferedIOBase) -> int | None:
-    """Return the input's size in bytes, or None for a pipe or terminal."""
-    try:
-        return os.fstat(source.fileno()).st_size or None
-    except OSError:
-        return None

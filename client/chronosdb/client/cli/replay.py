@@ -14,12 +14,12 @@ import click
 from chronosdb.client import Client, Replay, ReplayedEvent
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.output import json_line
+from chronosdb.client.cli.time_options import cli_bound, tz_option
 from chronosdb.client.cli.values import (
     bytes_fields,
     bytes_text,
     format_time,
     json_meta,
-    parse_time_ms,
 )
 from chronosdb.client.replay.options import ORDERS
 from chronosdb.wire.errors import ChronosError
@@ -38,6 +38,7 @@ _BATCH_EVENTS: Final = 500
 )
 @click.option("--start", metavar="TIME|OFFSET", help="Start at this time or offset (inclusive).")
 @click.option("--end", metavar="TIME|OFFSET", help="Stop at this time or offset (exclusive).")
+@tz_option
 @click.option("--partition", type=click.IntRange(min=0), help="Replay only this partition.")
 @click.option("--key", help="Only events published with this key.")
 @click.option("--follow", is_flag=True, help="Keep printing new events until interrupted.")
@@ -127,7 +128,7 @@ def _bound(by: str, option: str, text: str | None) -> int | None:
     if text is None:
         return None
     try:
-        return int(text) if by == "offset" else parse_time_ms(text)
+        return int(text) if by == "offset" else cli_bound(text)
     except ValueError as error:
         why = "must be an integer with --by offset" if by == "offset" else str(error)
         raise click.BadParameter(why, param_hint=f"'{option}'") from None

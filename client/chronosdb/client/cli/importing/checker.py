@@ -1,0 +1,59 @@
+"""Validation of a whole event file without publishing it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from chronosdb.client.cli.exits import Failure
+from chronosdb.client.cli.importing.event_file import Batch, EventFile
+from chronosdb.client.cli.output import Output, counted
+
+#: The check ends after this many invalid records, unless they are to be skipped.
+_MAX_ERRORS: Final = 20
+
+
+class Checker:
+    """A reader that counts a file's events, finds their range of due times, and reports errors."""
+
+    def __init__(self, output: Output, *, skip: bool) -> None:
+        self._output = output
+        self._skip = skip
+        self._errors: list[str] = []
+        self.events = 0
+        self.invalid = 0
+        self.cancelled = 0
+        #: The earliest and the latest due time; empty if no event has one.
+        self.due_range_ms: tuple[int, ...] = ()
+
+    async def check(self, file: EventFile) -> None:
+        """Read all of `file`.
+
+        Raises:
+            Failure: the file is unreadable, or a record is invalid and skipping is off.
+        """
+        try:
+            await file.read(self._add, self._output, "checking")
+        except Failure as failure:
+            self._errors.append(failure.message)
+        if not self._errors:
+            return
+        if len(self._errors) == 1:
+            raise Failure(f"{self._errors[0]}. Nothing was published")
+        for error in self._errors:
+            self._output.note(error)
+        raise Failure("the input has the errors above. Nothing was published")
+
+    async def _add(self, batch: Batch) -> None:
+        self.events += len(batch.events)
+        self.invalid += len(batch.invalid)
+        self.cancelled += batch.cancelled
+        dues = [event.schedule_ts for _, event in batch.events if event.schedule_ts is not None]
+        if dues:
+            dues += self.due_range_ms
+            self.due_range_ms = (min(dues), max(dues))
+        if self._skip:
+            return
+        for record, problem in batch.invalid:
+            if len(self._errors) == _MAX_ERRORS:
+                raise Failure(f"stopped checking after {counted(_MAX_ERRORS, 'error')}")
+            self._errors.append(f"{record.location}: {problem}")

@@ -1,0 +1,116 @@
+"""Splitting of JSON lines and JSON arrays into one record per event."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from chronosdb.client.cli.importing.text import (
+    MAX_RECORD_CHARS,
+    Record,
+    UnreadableInput,
+    split_lines,
+    too_long,
+)
+from chronosdb.wire.text import quoted
+
+#: The characters that change the scanner's state: between objects, in an object, in a string.
+_BETWEEN: Final = re.compile(r"[^\s,]")
+_IN_OBJECT: Final = re.compile(r'[{}"]')
+_IN_STRING: Final = re.compile(r'[\\"]')
+
+
+def line_records(texts: Iterable[str]) -> Iterator[list[Record]]:
+    """Yield batches of the non-blank lines of a JSON Lines file."""
+    first = 1
+    for lines in split_lines(texts):
+        # Concatenated files have a byte order mark at the start of each part.
+        stripped = (line.removeprefix("\ufeff").strip() for line in lines)
+        yield [Record(number, line) for number, line in enumerate(stripped, first) if line]
+        first += len(lines)
+
+
+def array_records(texts: Iterable[str]) -> Iterator[list[Record]]:
+    """Yield batches of the objects of a JSON array, or of a sequence of indented objects.
+
+    Raises:
+        UnreadableInput: an item is not an object or is too long, or the input is cut off.
+    """
+    scanner = _ObjectScanner()
+    for text in texts:
+        yield list(scanner.feed(text))
+    scanner.finish()
+
+
+class _ObjectScanner:
+    """An incremental scanner that finds where objects start and end, without parsing them."""
+
+    def __init__(self) -> None:
+        self._pattern = _BETWEEN
+        self._in_array = False
+        self._depth = 0
+        #: 1 if the previous text ended in a backslash, which escapes the next character.
+        self._skip = 0
+        #: The text of the unfinished object, which starts on `_line`.
+        self._held: list[str] = []
+        self._held_chars = 0
+        self._line = 1
+        self._items = 0
+
+    def feed(self, text: str) -> Iterator[Record]:
+        """Yield the objects that end in `text`."""
+        start, at = 0, self._skip
+        while found := self._pattern.search(text, at):
+            char, at = found[0], found.end()
+            if not self._depth:
+                self._line += text.count("\n", start, at)
+                start = found.start()
+                self._between_objects(char)
+            elif char == '"':
+                self._pattern = _IN_STRING if self._pattern is _IN_OBJECT else _IN_OBJECT
+            elif char == "\\":
+                at += 1
+            else:
+                self._depth += 1 if char == "{" else -1
+                if not self._depth:
+                    yield self._end_object(text[start:at])
+                    start = at
+        self._skip = max(0, at - len(text))
+        self._hold(text[start:])
+
+    def finish(self) -> None:
+        """Raise UnreadableInput if the input ended inside an object or array."""
+        if self._depth or self._in_array:
+            raise UnreadableInput(
+                f"line {self._line}: the JSON {'object' if self._depth else 'array'} is not closed;"
+                " the input is cut off, or a quote or bracket is missing"
+            )
+
+    def _between_objects(self, char: str) -> None:
+        if char == "{":
+            self._depth, self._pattern = 1, _IN_OBJECT
+        elif char == ("]" if self._in_array else "["):
+            self._in_array = not self._in_array
+        else:
+            raise UnreadableInput(
+                f"line {self._line}: found {quoted(char)} instead of a JSON object such as"
+                ' {"payload": "text"}'
+            )
+
+    def _end_object(self, tail: str) -> Record:
+        content = "".join((*self._held, tail))
+        self._items += 1
+        record = Record(self._line, content, self._items)
+        self._line += content.count("\n")
+        self._held, self._held_chars, self._pattern = [], 0, _BETWEEN
+        return record
+
+    def _hold(self, rest: str) -> None:
+        if not self._depth:
+            self._line += rest.count("\n")
+            return
+        self._held.append(rest)
+        self._held_chars += len(rest)
+        if self._held_chars > MAX_RECORD_CHARS:
+            raise too_long(self._line, MAX_RECORD_CHARS)
