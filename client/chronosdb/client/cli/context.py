@@ -71,7 +71,8 @@ class Command(click.Command):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.params.extend(shared_options(environment=False))
+        own = {flag for param in self.params for flag in param.opts}
+        self.params.extend(p for p in shared_options(environment=False) if own.isdisjoint(p.opts))
 
 
 class Group(click.Group):

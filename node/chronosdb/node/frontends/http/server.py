@@ -90,10 +90,8 @@ class NodeEndpoints(Endpoints):
                 return 200, TEXT, b"OK"
             case "/in-sync" if self.ready and not self.in_sync():
                 return 503, TEXT, b"CATCHING UP"
-            case "/ready" | "/in-sync" if self.ready and self.has_lease():
-                return 200, TEXT, b"READY"
             case "/ready" | "/in-sync" if self.ready:
-                return 503, TEXT, b"NO LEASE"
+                return (200, TEXT, b"READY") if self.has_lease() else (503, TEXT, b"NO LEASE")
             case "/metrics" if self.metrics is not None and self.service is not None:
                 return await _scrape(self.metrics, self.service, credentials)
             case "/ready" | "/in-sync" | "/metrics":
