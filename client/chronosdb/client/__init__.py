@@ -19,6 +19,7 @@ from chronosdb.client.replay.replay import Replay
 from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.time_warning import ImplausibleTimeWarning
+from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.handler import Job
 from chronosdb.client.worker.outcomes import Reject, RetryLater
 from chronosdb.client.worker.worker import Worker
@@ -96,6 +97,7 @@ __all__ = [
     "TlsError",
     "TopicInfo",
     "TopicStats",
+    "Transaction",
     "UserInfo",
     "Worker",
     "connect",

@@ -34,6 +34,7 @@ from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.lookup import find_event
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
@@ -56,6 +57,7 @@ from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
+from chronosdb.client.transaction import TransactionBlock
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
@@ -316,6 +318,28 @@ class Client:
         finally:
             publisher.close()
 
+    def transaction(self, id: MessageId | None = None) -> TransactionBlock:  # noqa: A002
+        """Start a transaction without an input event: `async with db.transaction(id=...) as tx:`.
+
+        A normal exit commits all effects, and an exception commits none. If the same user has
+        committed `id` within the dedup window, nothing changes and `tx.duplicate` is true. Derive
+        the id from your own data: a generated one protects only the client's own retries.
+
+        Raises:
+            NotFound, InvalidArgument, AuthError: on exit, if an effect is refused.
+        """
+        given = None if id is None else check_message_id(id)
+
+        async def commit(effects: list[m.TopicEffects]) -> m.Committed | None:
+            if not effects:
+                return None
+            request = partial(
+                m.Transact, transaction_id=given or self._ids.token(), effects=effects
+            )
+            return await self._cluster.call(request, m.Committed)
+
+        return TransactionBlock(self._seams, commit)
+
     async def get(
         self, topic: str, message_id: MessageId, *, key: Key | None = None
     ) -> StoredEvent | None:
@@ -558,7 +582,8 @@ class Client:
         failure = None
         try:
             await membership.joined()
-            yield Subscription(membership, inbox)
+            transactor = Transactor(self._cluster, self._seams, options, membership, inbox)
+            yield Subscription(membership, inbox, transactor)
         except BaseException as error:
             failure = error
             raise

@@ -29,6 +29,7 @@ from chronosdb.client.topics import Topics
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.effects import Verb
 from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.event import MessageId, MetaValue, Time, check_message_id
 from chronosdb.wire.json_payload import decode_json
@@ -407,7 +408,8 @@ class DeadLetters:
             InvalidArgument: `rate` is not a positive number.
         """
         pacer, count = _Pacer(rate), 0
-        async for page in self._pages(topic, _filter(ids, group), create_group=True):
+        async for letters in self._pages(topic, _filter(ids, group), create_group=True):
+            page = _events_among(letters)
             if page and not count:
                 await self._warn_of_other_groups(page[0].letter)
             for start in range(0, len(page), pacer.batch_size):
@@ -451,6 +453,8 @@ class DeadLetters:
             reply = await self._cluster.call(partial(m.ListGroups, topic=topic), m.GroupsReply)
         except ChronosError:
             return  # The warning is not worth failing the redrive for.
+        if letter.offset < 0:
+            return  # A transaction failed to publish it, so no group has seen it.
         if others := [group.name for group in reply.groups if group.name != letter.group]:
             logger.warning(
                 "redriven events of topic %s also go to groups that may have handled them already"
@@ -489,6 +493,19 @@ class DeadLetters:
             partition = Partition(dead_letter_topic(topic), number)
             make_request = settle_letters(partition, runs_of(some), outcome)
             await self._cluster.call(make_request, m.Done, partition)
+
+
+def _events_among(letters: Sequence[Found]) -> list[Found]:
+    """Leave out the failed cancels and reschedules of transactions, which are not events."""
+    changes = {Verb.CANCEL.label, Verb.RESCHEDULE.label}
+    events = [found for found in letters if found.letter.group not in changes]
+    if skipped := len(letters) - len(events):
+        logger.warning(
+            "%d dead letter(s) are failed cancels or reschedules, which cannot be redriven; repeat"
+            " them yourself if needed, and purge them",
+            skipped,
+        )
+    return events
 
 
 def _id_batches(ids: frozenset[str] | None) -> Sequence[list[str] | None]:

@@ -60,7 +60,7 @@ class Attachment:
         self.idle = False
         self.clock = NodeClock()
         self.clock.observe(connection.welcome.server_ms, connection.opened_s)
-        self._subscription = subscription
+        self.subscription = subscription
         #: The runs and response future of each Ack that is queued but not yet encoded.
         self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
         #: The amount of the Credit message that is queued but not yet encoded.
@@ -68,11 +68,11 @@ class Attachment:
 
     def subscribe(self, options: SubscriptionOptions, credits_: int, sink: Sink) -> ResponseFuture:
         """Join the consumer group, and pass incoming deliveries to the callback `sink`."""
-        self.connection.bind(self._subscription, sink)
+        self.connection.bind(self.subscription, sink)
         return self.connection.send_request(
             lambda request: m.Subscribe(
                 request,
-                self._subscription,
+                self.subscription,
                 options.topic,
                 options.group,
                 options.mode,
@@ -85,9 +85,9 @@ class Attachment:
 
     def unsubscribe(self) -> ResponseFuture:
         """Leave the consumer group. Events still in transit are dropped and later redelivered."""
-        self.connection.unbind(self._subscription)
+        self.connection.unbind(self.subscription)
         return self.connection.send_request(
-            lambda request: m.Unsubscribe(request, self._subscription)
+            lambda request: m.Unsubscribe(request, self.subscription)
         )
 
     def grant(self, count: int) -> None:
@@ -99,7 +99,7 @@ class Attachment:
     def recall(self, count: int) -> ResponseFuture:
         """Ask the node to give back up to `count` unused credits (permits to send one event)."""
         return self.connection.send_request(
-            lambda request: m.Recall(request, self._subscription, count)
+            lambda request: m.Recall(request, self.subscription, count)
         )
 
     def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
@@ -127,7 +127,7 @@ class Attachment:
         """Request redelivery of one event, or its dead-lettering if `final`."""
         return self.connection.send_request(
             lambda request: m.Nack(
-                request, self._subscription, partition, position, attempt, delay_ms, reason, final
+                request, self.subscription, partition, position, attempt, delay_ms, reason, final
             )
         )
 
@@ -142,7 +142,7 @@ class Attachment:
         return self.connection.send_request(
             lambda request: m.Extend(
                 request,
-                self._subscription,
+                self.subscription,
                 partition,
                 encode_runs(runs),
                 attempt,
@@ -156,7 +156,7 @@ class Attachment:
         partition, since_ms = source
         self.connection.send_request(
             lambda request: m.Release(
-                request, self._subscription, partition, encode_runs(runs), attempt, cause, since_ms
+                request, self.subscription, partition, encode_runs(runs), attempt, cause, since_ms
             )
         )
 
@@ -165,7 +165,7 @@ class Attachment:
         partition, since_ms = source
         return self.connection.send_request(
             lambda request: m.Claim(
-                request, self._subscription, partition, encode_runs(runs), attempt, since_ms
+                request, self.subscription, partition, encode_runs(runs), attempt, since_ms
             )
         )
 
@@ -173,11 +173,11 @@ class Attachment:
         """Tell the node that the application waits for events, unless it knows that already."""
         if self.cooperative and not self.idle:
             self.idle = True
-            self.connection.send_one_way(lambda: m.Idle(self._subscription))
+            self.connection.send_one_way(lambda: m.Idle(self.subscription))
 
     def _make_credit(self) -> m.Credit:
         granting, self._granting = self._granting, 0
-        return m.Credit(self._subscription, granting)
+        return m.Credit(self.subscription, granting)
 
     def _queue_ack(self, source: Source) -> tuple[list[Run], ResponseFuture]:
         """Queue an empty ack request; return its list of event ranges and its response future.
@@ -190,7 +190,7 @@ class Attachment:
             if (current := self._queued_acks.get(source)) and current[0] is queued:
                 del self._queued_acks[source]
             runs = encode_runs(merged(queued))
-            return m.Ack(request, self._subscription, source.partition, runs, source.since_ms)
+            return m.Ack(request, self.subscription, source.partition, runs, source.since_ms)
 
         reply = self.connection.send_deferred(make)
         if not reply.resolved:  # A request that failed immediately is never encoded.

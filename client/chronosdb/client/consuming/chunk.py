@@ -25,6 +25,7 @@ class Chunk:
     """The events of one Deliver message, each marked as unacked, acked or nacked, or timed out."""
 
     __slots__ = (
+        "aborted",
         "attachment",
         "attempts",
         "batch",
@@ -71,6 +72,8 @@ class Chunk:
         self.claiming: set[int] = set()
         #: The events inside a `with` block. Other threads may add to it.
         self.running: set[int] = set()
+        #: The events whose transaction was cancelled. Their enclosing block must not ack them.
+        self.aborted: frozenset[int] = frozenset()
 
     def is_open(self) -> bool:
         """Return whether any event still awaits an ack or nack."""

@@ -11,6 +11,7 @@ from typing import Protocol, Self, overload
 from chronosdb.client.arguments import span_ms
 from chronosdb.client.consuming.chunk import SETTLED, Chunk, Slice
 from chronosdb.client.consuming.event_view import EventView
+from chronosdb.client.transaction import TransactionBlock
 from chronosdb.wire.errors import ChronosError, LeaseLost
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_REASON_CHARS
@@ -41,6 +42,9 @@ class Settler(Protocol):
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Extend an event's ack deadline; raise LeaseLost if this consumer no longer holds it."""
+
+    def transact(self, slices: Sequence[Slice]) -> TransactionBlock:
+        """Start a transaction that acknowledges deliveries."""
 
 
 class Delivery(EventView[Chunk], eq=False, gc=False):
@@ -110,7 +114,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             LeaseLost: this consumer no longer holds the lease.
             Conflict: the node is too old for this request.
         """
-        lost = await self._settler.nack((self._slice,), None, _clean_reason(reason), final=True)
+        lost = await self._settler.nack((self._slice,), None, clean_reason(reason), final=True)
         if lost:
             raise lost[0]
 
@@ -123,7 +127,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             LeaseLost: this consumer no longer holds the lease.
         """
         delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
-        lost = await self._settler.nack((self._slice,), delay_ms, _clean_reason(reason))
+        lost = await self._settler.nack((self._slice,), delay_ms, clean_reason(reason))
         if lost:
             raise lost[0]
 
@@ -134,6 +138,19 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             LeaseLost: this consumer no longer holds the lease.
         """
         await self._settler.extend(self._slice, span_ms("seconds", seconds, MAX_EXTEND_MS))
+
+    def transaction(self) -> TransactionBlock:
+        """Start a transaction: `async with event.transaction() as tx:`.
+
+        A normal exit commits the event's ack and all effects, exactly once. An exception commits
+        nothing and nacks. The lease is renewed meanwhile. The errors below are raised on exit.
+
+        Raises:
+            LeaseLost: this consumer no longer holds the lease. Nothing was committed.
+            NotFound, InvalidArgument, AuthError: an effect is refused. The event is nacked.
+            ChronosError: after a retryable error, the event is redelivered unless it was committed.
+        """
+        return self._settler.transact((self._slice,))
 
     def keep_alive(self) -> None:
         """Renew the lease until the event is settled, up to `max_runtime`. Thread-safe."""
@@ -194,7 +211,22 @@ class DeliveryBatch(Sequence[Delivery]):
     async def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery of the batch's events that are still leased; see `Delivery.nack`."""
         delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
-        await self._settler.nack(self._slices, delay_ms, _clean_reason(reason))
+        await self._settler.nack(self._slices, delay_ms, clean_reason(reason))
+
+    def transaction(self) -> TransactionBlock:
+        """Start a transaction that acknowledges the whole batch; see `Delivery.transaction`.
+
+        Raises:
+            InvalidArgument: the batch is empty, or spans partitions. Use `by_partition` first.
+        """
+        return self._settler.transact(self._slices)
+
+    def by_partition(self) -> list[DeliveryBatch]:
+        """Split the batch into one batch per partition, each in its original order."""
+        parts: dict[int, list[Slice]] = {}
+        for part in self._slices:
+            parts.setdefault(part.chunk.partition, []).append(part)
+        return [DeliveryBatch(self._settler, slices) for slices in parts.values()]
 
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
@@ -223,7 +255,8 @@ class DeliveryBatch(Sequence[Delivery]):
         return f"<DeliveryBatch of {len(self)}>"
 
 
-def _clean_reason(reason: str) -> str:
+def clean_reason(reason: str) -> str:
+    """Return a nack reason as valid UTF-8 within its length limit."""
     if not isinstance(reason, str):
         raise TypeError(f"reason must be a str, not {type(reason).__name__}")
     return reason[:MAX_REASON_CHARS].encode(errors="replace").decode()

@@ -20,7 +20,9 @@ from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.runs import Run
+from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
+from chronosdb.client.transaction import TransactionBlock
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
 from chronosdb.wire.event import Duration
@@ -35,6 +37,7 @@ _PAUSE_EVERY_S: Final = 0.05
 _PAUSE_S: Final = 0.001
 #: How long a claim may outlast the timeout of `receive`. Otherwise short polls would never succeed.
 _CLAIM_GRACE_S: Final = 1.0
+_ABORTED: Final = "the event's transaction was cancelled"
 
 
 class Subscription:
@@ -43,7 +46,8 @@ class Subscription:
     Several tasks may share it; each event goes to one of them.
     """
 
-    def __init__(self, membership: Membership, inbox: Inbox) -> None:
+    def __init__(self, membership: Membership, inbox: Inbox, transactor: Transactor) -> None:
+        self._transactor = transactor
         self._membership = membership
         self._inbox = inbox
         #: When the event loop last ran other tasks during a receive.
@@ -143,12 +147,18 @@ class Subscription:
 
     def ack_soon(self, event: Slice) -> None:
         """Acknowledge one event in the background; see `Delivery.ack_nowait`."""
+        if event.start in event.chunk.aborted:
+            self.nack_soon((event,), _ABORTED)
+            return
         position = event.chunk.positions[event.start]
         self._membership.acks.add(event.chunk.source, (position, position + 1))
         self._settle((event,))
 
     async def finish(self, event: Slice) -> None:
         """Acknowledge one event. If no node confirms it in time, keep trying in the background."""
+        if event.start in event.chunk.aborted:
+            self.nack_soon((event,), _ABORTED)
+            return
         try:
             await self.ack((event,))
         except ChronosError as error:
@@ -192,6 +202,10 @@ class Subscription:
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Extend a delivered event's ack deadline; see `Delivery.extend`."""
         await self._membership.retry(lambda: self._extend_once(event, extend_ms))
+
+    def transact(self, slices: Sequence[Slice]) -> TransactionBlock:
+        """Start a transaction that acknowledges deliveries; see `Delivery.transaction`."""
+        return self._transactor.begin(self, slices)
 
     def _settle(self, slices: Sequence[Slice]) -> None:
         self._inbox.settle(slices)

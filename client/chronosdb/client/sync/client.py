@@ -23,7 +23,9 @@ from chronosdb.client.runtime.threads import new_lock
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.client_thread import ClientThread, Connect
 from chronosdb.client.sync.consuming import SyncSubscription
+from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
+from chronosdb.client.transaction import Transaction
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
 from chronosdb.wire.json_payload import NO_JSON
 from chronosdb.wire.messages import TopicInfo
@@ -211,6 +213,10 @@ class SyncClient(SyncWrapper[Client]):
     def schedules(self) -> SyncSchedules:
         """The API for managing recurring schedules."""
         return SyncSchedules(self._bridge, self._wrapped.schedules)
+
+    def transaction(self, id: MessageId | None = None) -> AbstractContextManager[Transaction]:  # noqa: A002
+        """Commit several effects together, in a `with` block; see `Client.transaction`."""
+        return blocking_transaction(self._bridge, self._wrapped.transaction(id))
 
     def create_topic(
         self,

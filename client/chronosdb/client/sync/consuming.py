@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, overload
@@ -10,6 +11,8 @@ from typing import Any, Self, overload
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.sync.bridge import Bridge
+from chronosdb.client.sync.transaction import blocking_transaction
+from chronosdb.client.transaction import Transaction
 from chronosdb.wire.errors import ConnectionLost
 from chronosdb.wire.event import Duration, MetaValue
 
@@ -116,6 +119,10 @@ class SyncDelivery:
         """Extend the ack deadline to `seconds` from now; see `Delivery.extend`."""
         self._bridge.call(partial(self._delivery.extend, seconds))
 
+    def transaction(self) -> AbstractContextManager[Transaction]:
+        """Commit the ack together with effects, in a `with` block; see `Delivery.transaction`."""
+        return blocking_transaction(self._bridge, self._delivery.transaction())
+
     def keep_alive(self) -> None:
         """Renew the lease until the event is settled, up to `max_runtime`."""
         self._delivery.keep_alive()
@@ -176,6 +183,14 @@ class SyncBatch:
     def nack(self, delay: Duration | None = None, reason: str = "") -> None:
         """Request redelivery of the whole batch; see `DeliveryBatch.nack`."""
         self._bridge.call(partial(self._batch.nack, delay, reason))
+
+    def transaction(self) -> AbstractContextManager[Transaction]:
+        """Commit the batch's ack together with effects; see `DeliveryBatch.transaction`."""
+        return blocking_transaction(self._bridge, self._batch.transaction())
+
+    def by_partition(self) -> list[SyncBatch]:
+        """Split the batch into one batch per partition."""
+        return [SyncBatch(self._bridge, part) for part in self._batch.by_partition()]
 
 
 class SyncSubscription:

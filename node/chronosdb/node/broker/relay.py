@@ -45,8 +45,10 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: A lane that has caught up collects entries for this long, to share the target's fsync among them.
-_LINGER_S: Final = 0.01
+#: A lane that has caught up collects entries for this many times the duration of its last request,
+#: up to a limit, so that they share one fsync of the target.
+_LINGER_FACTOR: Final = 8
+_LINGER_MAX_S: Final = 0.01
 #: A busy lane logs its progress this often. Later entries are only sent again after a failover.
 _CONFIRM_S: Final = 0.1
 _RETRY_MIN_S: Final = 0.05
@@ -172,7 +174,7 @@ class Relay:
             unsent = (one for one in lane.queue if one[0] > lane.applied)
             # Probe with one entry: requests that time out pile up at the target.
             entries = leading(unsent, 0 if lane.failing else source.transaction_bytes)
-            newest = lane.queue[-1][0]
+            newest, began_s = lane.queue[-1][0], trio.current_time()
             if (topic := await self._resolve(lane.target)) is None:
                 lane.failing = False
                 await _confirm(lane, entries[-1][0], [entry for _, entry in entries])
@@ -182,7 +184,8 @@ class Relay:
             lane.progress.set()
             lane.progress, lane.failing = trio.Event(), False
             if lane.applied >= newest:
-                with trio.move_on_after(_LINGER_S):
+                linger_s = _LINGER_FACTOR * (trio.current_time() - began_s)
+                with trio.move_on_after(min(linger_s, _LINGER_MAX_S)):
                     await lane.awaited.wait()
         await _confirm(lane, lane.applied)
 

@@ -1,0 +1,173 @@
+"""Transactions: effects that are collected in a block and committed together at its end."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from types import TracebackType
+from typing import Final, TypeAlias
+
+from chronosdb.client.arguments import check_name, due_time
+from chronosdb.client.meta import encode_meta
+from chronosdb.client.publishing.ids import IdGenerator
+from chronosdb.client.publishing.new_event import new_event
+from chronosdb.client.runtime.seams import Seams
+from chronosdb.wire import Row, encode_batch
+from chronosdb.wire import messages as m
+from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.effects import Verb, check_transaction_size
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.event import (
+    Data,
+    Duration,
+    Key,
+    MessageId,
+    Meta,
+    Time,
+    check_key,
+    check_message_id,
+)
+from chronosdb.wire.json_payload import NO_JSON, payload_of
+
+#: The most that an effect takes in a batch besides its id, key, headers and payload.
+_ROW_BYTES: Final = 32
+
+#: Commits effects. Returns None if there was nothing to commit.
+Commit: TypeAlias = Callable[[list[m.TopicEffects]], Awaitable[m.Committed | None]]
+
+
+class Transaction:
+    """The effects of a transaction. Its methods only collect them: none blocks or is awaited.
+
+    Each raises InvalidArgument for an invalid argument, or if the transaction grows too large.
+
+    Attributes:
+        committed_ts: After the block, the time of the commit in epoch ms.
+        duplicate: After the block, whether an earlier request had already made the commit.
+    """
+
+    def __init__(self, seams: Seams) -> None:
+        self.committed_ts: int | None = None
+        self.duplicate = False
+        self._now_ms = seams.now_ms
+        # Not the client's generator, because the blocking client calls this in other threads.
+        self._ids = IdGenerator(seams)
+        self._by_topic: dict[str, tuple[bytearray, list[Row]]] = {}
+        self._count = self._nbytes = 0
+        self._ended = False
+
+    def publish(
+        self,
+        topic: str,
+        payload: Data | None = None,
+        *,
+        json: object = NO_JSON,
+        message_id: MessageId | None = None,
+        key: Key | None = None,
+        meta: Meta | None = None,
+        at: Time | None = None,
+        after: Duration | None = None,
+        expires_at: Time | None = None,
+        expires_after: Duration | None = None,
+        replace: bool = False,
+    ) -> str:
+        """Add a publish, and return the event's message id. See `Client.publish`."""
+        if replace and message_id is None:
+            raise InvalidArgument("replace=True needs the message_id of the event to replace")
+        event = new_event(
+            payload_of(payload, json),
+            message_id=message_id,
+            key=key,
+            meta=meta,
+            at=at,
+            after=after,
+            expires_at=expires_at,
+            expires_after=expires_after,
+            now_ms=self._now_ms,
+        )
+        name = event.message_id or self._ids.take(1)[0]
+        due_ms = NOW if event.schedule_ts is None else event.schedule_ts
+        flags = RELATIVE if event.relative or due_ms == NOW else 0
+        body = event.key or b"", encode_meta(event.meta), event.payload
+        row = Row(name.encode(), due_ms, *body, flags, event.expires_ts)
+        self._add(topic, Verb.REPLACE if replace else Verb.PUBLISH, row)
+        return name
+
+    def cancel(self, topic: str, message_id: MessageId, *, key: Key | None = None) -> None:
+        """Add a cancel, which does nothing unless it finds the event pending. See `Client.cancel`."""
+        self._add(topic, Verb.CANCEL, _change(message_id, key, None))
+
+    def reschedule(
+        self,
+        topic: str,
+        message_id: MessageId,
+        *,
+        at: Time | None = None,
+        after: Duration | None = None,
+        key: Key | None = None,
+    ) -> None:
+        """Add a reschedule, which likewise needs a pending event. See `Client.reschedule`."""
+        due_ms, _ = due_time(at, after, self._now_ms)
+        self._add(topic, Verb.RESCHEDULE, _change(message_id, key, due_ms))
+
+    def _add(self, topic: str, verb: Verb, row: Row) -> None:
+        if self._ended:
+            raise RuntimeError("the transaction has ended: add effects inside its `with` block")
+        topics = len(self._by_topic) + (check_name("topic", topic) not in self._by_topic)
+        nbytes = _ROW_BYTES + sum(map(len, (row.message_id, row.key, row.meta, row.payload)))
+        check_transaction_size(topics, self._count + 1, self._nbytes + nbytes)
+        self._count += 1
+        self._nbytes += nbytes
+        verbs, rows = self._by_topic.setdefault(topic, (bytearray(), []))
+        verbs.append(verb)
+        rows.append(row)
+
+    def _end(self) -> list[m.TopicEffects]:
+        self._ended = True
+        return [
+            m.TopicEffects(topic, bytes(verbs), memoryview(encode_batch(rows)))
+            for topic, (verbs, rows) in self._by_topic.items()
+        ]
+
+
+class TransactionBlock:
+    """An async context manager that yields a `Transaction`, and commits it unless the block raises."""
+
+    def __init__(
+        self,
+        seams: Seams,
+        commit: Commit,
+        abort: Callable[[BaseException], Awaitable[None]] | None = None,
+    ) -> None:
+        self._transaction = Transaction(seams)
+        self._commit = commit
+        self._abort = abort
+        self._begun = False
+
+    def begin(self) -> Transaction:
+        """Enter the block. May be called from any thread."""
+        if self._begun:
+            raise RuntimeError("a transaction can be entered only once: call transaction() again")
+        self._begun = True
+        return self._transaction
+
+    async def __aenter__(self) -> Transaction:
+        return self.begin()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        transaction = self._transaction
+        effects = transaction._end()  # noqa: SLF001 - not part of the application's interface
+        if error is not None:
+            if self._abort is not None:
+                await self._abort(error)
+        elif (result := await self._commit(effects)) is not None:
+            transaction.committed_ts, transaction.duplicate = result.committed_ms, result.duplicate
+
+
+def _change(message_id: MessageId, key: Key | None, due_ms: int | None) -> Row:
+    raw_key = b"" if key is None else check_key(key)
+    return Row(check_message_id(message_id), NOW if due_ms is None else due_ms, raw_key, b"", b"")
