@@ -17,6 +17,10 @@ class Hello(Message, frozen=True, array_like=True, tag=1):
     client: Annotated[str, Meta(max_length=MAX_CLIENT_NAME_CHARS)]
     token: Annotated[str, Meta(max_length=MAX_TOKEN_CHARS)] | None = None
 
+    def __repr__(self) -> str:
+        """Omit the token, so that it cannot reach a log or traceback."""
+        return f"Hello(version={self.version}, client={self.client!r})"
+
 
 class Welcome(Message, frozen=True, array_like=True, tag=2):
     """The node's handshake message: its identity, wall clock and frame size limit.

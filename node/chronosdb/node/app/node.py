@@ -184,9 +184,8 @@ class Node:
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
         _install_hooks(broker.hooks, backend, settings, server)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.service.run)
-            nursery.start_soon(retention.run)
-            nursery.start_soon(settings.run)
+            for task in (self.service.run, retention.run, settings.run):
+                nursery.start_soon(task)
             if config.http is not None:
                 nursery.start_soon(self._run_metrics, mode, broker, server, overview, scrubber)
             drained = trio.Event()

@@ -8,6 +8,7 @@ from chronosdb.node.api.access import Credentials
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.datadir.admin_token import read_admin_token
 from chronosdb.wal import OsDisk
+from chronosdb.wire import messages as m
 from tests.support.in_cluster import cluster
 from tests.support.secured import ADMIN_TOKEN, require_login, secured_broker, token_of
 
@@ -111,3 +112,7 @@ def test_an_unusable_admin_token_file_is_a_configuration_error(tmp_path, content
         (tmp_path / "token").write_bytes(content)
     with pytest.raises(ConfigError, match="admin_token_file"):
         read_admin_token(OsDisk(), str(tmp_path / "token"))
+
+
+def test_objects_that_hold_a_token_do_not_show_it():
+    assert "canary" not in repr([m.Hello(2, "client", "canary"), Credentials("canary")])
