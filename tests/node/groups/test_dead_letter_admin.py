@@ -132,7 +132,7 @@ async def test_an_event_that_fails_again_is_a_letter_again(clock: MockClock) -> 
         seen = set()
         for _ in range(3):
             [letter] = await letters(db)
-            assert letter.meta == {"n": 1, "chronos.original_id": "a"}
+            assert letter.meta == {"n": 1} | ({"chronos.original_id": "a"} if seen else {})
             seen.add(letter.id)
             assert await db.dlq.redrive("t") == 1
             await fail_at(client, 1)
