@@ -49,7 +49,7 @@ async def _publish(db: Client, ids: set[str], stop: trio.Event) -> None:
 
 async def _server(stack: AsyncExitStack, directory: Path, kind: str) -> str:
     if kind == "cluster":
-        cluster = Cluster(directory)
+        cluster = Cluster(directory, ("--http", "off"))
         await stack.enter_async_context(cluster.running())
         return cluster.servers
     options = ("--http", "off", *(("--workers", "2") if kind == "workers" else ()))

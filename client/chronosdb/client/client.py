@@ -289,7 +289,7 @@ class Client:
         """Open a `BufferedPublisher`, which batches events that are sent one at a time.
 
         Leaving the `async with` block waits for all results. A rejected event does not affect the
-        others, and its error is raised only when you await its `Sent` handle.
+        others. Its error is raised by its `Sent` handle, or else by `flush` or on leaving the block.
 
         Args:
             topic: The topic to publish to.
