@@ -6,6 +6,7 @@ import ast
 import logging
 import re
 import sys
+import tomllib
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from functools import cache
@@ -99,6 +100,18 @@ def test_nothing_undeclared_is_imported() -> None:
     )
     undeclared = {path: names - known - {"chronosdb"} for path, names in imports().items()}
     assert {path: names for path, names in undeclared.items() if names} == {}
+
+
+def test_the_client_distribution_declares_what_the_client_imports() -> None:
+    client, full = tomllib.loads(read("client/pyproject.toml"))["project"], pyproject()["project"]
+    used = {name for path in SOURCES if path.startswith("client/") for name in imported(path)}
+    # The command line runs on trio through anyio. Only the setup of a cluster needs cryptography.
+    needed = (used | {"trio"}) - {"cryptography"}
+    lines = zip(RUNTIME, full["dependencies"], strict=True)
+    assert client["dependencies"] == [
+        line for name, line in lines if MODULES.get(name, name) in needed
+    ]
+    assert client["version"] == full["version"]
 
 
 def test_the_testing_extra_is_part_of_the_development_group() -> None:

@@ -4,6 +4,9 @@
 starts no thread and treats record bodies as opaque. See README.md and FORMAT.md.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from chronosdb.wal.crc import crc32c
 from chronosdb.wal.disk import Disk, File, Lock
 from chronosdb.wal.errors import (
@@ -28,15 +31,27 @@ from chronosdb.wal.errors import (
 )
 from chronosdb.wal.kv import KeyValue
 from chronosdb.wal.layout import DataDir
-from chronosdb.wal.level_kv import LevelKV
 from chronosdb.wal.log import Log
 from chronosdb.wal.memory_kv import MemoryKV
 from chronosdb.wal.options import LogOptions
-from chronosdb.wal.os_disk import OsDisk
 from chronosdb.wal.record import HEADER_BYTES, Draft, Point, Record
 from chronosdb.wal.recovery import Recovery
 from chronosdb.wal.segment import SegmentInfo
 from chronosdb.wal.verify import Problem, VerifyReport, verify
+
+if TYPE_CHECKING:
+    from chronosdb.wal.level_kv import LevelKV
+    from chronosdb.wal.os_disk import OsDisk
+else:
+
+    def __getattr__(name: str) -> object:
+        # These need LevelDB and Linux. Importing them lazily lets in-memory nodes run anywhere.
+        if name == "LevelKV":
+            return import_module("chronosdb.wal.level_kv").LevelKV
+        if name == "OsDisk":
+            return import_module("chronosdb.wal.os_disk").OsDisk
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 # Former names, kept for compatibility.
 DamagedRecord = CorruptRecord

@@ -6,7 +6,7 @@ import os
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
-from importlib.metadata import EntryPoint, entry_points
+from importlib.metadata import EntryPoint, distributions, entry_points
 from typing import Any, Final, NoReturn
 
 import click
@@ -91,12 +91,17 @@ def run(argv: Sequence[str], **overrides: Any) -> int:
     return Exit.OK
 
 
+def _distribution() -> str:
+    """Return the name under which this package was installed: with the server, or by itself."""
+    return "chronosdb" if any(distributions(name="chronosdb")) else "chronosdb-client"
+
+
 @click.group(
     cls=LazyGroup,
     params=shared_options(environment=True),
     invoke_without_command=True,
 )
-@click.version_option(package_name="chronosdb")
+@click.version_option(package_name=_distribution())
 @click.pass_context
 def chronos(context: click.Context) -> None:
     """Publish events that fire at a scheduled time, and consume them.

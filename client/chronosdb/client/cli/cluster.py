@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from importlib.metadata import EntryPoint
 from typing import Any, Final
 
 import anyio
 import click
 
 from chronosdb.client import Client, InvalidArgument, NodeStats
-from chronosdb.client.cli.cert import cert
 from chronosdb.client.cli.cluster_files import (
     PlannedNode,
     joining_settings,
     parse_node,
 )
-from chronosdb.client.cli.cluster_init import init
 from chronosdb.client.cli.cluster_view import (
     moves,
     problems_json,
@@ -27,7 +26,7 @@ from chronosdb.client.cli.cluster_view import (
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, pass_app
 from chronosdb.client.cli.output import json_line
-from chronosdb.client.cli.plugins import ExtensibleGroup
+from chronosdb.client.cli.plugins import ExtensibleGroup, load_command
 from chronosdb.client.cli.upgrade import upgrade
 from chronosdb.client.cli.values import (
     format_age,
@@ -60,8 +59,9 @@ def cluster() -> None:
     """
 
 
-cluster.add_command(cert)
-cluster.add_command(init)
+# These commands need the cryptography library, which a client-only installation lacks.
+cluster.add_command(load_command(EntryPoint("init", f"{__package__}.cluster_init:init", "")))
+cluster.add_command(load_command(EntryPoint("cert", f"{__package__}.cert:cert", "")))
 cluster.add_command(upgrade)
 
 

@@ -41,4 +41,7 @@ def _unavailable(name: str, error: Exception) -> click.Command:
     def refuse() -> NoReturn:
         raise Failure(f'"{name}" is not available here: {error}')
 
-    return click.Command(name, callback=refuse, short_help=f"(not available: {error})")
+    any_arguments = {"ignore_unknown_options": True, "allow_extra_args": True}
+    return click.Command(
+        name, any_arguments, callback=refuse, short_help=f"(not available: {error})"
+    )

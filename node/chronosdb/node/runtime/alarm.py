@@ -11,21 +11,21 @@ import os
 import struct
 from heapq import heappop, heappush
 from math import ceil
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 #: Deadlines within one tick share a wakeup.
 _TICKS_PER_S: Final = 10_000
 _CLOCK_MONOTONIC: Final = 1
-#: Python wraps timerfd only from 3.13 on. The calls never block, so they keep the GIL.
-_libc: Final[Any] = ctypes.PyDLL(None, use_errno=True)
 
 
 class Alarm:
     """A kernel timer that wakes the event loop at the earliest of a set of deadlines."""
 
     def __init__(self) -> None:
+        #: Python wraps timerfd only from 3.13 on. The calls never block, so they keep the GIL.
+        self._libc = ctypes.PyDLL(None, use_errno=True)
         #: None unless `run` is active; deadlines then have trio's ordinary precision.
         self._fd: int | None = None
         #: A heap of distinct deadlines in ticks. Invariant: the timer is set to the earliest.
@@ -44,7 +44,7 @@ class Alarm:
 
     async def run(self) -> None:
         """Wait for the kernel timer and rearm it each time it expires, until cancelled."""
-        fd = _libc.timerfd_create(_CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC)
+        fd = self._libc.timerfd_create(_CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC)
         if fd < 0:
             raise OSError(ctypes.get_errno(), "cannot create a kernel timer (timerfd_create)")
         self._fd = fd
@@ -71,4 +71,4 @@ class Alarm:
             left_s = self._ticks[0] / _TICKS_PER_S - trio.current_time()
             left_ns = max(1, ceil(left_s * 1e9))
         interval_and_first = struct.pack("4q", 0, 0, *divmod(left_ns, 1_000_000_000))
-        _libc.timerfd_settime(fd, 0, interval_and_first, None)
+        self._libc.timerfd_settime(fd, 0, interval_and_first, None)

@@ -18,12 +18,13 @@ from typing import Protocol, TypeVar, TypeVarTuple
 import trio
 from typing_extensions import override
 
+from chronosdb import wal
 from chronosdb.node.runtime.alarm import Alarm
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.streams import Stream, TcpListener, open_listeners
 from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.raft import LATEST_LEVEL
-from chronosdb.wal import Disk, KeyValue, LevelKV, OsDisk
+from chronosdb.wal import Disk, KeyValue
 
 logger = logging.getLogger(__name__)
 
@@ -97,8 +98,17 @@ class TcpNetwork(Network):
             raise OSError(f"cannot connect to host {host!r}, port {port}: {error}") from error
 
 
+# `wal` imports OsDisk and LevelKV on first use, which must not happen when this module is imported.
+def _os_disk() -> Disk:
+    return wal.OsDisk()
+
+
+def _destroy_level_kv(path: str) -> None:
+    wal.LevelKV.destroy(path)
+
+
 def _open_level_kv(path: str, write_buffer_bytes: int) -> KeyValue:
-    store = LevelKV.open_or_rebuild(path, write_buffer_bytes=write_buffer_bytes)
+    store = wal.LevelKV.open_or_rebuild(path, write_buffer_bytes=write_buffer_bytes)
     if store.rebuilt:
         logger.warning(
             "the LevelDB indexes in %s were corrupt; they are rebuilt from the logs", path
@@ -127,7 +137,7 @@ class Environment:
     """A node's access to the outside world. The defaults are the real implementations."""
 
     clock: Clock = field(default_factory=lambda: Clock(alarm=Alarm()))
-    disk: Disk = field(default_factory=OsDisk)
+    disk: Disk = field(default_factory=_os_disk)
     threads: Threads = field(default_factory=WorkerThreads)
     network: Network = field(default_factory=TcpNetwork)
     #: The highest supported feature level; tests lower it to imitate an older version.
@@ -137,6 +147,6 @@ class Environment:
     #: Opens the view store, given a path and write buffer size; a corrupt store is emptied.
     open_views: Callable[[str, int], KeyValue] = _open_level_kv
     #: Removes the view store at a path.
-    discard_views: Callable[[str], None] = LevelKV.destroy
+    discard_views: Callable[[str], None] = _destroy_level_kv
     #: Inside this context, a fatal signal such as SIGBUS leaves a report in the file at a path.
     record_crashes: Callable[[str], AbstractContextManager[object]] = _record_crashes

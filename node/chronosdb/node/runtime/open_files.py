@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import logging
-import resource
+from contextlib import suppress
 from typing import Final
+
+# Windows lacks this module. It runs only in-memory nodes, which open no descriptors.
+with suppress(ModuleNotFoundError):
+    import resource
 
 logger = logging.getLogger(__name__)
 

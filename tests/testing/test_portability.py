@@ -1,0 +1,16 @@
+"""`chronosdb.testing` on systems that cannot run a real node."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+@pytest.mark.slow
+def test_the_broker_needs_neither_leveldb_nor_linux() -> None:
+    command = [sys.executable, Path(__file__).with_name("without_linux.py")]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert (ended.returncode, ended.stdout) == (0, "hello"), ended.stderr
