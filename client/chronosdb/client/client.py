@@ -262,6 +262,9 @@ class Client:
         batch is stored atomically. After an error, retry with the same message ids. `acks` and
         `replace` are as for `publish`.
 
+        If a batch fails, the error's `details` hold indices into `events`: "stored" (of which
+        "duplicates" were stored before) and "unknown". The other events were not stored.
+
         Raises:
             TypeError: an item is not an `Event`.
             ChronosError: see `publish`.

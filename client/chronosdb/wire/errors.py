@@ -68,7 +68,7 @@ class Overloaded(ChronosError):
 class Conflict(ChronosError):
     """The request conflicts with existing state, such as a message id in use.
 
-    Nothing was stored.
+    Nothing was stored, except the events that `publish_many` lists in `details["stored"]`.
     """
 
     code = "conflict"
