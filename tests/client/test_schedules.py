@@ -106,7 +106,7 @@ async def test_a_preview_of_a_rule_needs_no_schedule(clock: MockClock) -> None:
         {"name": "x" * 81},
         {"name": "no/slash"},
         {"topic": ""},
-        {"payload": "text"},
+        {"payload": 7},
         {"payload": bytes(16_385)},
         {"cron": "* " * 200},
         {"every": -1},

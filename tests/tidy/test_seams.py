@@ -42,7 +42,7 @@ def test_only_seams_may_use_banned_apis() -> None:
     "name",
     [
         *("time.time", "time.time_ns", "time.monotonic", "time.sleep", "datetime.datetime.now"),
-        *("random", "os.urandom", "uuid", "os.fsync", "builtins.open"),
+        *("random", "os.urandom", "uuid.uuid1", "uuid.uuid4", "os.fsync", "builtins.open"),
         *("socket", "threading", "trio.to_thread"),
         *("msgspec.json.decode", "msgspec.msgpack.decode", "msgspec.convert"),
     ],

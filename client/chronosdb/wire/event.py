@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
-from uuid import UUID  # noqa: TID251 - only the type; no UUID is generated
+from uuid import UUID
 
 import msgspec
 from msgspec.structs import force_setattr

@@ -17,8 +17,6 @@ from chronosdb.client.cli.importing.text import UnreadableInput
 from chronosdb.client.cli.values import (
     format_time,
     parse_setting,
-    parse_start,
-    parse_time_ms,
 )
 from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.publishing.columns import columns_of
@@ -34,12 +32,14 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.replay_token import Token, decode_token, encode_token
+from chronosdb.wire.times import parse_time_ms
 from chronosdb.wire.units import (
     format_duration,
     format_size,
     parse_duration_ms,
     parse_size_bytes,
 )
+from chronosdb.wire.zones import parse_zone
 from tests.fuzz.samples import INTERVAL, SPEC
 from tests.fuzz.target import Feature, Target, error_feature
 from tests.fuzz.targets.wire import mutate_message
@@ -103,7 +103,7 @@ def _quantity(data: bytes) -> Feature:
         (parse_duration_ms, format_duration),
         (parse_size_bytes, format_size),
         (parse_time_ms, format_time),
-        (parse_start, None),
+        (parse_zone, None),
         (parse_setting, None),
         (parse_addresses, None),
     ):

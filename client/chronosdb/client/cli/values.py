@@ -14,7 +14,6 @@ import click
 from chronosdb.wire.epoch import format_time as format_time  # noqa: PLC0414 - re-exported
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.text import quoted
-from chronosdb.wire.times import parse_time_ms as parse_time_ms  # noqa: PLC0414
 from chronosdb.wire.units import format_bytes as format_bytes  # noqa: PLC0414 - re-exported
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
@@ -97,11 +96,6 @@ def bytes_text(value: bytes) -> str:
     except UnicodeDecodeError:
         text = f"base64:{base64.b64encode(value).decode()}"
     return text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}… ({len(value)} bytes)"
-
-
-def parse_start(text: str) -> str | int:
-    """Parse a group position ("earliest", "latest" or a time), or raise ValueError."""
-    return text if text in {"earliest", "latest"} else parse_time_ms(text)
 
 
 def parse_header(text: str) -> tuple[str, str]:

@@ -16,6 +16,7 @@ from chronosdb.client import ChronosError, Client, Worker
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import json_line
+from chronosdb.client.cli.values import Seconds
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.wire.text import printable
 from chronosdb.wire.times import format_time
@@ -26,7 +27,7 @@ from chronosdb.wire.times import format_time
 @click.option(
     "--grace",
     "grace_s",
-    type=click.FloatRange(0, 86_400),
+    type=Seconds(0, 86_400),
     metavar="SECONDS",
     help="Time for running handlers to finish after a signal.  [default: the Worker's, or 25]",
 )
