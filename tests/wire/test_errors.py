@@ -6,7 +6,7 @@ import pytest
 
 from chronosdb.wire import errors as e
 
-KINDS = e.ChronosError.__subclasses__()
+KINDS = [*e.ChronosError.__subclasses__(), e.TlsError]
 
 
 @pytest.mark.parametrize("kind", KINDS)
