@@ -46,6 +46,11 @@ _TIME: Final = re.compile(
     """,
     re.ASCII | re.IGNORECASE | re.VERBOSE,
 )
+#: The form that programs write. It has one reading, so large imports can take a faster path.
+_RFC_3339: Final = re.compile(
+    r"\d{4}-\d\d-\d\d[T ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,6})?(?:Z|[+-](?:0\d|1[0-3]):[0-5]\d)",
+    re.ASCII,
+)
 #: Common mistakes, and the explanation of each.
 _MISTAKES: Final = {
     r"\d\d?[-/.]\d\d?[-/.]\d\d.*": "the order of day and month is ambiguous",
@@ -85,6 +90,11 @@ def parse_time_ms(
     """
     if not isinstance(value, str):
         return _plausible(value, bound=bound)
+    if _RFC_3339.fullmatch(value):
+        try:
+            return datetime_ms(dt.datetime.fromisoformat(value))
+        except ValueError:
+            pass  # The general path below explains the error.
     if len(value) > _MAX_CHARS:
         raise _invalid(value, "it is too long")
     text = " ".join(value.split())

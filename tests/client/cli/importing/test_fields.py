@@ -90,6 +90,7 @@ def test_only_an_absolute_time_is_part_of_the_event_identity() -> None:
     ("line", "message"),
     [
         (b"{", "truncated"),
+        (b'{"payload": NaN}', "malformed.* at .NaN"),
         (b"[]", "Expected `object`"),
         (b"{}", 'needs "payload"'),
         (b'{"payload": "", "expires_at": 1, "expires_after": "1s"}', '"expires_at" and "expires_'),

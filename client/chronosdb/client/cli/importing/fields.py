@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import re
 from collections.abc import Callable
 from typing import Final, Literal, TypeAlias, TypeVar, TypeVarTuple
 
@@ -13,6 +14,7 @@ from chronosdb.client.cli.importing.text import ENCODING_ADVICE
 from chronosdb.client.meta import encode_meta
 from chronosdb.wire.event import Event, Meta
 from chronosdb.wire.limits import MAX_META_BYTES
+from chronosdb.wire.text import quoted
 from chronosdb.wire.times import MissingZone, is_now, parse_delay_ms, parse_time_ms
 
 T = TypeVar("T")
@@ -115,8 +117,12 @@ def _fields(text: str) -> _Fields:
         raise ValueError(f"the text has invalid bytes; {ENCODING_ADVICE}") from None
     except (msgspec.MsgspecError, RecursionError) as error:
         problem = str(error)[:_MAX_ERROR_CHARS]
-        advice = f" ({FIELDS_ADVICE})" if "unknown field" in problem else ""
-        raise ValueError(problem + advice) from None
+        if "unknown field" in problem:
+            problem += f" ({FIELDS_ADVICE})"
+        elif position := re.search(r"\(byte (\d+)\)$", problem):
+            rest = text.encode()[int(position[1]) :]
+            problem += f" at {quoted(rest.decode(errors='ignore'))}"
+        raise ValueError(problem) from None
 
 
 def _field(name: str, parse: Callable[[*Ts], T], *args: *Ts) -> T:
