@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event
+from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 
 
@@ -31,15 +32,16 @@ async def outcome(db, topic="t"):
     return (await db.group(topic, "g")).lag, sorted(letters)
 
 
-async def crashes(node, poison, *, concurrency=1, topics=("t",)):
+async def crashes(node, poison, *, concurrency=1, topics=("t",), addresses=("",)):
     """Run a worker until it is idle, or dies without a word on an event in `poison`."""
 
     async def work(events):
         while event := await events.receive(timeout=3):
             async with event:
                 if event.message_id in poison:
-                    connection._outbox.push = lambda _: None
-                    connection._outbox.take_nowait()
+                    for connection in connections:
+                        connection._outbox.push = lambda _: None
+                        connection._outbox.take_nowait()
                     life.cancel()
                 await trio.sleep(0.05)
 
@@ -50,7 +52,7 @@ async def crashes(node, poison, *, concurrency=1, topics=("t",)):
 
     with trio.CancelScope() as life:
         async with node.library() as db, trio.open_nursery() as nursery:
-            connection = await db._cluster.node("")
+            connections = [await db._cluster.node(address) for address in addresses]
             for topic in topics:
                 nursery.start_soon(subscribe, topic)
                 await trio.sleep(0.01)
@@ -66,6 +68,16 @@ async def test_events_that_kill_workers_are_dead_lettered_alone(
         died = [await crashes(node, {"3", "5"}, concurrency=concurrency) for _ in range(7)]
         assert not died[-1]
         assert await outcome(db) == (0, ["3", "5"])
+
+
+async def test_isolation_spans_the_nodes_of_a_cluster(autojump_clock):
+    async with cluster(autojump_clock) as nodes, nodes.library() as db:
+        await nodes.topic(max_attempts=1)
+        await db.publish_many("t", [Event(payload=b"", message_id=str(n)) for n in range(12)])
+        addresses = [f"{name}:9000" for name in nodes.nodes]
+        for _ in range(4):
+            await crashes(nodes, {"5"}, concurrency=12, addresses=addresses)
+        assert await outcome(db) == (0, ["5"])
 
 
 async def test_a_crash_is_not_blamed_on_another_topic(autojump_clock):

@@ -98,7 +98,12 @@ def consume(
         async with db.consume(
             topic, group=group, credits=allowed, mode=mode, start=start
         ) as events:
-            await _print(app, topic, events, count=count, idle_s=idle_s, ack=ack)
+            try:
+                return await _print(app, topic, events, count=count, idle_s=idle_s, ack=ack)
+            except OSError as error:
+                failure = error
+        # Raised inside the block, a closed pipe would count as a crash caused by the events.
+        raise failure
 
     async def body(db: Client) -> None:
         try:
