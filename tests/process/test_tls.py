@@ -104,6 +104,7 @@ async def test_a_generated_cluster_changes_its_ca_under_load(tmp_path: Path, mon
         assert not [node for node in nodes if "lost the connection" in node.log_text()]
 
 
+@pytest.mark.soak
 async def test_workers_use_tls_on_every_port_and_reload(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki", "localhost")  # Workers reach each other at 127.0.0.1.
     pki.renew(days=1, age_days=2)  # They also start with an expired certificate.
