@@ -12,6 +12,9 @@ from chronosdb.wire.epoch import EPOCH_SECONDS, NEAR_EPOCH_MS, format_time, is_c
 class ImplausibleTimeWarning(UserWarning):
     """A time in epoch ms looks like a delay (`at=60`) or a date (`at=20300105`)."""
 
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+
 
 def warn_if_implausible(what: str, time_ms: int, now_ms: Callable[[], int]) -> None:
     """Warn about the argument `what`, unless it is 0 or 1, or a virtual clock is near 1970."""
