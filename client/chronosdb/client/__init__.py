@@ -11,6 +11,7 @@ from chronosdb.client.administration.schedules import Schedule
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
+from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.pending import ChangeResult
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
@@ -21,7 +22,6 @@ from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.handler import Job
-from chronosdb.client.worker.outcomes import Reject, RetryLater
 from chronosdb.client.worker.worker import Worker
 from chronosdb.wire.errors import (
     AuthError,

@@ -286,3 +286,39 @@ def test_unusable_handlers_are_rejected_on_registration() -> None:
 def test_invalid_options_are_rejected(name) -> None:
     with pytest.raises(InvalidArgument, match=name):
         Worker().handler("t", group="g", **{name: 0})
+
+
+async def test_keyed_handlers_keep_each_key_in_order_through_retries(db) -> None:
+    done = {b"a": [], b"b": []}
+
+    async def handle(event, number: int) -> None:
+        await trio.sleep(3 - number)
+        if number == event.attempt == 1:
+            raise RetryLater(1)
+        done[event.key].append(number)
+
+    await db.publish_many("t", [Event(payload=b"%d" % n, key=k) for k in done for n in range(3)])
+    await run_for(10, worker_of(handle, mode="keyed", concurrency=8), db, events=0)
+    assert done == {b"a": [0, 1, 2], b"b": [0, 1, 2]}
+
+
+async def test_cancelling_a_worker_releases_its_event(db) -> None:
+    async def handle() -> None:
+        await trio.sleep_forever()
+
+    worker = worker_of(handle)
+    await db.publish("t", b"")
+    for _ in range(6):
+        with trio.move_on_after(1):
+            await worker.run(db)
+    assert await outcome(db) == (1, [])
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+async def test_a_timeout_inside_a_block_on_the_event_is_a_failure(db, transactional) -> None:
+    async def handle(event) -> None:
+        async with event.transaction() if transactional else event:
+            await trio.sleep_forever()
+
+    await run_for(5, worker_of(handle, timeout=1), db)
+    assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 1 s"])

@@ -20,6 +20,9 @@ from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_REASON_CHARS
 class Settler(Protocol):
     """The interface through which a delivered event is acked, nacked or given more time."""
 
+    #: Whether a worker settles the events whose handlers fail.
+    supervised: bool
+
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge deliveries and wait until the ack is durable."""
 
@@ -170,6 +173,9 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             return
         if error is None:
             await self._settler.finish(self._slice)
+        elif self._settler.supervised:
+            # Only the worker can tell a timeout from a shutdown.
+            self._chunk.aborted |= {self._index}
         elif isinstance(error, Exception):
             try:
                 await self.nack(reason=f"{type(error).__name__}: {error}")

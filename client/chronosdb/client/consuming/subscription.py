@@ -37,7 +37,7 @@ _PAUSE_EVERY_S: Final = 0.05
 _PAUSE_S: Final = 0.001
 #: How long a claim may outlast the timeout of `receive`. Otherwise short polls would never succeed.
 _CLAIM_GRACE_S: Final = 1.0
-_ABORTED: Final = "the event's transaction was cancelled"
+_ABORTED: Final = "the transaction or `with` block of the event was cancelled or failed"
 
 
 class Subscription:
@@ -50,6 +50,7 @@ class Subscription:
         self._transactor = transactor
         self._membership = membership
         self._inbox = inbox
+        self.supervised = False
         #: When the event loop last ran other tasks during a receive.
         self._yielded_s = 0.0
 

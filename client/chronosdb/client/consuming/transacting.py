@@ -13,13 +13,13 @@ from chronosdb.client.consuming.chunk import SETTLED, Slice
 from chronosdb.client.consuming.delivery import Settler, clean_reason
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import Membership
+from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.transaction import TransactionBlock
-from chronosdb.client.worker.outcomes import Reject, RetryLater
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, LeaseLost
 

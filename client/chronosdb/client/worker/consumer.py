@@ -14,11 +14,11 @@ from anyio.lowlevel import checkpoint_if_cancelled, current_token
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.worker.handler import Handler, Invoke, Middleware, with_middleware
 from chronosdb.client.worker.handler_thread import HandlerThread
-from chronosdb.client.worker.outcomes import Reject, RetryLater
 from chronosdb.wire.errors import ChronosError
 
 #: It has no NullHandler, so that failures reach stderr even if logging is not configured.

@@ -10,8 +10,8 @@ import msgspec
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.consuming.outcomes import Reject
 from chronosdb.client.sync import SyncClient, SyncDelivery
-from chronosdb.client.worker.outcomes import Reject
 from chronosdb.wire.event import Event
 
 #: Computes a value from an event and the client, which are both async or both blocking.

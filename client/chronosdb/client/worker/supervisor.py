@@ -79,6 +79,7 @@ class Supervisor:
             anyio.create_task_group() as tasks,
         ):
             for handler, subscription in zip(handlers, self._subscriptions, strict=True):
+                subscription.supervised = True
                 events = Intake(subscription, handler.rate, self._stopping)
                 consumer = Consumer(handler, self._middleware)
                 timers.start_soon(consumer.enforce_timeouts)
