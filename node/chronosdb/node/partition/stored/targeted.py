@@ -8,7 +8,8 @@ delivery differs: the named group receives the original id and headers, and othe
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import chain, groupby, starmap
+from operator import attrgetter
 
 import numpy as np
 
@@ -47,11 +48,11 @@ class GroupFilter(ExpiryFilter):
 
     def pieces(self, slices: Iterable[Slice]) -> Iterator[tuple[int, Slice]]:
         """Yield each range of events to deliver, with the index of its first event in the input."""
-        for found in super().pieces(slices):
-            if found[1].stored.batch.has_targeted:
-                yield from self._restore(*found)
-            else:
-                yield found
+        slices = list(slices)
+        unexpired = super().pieces(slices)
+        if not any(map(attrgetter("stored.batch.has_targeted"), slices)):
+            return unexpired
+        return chain.from_iterable(starmap(self._restore, unexpired))
 
     def _restore(self, at: int, piece: Slice) -> Iterator[tuple[int, Slice]]:
         stored, start, stop = piece
