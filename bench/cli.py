@@ -33,6 +33,7 @@ from bench.pieces import (
     restart,
     secure,
     steady,
+    transactions,
     workers,
 )
 from bench.plots import draw
@@ -44,6 +45,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "blocking": blocking.piece,
     "drain": drain.piece,
     "handlers": handlers.piece,
+    "transactions": transactions.piece,
     "replay": replay.piece,
     "lateness": lateness.piece,
     "steady": steady.piece,

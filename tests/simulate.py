@@ -18,7 +18,7 @@ import click
 from rich.console import Console
 
 from tests.simulation.campaign import campaign, show
-from tests.simulation.run import TROUBLE_S, run
+from tests.simulation.run import TROUBLE_S, Result, run
 
 
 @click.command()
@@ -36,6 +36,9 @@ from tests.simulation.run import TROUBLE_S, run
 @click.option(
     "--check-replay", metavar="SHARE", default="1%", help="Percentage of seeds to run twice."
 )
+@click.option(
+    "--transactions", is_flag=True, help="Run transactions in all seeds, not every fourth."
+)
 def main(
     *,
     seed: int | None,
@@ -46,12 +49,14 @@ def main(
     trouble: float,
     jobs: int,
     check_replay: str,
+    transactions: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
         raise click.UsageError("pass either --seed N or --seeds A..B")
+    run_one = partial(run, trouble_s=trouble, nodes=int(nodes), transactions=transactions)
     if seed is not None:
-        sys.exit(_one(seed, verbose, history, trouble, int(nodes)))
+        sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
     first, _, last = (seeds or "").partition("..")
     if not (first.isdigit() and last.isdigit() and int(first) <= int(last)):
         raise click.UsageError(f"--seeds {seeds}: expected a range such as 0..1999")
@@ -60,21 +65,20 @@ def main(
         raise click.UsageError(f"--check-replay {check_replay}: expected a percentage such as 1%")
     console = Console()
     began_s = perf_counter()
-    run_one = partial(run, tell=None, trouble_s=trouble, nodes=int(nodes))
     total = campaign(range(int(first), int(last) + 1), jobs, float(share) / 100, run_one, console)
-    show(total, perf_counter() - began_s, f"--nodes {nodes} --trouble {trouble:g}", console)
+    options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
+    show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 
 
-def _one(seed: int, verbose: bool, history: Path | None, trouble_s: float, nodes: int) -> int:
-    result = run(seed, click.echo if verbose else None, trouble_s, nodes)
+def _report(result: Result, history: Path | None) -> int:
     if history is not None:
         history.write_bytes(result.history)
     for violation in result.violations:
         click.echo(f"violation: {violation}")
     faults = ", ".join(f"{number} {kind}" for kind, number in sorted(result.faults.items()))
     click.echo(
-        f"seed {seed}: {result.simulated_s:.0f} simulated s in {result.cpu_s:.1f} s,"
+        f"seed {result.seed}: {result.simulated_s:.0f} simulated s in {result.cpu_s:.1f} s,"
         f" {result.events} events, {result.lines} lines; {faults or 'no faults'}"
     )
     click.echo(f"digest {result.digest}")

@@ -25,6 +25,8 @@ from tests.proof.history import Recorder, content_of
 from tests.proof.metadata_view import metadata_view
 
 _OPTIONS: Final = LogOptions()
+#: Transactions are judged by their effects, not by these records.
+_BOOKKEEPING: Final = {Kind.RECEIPT, Kind.ENQUEUE, Kind.RECEIVED, Kind.RELAYED}
 
 
 def dump(
@@ -58,11 +60,12 @@ def _lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
     log = Log.open(disk, directory, _OPTIONS, log_id=None, writable=False)
     began = False
     try:
-        for record in log.scan():
+        for record in records.flatten(log.scan()):
             if not began:
                 began = True
                 yield _point("begin", record.offset, record.position, record.ts_ms)
-            yield {"ts_ms": record.ts_ms, **_BODIES[Kind(record.kind)](record)}
+            if record.kind not in _BOOKKEEPING:
+                yield {"ts_ms": record.ts_ms, **_BODIES[Kind(record.kind)](record)}
     except CorruptRecord:
         assert problems
     finally:

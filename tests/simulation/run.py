@@ -6,7 +6,7 @@ import gc
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from time import process_time
 from traceback import format_exception
 from typing import Final, final
@@ -19,11 +19,13 @@ from tests.proof.checker import check
 from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import read_history
+from tests.proof.pipeline import STAGES
 from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher
 from tests.simulation.ending import Ending
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
+from tests.simulation.pipeline import Feeder, Stage
 from tests.simulation.schedule_client import ScheduleClient
 from tests.simulation.swarm import Swarm, swarm
 from tests.simulation.trace import EndlessRun, Trace
@@ -57,6 +59,8 @@ def run(
     tell: Callable[[str], None] | None = None,
     trouble_s: float = TROUBLE_S,
     nodes: int = 1,
+    *,
+    transactions: bool = False,
 ) -> Result:
     """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
@@ -69,6 +73,7 @@ def run(
     try:
         with _capture_errors() as error_log:
             config = swarm(seed, nodes, trouble_s)
+            config = replace(config, transactions=config.transactions or transactions)
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
         violations = [*world.violations, *error_log.unexcused(world), *_judged(history)]
@@ -127,6 +132,9 @@ async def _scenario(world: World, trouble_s: float) -> None:
     await nemesis.begin()
     async with world.connected("founder") as db:
         await db.create_topic(TOPIC, world.swarm.partitions, **world.swarm.topic)
+        if feeder := Feeder(world) if world.swarm.transactions else None:
+            await feeder.create_topics(db)
+            actors += [feeder, *(Stage(world, stage) for stage in STAGES)]
     async with trio.open_nursery() as living:
         publishing = trio.Event()
         living.start_soon(_until_all_have_ended, actors, publishing)
@@ -136,6 +144,8 @@ async def _scenario(world: World, trouble_s: float) -> None:
             await nemesis.run()
         ending = Ending(world, nemesis)
         await ending.wait_until_quiet(publishing)
+        if feeder:
+            await feeder.wait_for_outputs(ending.bound_ms / 1000)
         living.cancel_scope.cancel()
     if world.swarm.thorough:
         await ending.rebuild_views()

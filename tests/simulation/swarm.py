@@ -97,6 +97,8 @@ class Swarm:
     latency_s: float
     #: Whether to run the slow final checks of delivery latency and rebuilt views.
     thorough: bool
+    #: Whether a transactional pipeline runs beside the other clients.
+    transactions: bool
 
 
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
@@ -194,6 +196,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         short_reads=r.choice((0, 0, 0.1, 0.7)),
         latency_s=r.choice((0.0001, 0.002, 0.05)),
         thorough=True,
+        transactions=seed % 4 == 3,
     )
 
 

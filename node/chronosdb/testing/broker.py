@@ -96,8 +96,8 @@ class Broker:
 
     @property
     def now_ms(self) -> int:
-        """The wall-clock time of the node and its clients, in epoch ms."""
-        return self._machine.now_ms
+        """The wall-clock time of the node and its clients, in epoch ms. Works in any thread."""
+        return self._machine.wall.at(self._trio_clock.current_time()) // 1_000_000
 
     @asynccontextmanager
     async def connect(

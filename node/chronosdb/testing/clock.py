@@ -19,9 +19,13 @@ class WallClock:
         self.offset_ms = offset_ms
 
     def __call__(self) -> int:
+        return self.at(trio.current_time())
+
+    def at(self, trio_s: float) -> int:
+        """Return the wall time when trio's clock shows `trio_s`."""
         # Round to microseconds. Otherwise a float just short of a deadline would read as the
         # previous millisecond, with a remaining wait too small to advance the clock.
-        return self.offset_ms * 1_000_000 + round(trio.current_time() * 1e6) * 1000
+        return self.offset_ms * 1_000_000 + round(trio_s * 1e6) * 1000
 
 
 @final

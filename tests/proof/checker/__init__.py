@@ -26,6 +26,7 @@ from tests.proof.checker.replays import check_replays
 from tests.proof.checker.replicas import check_replicas
 from tests.proof.checker.tables import Tables
 from tests.proof.checker.timers import check_timers
+from tests.proof.checker.transactions import check_transactions
 from tests.proof.checker.verdict import INVARIANTS, Verdict, Violation
 from tests.proof.history import Line
 
@@ -48,6 +49,7 @@ _CHECKS = (
     check_liveness,
     check_clock,
     check_attempts,
+    check_transactions,
 )
 
 

@@ -59,10 +59,24 @@ def _take_observation(tables: Tables, number: int, line: Line) -> None:
         take_replica(tables, observation)
     elif line.f == "trace":
         take_trace(tables, observation)
+    elif line.f == "transaction":
+        _transaction(tables, observation)
     elif line.f == "settings":
         tables.defaults.update(seen)
     else:
         tables.observations.append(observation)
+
+
+def _transaction(tables: Tables, observation: Observation) -> None:
+    """Load a transaction. For the other checks, its ack and effects are calls without an answer."""
+    tables.observations.append(observation)
+    inputs = observation.seen["inputs"]
+    for part in [*observation.seen["effects"], *([{"f": "ack", **inputs}] if inputs["id"] else [])]:
+        args = part
+        if part["f"] == "publish":
+            args = part | {name: [part[name]] for name in ("id", "due", "content")}
+        call = Line(t_ns=observation.t_ns, wall_ms=observation.wall_ms, f=part["f"], args=args)
+        _take_operation(tables, Operation(observation.line, call, None))
 
 
 def _asked(operation: Operation, rows: int) -> dict[str, Any]:

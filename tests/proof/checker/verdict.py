@@ -31,6 +31,7 @@ INVARIANTS: Final = {
     "I16": "every call returns, and publishing resumes soon after faults end",
     "I17": "a stepped clock fires nothing twice or early",
     "I19": "only handled events use attempts; one that kills workers fails alone",
+    "I20": "a transaction takes effect completely and once, or not at all",
 }
 #: The number of violations per invariant that are kept in detail. All are counted.
 KEPT: Final = 20

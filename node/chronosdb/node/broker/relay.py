@@ -28,7 +28,7 @@ from chronosdb.node.partition.stored.relay_records import (
     leading,
 )
 from chronosdb.node.partition.writing import failed_effects
-from chronosdb.node.partition.writing.proposals import WriteProposal
+from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
@@ -252,10 +252,9 @@ async def _confirm(lane: _Lane, last: Serial, orphans: Sequence[Entry] = ()) -> 
             [relayed, relay_records.enqueue(letters, staging.now_ms, staging.epoch)]
         )
 
-    nbytes = sum(entry.weight for entry in orphans)
+    def submit(outcome: Outcome) -> None:
+        nbytes = sum(entry.weight for entry in orphans)
+        source.committer.submit(WriteProposal(draft, outcome, nbytes, sheddable=bool(orphans)))
+
     await source.relay_gate.step()
-    await await_callback(
-        lambda outcome: source.committer.submit(
-            WriteProposal(draft, outcome, nbytes, sheddable=bool(orphans))
-        )
-    )
+    await await_callback(submit)
