@@ -29,7 +29,7 @@ class Run:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._cluster = Cluster(directory / "cluster")
+        self._cluster = Cluster(directory / "cluster", ("--http", "off"))
         self._calm = False
         self._lives = count()
         self.inputs: list[str] = []

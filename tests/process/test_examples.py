@@ -23,6 +23,8 @@ EXAMPLES: Final = ROOT / "docs/examples"
 #: The last line that each program prints.
 LAST_WORDS: Final = {
     "asyncio_service.py": "19 payments captured",
+    "sql_inbox.py": "balance 60",
+    "sql_outbox.py": "surveys for tea cake",
     "threads.py": "40 calls succeeded",
     "trio_worker.py": "barber: Tomorrow at noon.",
 }
@@ -67,7 +69,8 @@ def test_an_example_fits_on_a_page(path: Path) -> None:
     assert path.read_text().count("\n") < 60
 
 
-async def test_the_code_in_the_client_guide_runs(start_node: StartNode) -> None:
+@pytest.mark.parametrize("page", ["docs/clients.md", "docs/transactions.md"])
+async def test_the_code_in_the_client_guide_runs(page: str, start_node: StartNode) -> None:
     """The code blocks run in order against one node.
 
     Blocks that use await share a namespace. Every other block is a separate program.
@@ -75,11 +78,11 @@ async def test_the_code_in_the_client_guide_runs(start_node: StartNode) -> None:
     node = await start_node()
     async with connect(node.address) as db:
         told: dict[str, Any] = {"db": db}
-        for step in steps(read("docs/clients.md")):
+        for step in steps(read(page)):
             assert step.language == "python"
             code = compile(
                 step.body.replace(ADDRESS, node.address),
-                "docs/clients.md",
+                page,
                 "exec",
                 flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT,
             )

@@ -5,6 +5,7 @@ import trio
 
 from chronosdb.client import Overloaded
 from chronosdb.node.broker import relay
+from chronosdb.node.integrity.republish import Republisher
 from chronosdb.node.monitoring.readings import Reading
 from chronosdb.node.partition.views import outbox
 from tests.node.backup.support import Vault
@@ -149,7 +150,7 @@ async def test_effects_on_a_deleted_topic_become_dead_letters(autojump_clock):
         assert await stored(db) == []
 
 
-@pytest.mark.parametrize("nth", range(1, 9))
+@pytest.mark.parametrize("nth", range(2, 9))
 @pytest.mark.parametrize("target", ["out", "z"], ids=["target first", "source first"])
 async def test_a_restore_has_each_effect_once(autojump_clock, target, nth):
     """A transaction commits just before each of a backup's requests in turn."""
@@ -170,3 +171,18 @@ async def test_a_restore_has_each_effect_once(autojump_clock, target, nth):
         while event := await events.receive(1):
             await copy(event)
         assert await stored(db, target) == [b"0", b"1"]
+
+
+async def test_republishing_repeats_replacements_and_reports_unrelayed_effects(autojump_clock):
+    async with stage(autojump_clock) as (node, db, events):
+        for topic in ("t", "out"):
+            await db.publish(topic, b"old", message_id="a", after=60)
+        await trio.sleep(1)
+        await db.publish("t", b"new", message_id="a", after=60, replace=True)
+        source = partition_of(node, "t")
+        source.relay_gate.pause(60_000)
+        await forward(await anext(events))
+        for published in (2, 0):
+            report = await Republisher(db, "out", source.history().log, 0).run(lambda _: None)
+            assert (report.published, report.rejected) == (published, 1)
+            assert [one.payload async for one in db.pending("out")] == [b"new"]

@@ -17,6 +17,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.stored.targeted import as_published
+from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.wal import Log, Record
 from chronosdb.wire import Event, EventBatch
 from chronosdb.wire.batch import TARGETED
@@ -70,6 +71,7 @@ class Republisher:
             CorruptRecord: the log is corrupt.
         """
         self._read_changes()
+        self._read_transactions()
         unmatched = set(self._changes)
         # A change names an offset; the id of an older event is further back in the log.
         reaches_back = any(offset < self._start.offset for offset in unmatched)
@@ -113,10 +115,22 @@ class Republisher:
         self._report.reject(event.message_id.decode(errors="replace"), reason)
         return None
 
-    def _read_changes(self) -> None:
+    def _read_transactions(self) -> None:
+        """Find the ids that may have been replaced, and reject effects that were not relayed."""
+        outbox = Outbox()
         for record in self._log.scan(self._start.lsn):
             if record.kind == Kind.ATOMIC:
                 self._newest.update((b.message_id(i), at) for at, b, i, _ in _events_in(record))
+            for part in records.parts(record):
+                if part.kind in {Kind.ENQUEUE, Kind.RELAYED}:
+                    outbox.apply(part)
+        for target, queue in outbox.queues.items():
+            reason = f"a transaction's effect that may not have reached topic {target.topic}"
+            for _, entry in queue:
+                for message_id in entry.effects.batch.ids():
+                    self._report.reject(message_id.decode(errors="replace"), reason)
+
+    def _read_changes(self) -> None:
         for record in records.flatten(self._log.scan(self._start.lsn)):
             if record.kind == Kind.CANCEL:
                 self._changes.update(dict.fromkeys(records.read_cancel(record).tolist()))
