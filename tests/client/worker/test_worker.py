@@ -322,3 +322,28 @@ async def test_a_timeout_inside_a_block_on_the_event_is_a_failure(db, transactio
 
     await run_for(5, worker_of(handle, timeout=1), db)
     assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 1 s"])
+
+
+@pytest.mark.parametrize("threaded", [False, True])
+async def test_a_transaction_publishes_only_for_the_successful_attempt(db, threaded) -> None:
+    def fill(transaction, event) -> None:
+        transaction.publish("out", b"%d" % event.attempt, after=600)
+        if event.attempt == 1:
+            raise RetryLater(3)
+
+    def handle(event) -> None:
+        with event.transaction() as transaction:
+            fill(transaction, event)
+
+    async def handle_async(event) -> None:
+        async with event.transaction() as transaction:
+            fill(transaction, event)
+
+    await db.create_topic("out")
+    await db.publish("t", b"")
+    async with worker_of(handle if threaded else handle_async).running(db):
+        await trio.sleep(2)
+        assert await db.count_pending("out") == 0
+        await trio.sleep(5)
+    assert [event.payload async for event in db.pending("out")] == [b"2"]
+    assert await outcome(db) == (0, [])
