@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta
+from msgspec.structs import asdict
 
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_MEMBER_CHARS
 from chronosdb.wire.messages.base import (
@@ -170,6 +171,11 @@ class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
     """
 
     suspicion: bytes = b""
+
+    @classmethod
+    def of(cls, message: Deliver, suspicion: bytes) -> DeliverSuspects:
+        """Return a copy of a delivery with the suspicion level of each event."""
+        return cls(**asdict(message), suspicion=suspicion)
 
 
 class Claim(Message, frozen=True, array_like=True, tag=122):

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
-from msgspec.structs import asdict
 
 from chronosdb.node.partition.members import Member, Reclaimer
 from chronosdb.node.partition.reading.fetcher import Fetcher
@@ -124,7 +123,7 @@ class _Group:
         if member.cooperative and self.queue.suspects:
             levels = bytes(map(self.queue.suspects.level, frame.positions.cast("q")))
             if any(levels):
-                frame = DeliverSuspects(**asdict(frame), suspicion=levels)
+                frame = DeliverSuspects.of(frame, levels)
         member.deliver(frame, count)
         self.reclaimer.add(member)
 
