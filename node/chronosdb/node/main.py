@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import faulthandler
 import logging
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -26,6 +27,7 @@ from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.runtime import gc_tuning, open_files
 from chronosdb.node.runtime.log_format import JsonLines, TextLines
+from chronosdb.node.runtime.systemd import Notifier
 from chronosdb.node.runtime.threads import shorten_switch_interval
 from chronosdb.node.workers.process import WorkerFailed
 from chronosdb.node.workers.supervisor import Ready, Supervisor
@@ -129,18 +131,20 @@ def _record_signals() -> Iterator[list[int]]:
 async def _run(
     make: Callable[[], Runnable], announcement: trio.TaskStatus[Any], early: list[int]
 ) -> None:
-    service = make()
+    service, systemd = make(), Notifier(os.environ)
     async with trio.open_nursery() as nursery:
-        await nursery.start(_stop_on_signal, service, early)
-        await service.run(announcement)
+        await nursery.start(_stop_on_signal, service, systemd, early)
+        nursery.start_soon(systemd.run_watchdog)
+        await service.run(_Notifying(announcement, systemd))
         nursery.cancel_scope.cancel()
 
 
 async def _stop_on_signal(
-    service: Runnable, early: list[int], task_status: trio.TaskStatus[None]
+    service: Runnable, systemd: Notifier, early: list[int], task_status: trio.TaskStatus[None]
 ) -> None:
     def stop(received: int) -> None:
         logger.info("stopping on %s (signal received)", signal.Signals(received).name)
+        systemd.send("STOPPING=1")
         service.stop()
 
     with trio.open_signal_receiver(*_STOP) as signals:
@@ -149,6 +153,18 @@ async def _stop_on_signal(
         task_status.started()
         async for received in signals:
             stop(received)
+
+
+class _Notifying:
+    """Announces that the service has started, and then tells systemd."""
+
+    def __init__(self, announcement: trio.TaskStatus[Any], systemd: Notifier) -> None:
+        self._announcement = announcement
+        self._systemd = systemd
+
+    def started(self, value: object = None) -> None:
+        self._announcement.started(value)
+        self._systemd.send("READY=1")
 
 
 class _Announcement:

@@ -171,3 +171,9 @@ def _is_ipv6_wildcard(host: str) -> bool:
         return ipaddress.IPv6Address(host).is_unspecified
     except ValueError:
         return False
+
+
+def send_local_datagram(path: str, data: bytes) -> None:
+    """Send a datagram to a Unix socket without blocking; raise OSError on failure."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.sendto(data, socket.MSG_DONTWAIT, path)
