@@ -1,0 +1,120 @@
+# Three nodes with TLS and authentication. docs/deployment.md shows how to create the Secret.
+apiVersion: v1
+kind: Service
+metadata:
+  name: chronosdb-nodes
+spec:
+  # Gives each pod a stable name. Nodes must find each other before any of them can be ready.
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: chronosdb}
+  ports:
+    - {name: client, port: 9000}
+    - {name: peer, port: 9001}
+    - {name: https, port: 8080}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: chronosdb
+spec:
+  # Clients connect here first, and then to the pods that lead their partitions.
+  selector: {app.kubernetes.io/name: chronosdb}
+  ports:
+    - {name: client, port: 9000}
+    - {name: https, port: 8080}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: chronosdb
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: chronosdb}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: chronosdb
+spec:
+  serviceName: chronosdb-nodes
+  replicas: 3
+  # Start all pods together, because none is ready without a majority. Updates go one at a time.
+  podManagementPolicy: Parallel
+  updateStrategy: {type: RollingUpdate}
+  minReadySeconds: 15
+  selector:
+    matchLabels: {app.kubernetes.io/name: chronosdb}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: chronosdb}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: chronosdb}
+      containers:
+        - name: node
+          # Replace with the image that you built and pushed.
+          image: localhost/chronosdb:0.1.0
+          args: [--config, /etc/chronosdb/$(POD_NAME).toml, --log-format, json]
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            # For `kubectl exec chronosdb-0 -- chronos ...`.
+            - {name: CHRONOS_TLS_CA, value: /etc/chronosdb/ca.pem}
+            - {name: CHRONOS_TOKEN_FILE, value: /etc/chronosdb/admin.token}
+          ports:
+            - {name: client, containerPort: 9000}
+            - {name: peer, containerPort: 9001}
+            - {name: https, containerPort: 8080}
+          # Holds back updates and evictions until this pod's replicas are in sync, for up to a day.
+          startupProbe:
+            httpGet: {path: /in-sync, port: https, scheme: HTTPS}
+            periodSeconds: 5
+            timeoutSeconds: 3
+            failureThreshold: 17280
+          readinessProbe:
+            httpGet: {path: /ready, port: https, scheme: HTTPS}
+            periodSeconds: 5
+            timeoutSeconds: 3
+          livenessProbe:
+            httpGet: {path: /health, port: https, scheme: HTTPS}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # No CPU limit: throttling makes events late.
+          resources:
+            requests: {cpu: "1", memory: 1Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/chronosdb}
+            - {name: config, mountPath: /etc/chronosdb, readOnly: true}
+      volumes:
+        - name: config
+          secret: {secretName: chronosdb, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 50Gi}
