@@ -62,7 +62,7 @@ def fired(timers: Timers) -> list[int]:
     offsets: list[int] = []
     while (wakeup_ms := timers.next_wakeup_ms()) is not None:
         due = timers.expire(wakeup_ms, 10)
-        timers.fire(due.offsets)
+        timers.fire(due)
         offsets += due.offsets.tolist()
         assert len(timers.wheel) <= 64
     return offsets
@@ -118,7 +118,7 @@ def test_only_fully_loaded_intervals_are_counted():
 def test_a_checkpoint_of_an_empty_wheel_keeps_unloaded_timers():
     store, timers = partly_loaded()
     loaded = len(timers.wheel)
-    timers.fire(timers.expire(NOW_MS + 1000 * loaded, loaded).offsets)
+    timers.fire(timers.expire(NOW_MS + 1000 * loaded, loaded))
     assert not timers.wheel
     store.write(timers.begin_checkpoint(200))
     store.delete_range(*timers.stale_rows())

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.views.due_counts import DAY_MS, MINUTE_MS
 from chronosdb.node.partition.views.slices import Portion
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -45,7 +46,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         #: The records applied since the last checkpoint began.
         self.log: list[tuple[str, Due]] = []
         self.unsaved_log: list[tuple[str, Due]] = []
-        self.lsn = 0
+        self.lsn = self.saved_lsn = 0
         self.saving: Iterator[tuple[bytes, bytes]] | None = None
         self.written: Rows = []
         self.loading: list[Portion] | None = None
@@ -129,12 +130,19 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.unsaved_log, self.log = self.log, []
         self.saving = self.timers.begin_checkpoint(self.lsn)
         self.stale = self.timers.stale_rows()
-        self.rows = list(self.saving)
+        counts, spent = self.timers.counts.begin_checkpoint(self.lsn, self.timers.pending)
+        self.rows, self.spent, self.saving_lsn = [*self.saving, *counts], list(spent), self.lsn
+
+    def write_checkpoint(self) -> None:
+        self.store.write(self.rows, self.spent)
+        self.saved_lsn = self.saving_lsn
 
     @precondition(lambda self: self.saving is not None)
     @rule()
     def end_checkpoint(self) -> None:
-        self.store.write(self.rows)
+        self.write_checkpoint()
+        self.counters_match()
+        self.timers.counts.end_checkpoint()
         self.timers.end_checkpoint()
         self.store.delete_range(*self.stale)
         self.unsaved_log = []
@@ -175,21 +183,32 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
             self.end_loading()
         self.fire_all_that_is_due(0)
 
-    @rule(written=st.booleans())
-    def crash(self, written: bool) -> None:
+    @rule(written=st.booleans(), stale_counters=st.booleans())
+    def crash(self, written: bool, stale_counters: bool) -> None:
         """Recover from the last checkpoint, or from the running one if `written`."""
         again = [*self.unsaved_log, *self.log]
         if self.saving is not None and written:
-            self.store.write(self.rows)
+            self.write_checkpoint()
             again = self.log
         self.saving = self.loading = None
         self.timers = Timers(self.store, self.now_ms, self.memory)
         self.timers.load()
+        if not self.timers.counts.load(self.saved_lsn + stale_counters):
+            self.timers.recount()
         for kind, due in again:
             apply(self.timers, kind, due)
         self.timers.place()
         self.timers.fill()
         self.log, self.unsaved_log = again, []
+
+    @invariant()
+    def counters_match(self) -> None:
+        for step in (MINUTE_MS, DAY_MS):
+            first = (self.now_ms // step - 15) * step
+            axis = range(first, first + 30 * step, step)
+            starts = [due_ms // step * step for due_ms in self.pending.values()]
+            counts = self.timers.counts.reader().count([axis])
+            assert counts.tolist() == [starts.count(start) for start in axis[:-1]]
 
     @invariant()
     def pending_events_match(self) -> None:
@@ -217,7 +236,7 @@ def apply(timers: Timers, kind: str, due: Due) -> None:
     elif kind == "cancel":
         timers.cancel(due.offsets)
     else:
-        timers.fire(due.offsets)
+        timers.fire(due)
 
 
 TestTimers = TimersAgainstADictionary.TestCase

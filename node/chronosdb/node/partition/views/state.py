@@ -282,6 +282,10 @@ class PartitionState:
         self.is_rebuilt = not loaded
         if not loaded:
             self._reset()
+        elif not self.timers.counts.load(self.applied_lsn):
+            self.timers.recount()
+            if self._log.has_space():
+                self._save()
         end_lsn = self._log.end_lsn if committed_lsn is None else committed_lsn
         count = 0
         unsaved_lsn = self.applied_lsn
@@ -353,10 +357,12 @@ class PartitionState:
             list(self.epochs.epoch_starts),
             min(self.applied_lsn, self._log.synced_lsn),
         )
+        counts, spent = self.timers.counts.begin_checkpoint(self.applied_lsn, self.timers.pending)
         puts = chain(
             _prefixed(_IDS, self.dedup.begin_checkpoint()),
             _prefixed(_RECEIPTS, self.receipts.begin_checkpoint()),
             _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
+            _prefixed(_TIMERS, counts),
             _prefixed(_CARRIED, self.carried.begin_checkpoint()),
             self._saved_groups(),
             self.outbox.begin_checkpoint(_OUTBOX_KEY),
@@ -372,7 +378,7 @@ class PartitionState:
         return Checkpoint(
             self._store,
             puts,
-            chain(map(_IDS.__add__, forgotten.ended), ended),
+            chain(map(_IDS.__add__, forgotten.ended), ended, map(_TIMERS.__add__, spent)),
             chain(map(_IDS.__add__, forgotten.passed), map(_RECEIPTS.__add__, forgotten.receipts)),
             reached,
             stale,
@@ -384,6 +390,7 @@ class PartitionState:
         self.dedup.end_checkpoint()
         self.receipts.end_checkpoint()
         self.timers.end_checkpoint()
+        self.timers.counts.end_checkpoint()
         self.carried.end_checkpoint()
         self.saved_lsn = checkpoint.applied_lsn
         self._log.release_files()
@@ -391,7 +398,7 @@ class PartitionState:
     def _apply_events(self, value: Stored | Fired, ids: Mapping[bytes, int] | None) -> None:
         if isinstance(value, Fired):
             self._dedup_expiry.end(value.due.offsets)
-            self.timers.fire(value.due.offsets)
+            self.timers.fire(value.due)
         else:
             self.dedup.add(value.ids() if ids is None else ids)
             self.timers.publish(np.frombuffer(value.batch.due, np.int64), value.start)

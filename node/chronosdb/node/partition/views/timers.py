@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 
 from chronosdb.node.partition.stored.due import Due, Int64s, joined
+from chronosdb.node.partition.views.due_counts import DueCounts
 from chronosdb.node.partition.views.slices import (
     BEGINNING_MS,
     NEVER_MS,
@@ -59,6 +60,7 @@ class Timers:
         """Drop all in-memory timer state."""
         self.pending = PendingSet()
         self.cancelled = PendingSet()
+        self.counts = DueCounts(self._store)
         #: Rescheduled events that are still pending, and when they are due now.
         self.moved: dict[int, int] = {}
         #: Last due times of rescheduled events that have ended, until a checkpoint saves them.
@@ -87,22 +89,32 @@ class Timers:
         """Add pending events with consecutive offsets from `first_offset`."""
         stop = first_offset + len(due_ms)
         self.pending.add_range(first_offset, stop)
-        self._incoming.append(Due(due_ms, np.arange(first_offset, stop, dtype=np.int64)))
+        due = Due(due_ms, np.arange(first_offset, stop, dtype=np.int64))
+        self.counts.add(due)
+        self._incoming.append(due)
 
     def restore(self, due: Due, published_due_ms: Int64s) -> None:
         """Recreate the timers of pending events that were copied out of expired segments."""
         self.pending.add_many(due.offsets)
+        self.counts.add(due)
         self._incoming.append(due)
         moved = due.where(due.due_ms != published_due_ms)
         self.moved.update(zip(moved.offsets.tolist(), moved.due_ms.tolist(), strict=True))
 
-    def fire(self, offsets: Int64s) -> None:
+    def fire(self, due: Due) -> None:
         """Mark events as fired."""
+        offsets, before = due.offsets, len(self.pending)
         self._taken_ms = None
         self._end(offsets)
+        if before - len(self.pending) == len(offsets):
+            self.counts.remove(due)
+        else:  # A rebuild does not know the events of deleted segments.
+            self._uncount(offsets, self._ended)
 
     def cancel(self, offsets: Int64s) -> None:
         """Mark events as cancelled."""
+        mask = self.pending.filter(offsets)
+        self._uncount(offsets if mask is None else offsets[mask], self.moved)
         self._end(offsets)
         self.cancelled.add_many(offsets)
 
@@ -115,6 +127,8 @@ class Timers:
         mask = self.pending.filter(due.offsets)
         if mask is not None:
             due = due.where(mask)
+        self._uncount(due.offsets, self.moved)
+        self.counts.add_rescheduled(due.due_ms)
         self.moved.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
         self._incoming.append(due)
         self._unconfirmed.discard_many(due.offsets)
@@ -288,6 +302,17 @@ class Timers:
         self.moved = _decode_moved(self._stored(_MOVED_KEY))
         self._horizon_ms = BEGINNING_MS
 
+    def recount(self) -> None:
+        """Fill `counts` from a checkpoint of a release that kept no counters. Does blocking I/O."""
+        uncounted = self.pending.copy()
+        key: bytes | None = b""
+        while uncounted and key is not None:
+            rows, key = self._slices.read_rows(key, _STEP, _STEP)
+            due = self._valid(joined(rows))
+            mask = uncounted.filter(due.offsets)
+            self.counts.add(due if mask is None else due.where(mask))
+            uncounted.discard_many(due.offsets)
+
     def fill(self) -> None:
         """Load the earliest timers into the empty wheel after recovery. Does blocking I/O."""
         if self._horizon_ms == BEGINNING_MS:
@@ -339,6 +364,13 @@ class Timers:
         if self.moved:
             for offset in self.moved.keys() & set(offsets.tolist()):
                 self._ended[offset] = self.moved.pop(offset)
+
+    def _uncount(self, offsets: Int64s, moved: dict[int, int]) -> None:
+        """Remove events from `counts`. `moved` has the due times of those that were rescheduled."""
+        if moved and (known := [offset for offset in offsets.tolist() if offset in moved]):
+            self.counts.remove(Due(*np.array([[moved[o] for o in known], known], np.int64)))
+            offsets = offsets[~np.isin(offsets, known)]
+        self.counts.remove_undated(offsets)
 
     def _valid(self, due: Due) -> Due:
         """Filter out duplicate timers and those of events since fired, cancelled or rescheduled."""

@@ -1,0 +1,235 @@
+"""Exact counters of a partition's pending events per minute and per day of due time.
+
+Applying a record only copies its columns to a journal. A checkpoint folds the journal into pages of
+counters in the store, and a reader adds the journal to the few pages that it needs. Both run in a
+worker thread, and neither depends on the number of pending events.
+
+CANCEL and MOVE records do not say when their events were due. A checkpoint therefore also saves the
+due minute of each new event that is still pending, in blocks of consecutive offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, joined
+from chronosdb.node.partition.views import timer_row
+from chronosdb.sched import PendingSet
+from chronosdb.wal import KeyValue
+
+MINUTE_MS: Final = 60_000
+DAY_MS: Final = 86_400_000
+#: The key prefix of the counter pages of each resolution.
+_PAGES: Final = {MINUTE_MS: b"due:minute:", DAY_MS: b"due:day:"}
+_BLOCKS: Final = b"due:offset:"
+#: Holds the LSN of the checkpoint that the counters belong to.
+_STAMP: Final = b"due:lsn"
+#: Counters per page, and offsets per block.
+_SPAN: Final = 2048
+
+
+@dataclass(slots=True)
+class _Journal:
+    """The changes since a checkpoint, as columns of int64."""
+
+    new_ms: bytearray = field(default_factory=bytearray)
+    new: bytearray = field(default_factory=bytearray)
+    #: The due times that events were rescheduled to.
+    moved_ms: bytearray = field(default_factory=bytearray)
+    removed_ms: bytearray = field(default_factory=bytearray)
+    removed: bytearray = field(default_factory=bytearray)
+    #: The offsets of removed events whose due times must be looked up.
+    undated: bytearray = field(default_factory=bytearray)
+
+    def __add__(self, later: _Journal) -> _Journal:
+        return _Journal(*(getattr(self, name) + getattr(later, name) for name in self.__slots__))
+
+    def changes(self, store: KeyValue) -> tuple[Int64s, Int64s]:
+        """Return the due times to count and those to stop counting, each sorted."""
+        new_ms, undated = _column(self.new_ms), np.sort(_column(self.undated))
+        removed = [_column(self.removed_ms), new_ms[np.isin(_column(self.new), undated)]]
+        for number, span in _spans(undated):
+            block = _load(store, _BLOCKS, number)
+            removed.append(block.due_ms[_is_in(block.offsets, undated[span])] * MINUTE_MS)
+        return _sorted_times([new_ms, _column(self.moved_ms)]), _sorted_times(removed)
+
+
+@dataclass(frozen=True, slots=True)
+class CountReader:
+    """A snapshot of the counters, for a worker thread to read."""
+
+    store: KeyValue
+    #: The changes that the store lacks, by the checkpoint that it may turn out to hold.
+    journals: dict[bytes | None, _Journal]
+
+    def count(self, axes: Sequence[range]) -> Int64s | None:
+        """Count the events due between each axis's consecutive values, which are whole minutes.
+
+        Returns the counts of all axes in one array, or None if a checkpoint overtook the read.
+        """
+        stamp = self.store.get(_STAMP)
+        if stamp not in self.journals:
+            return None
+        added, removed = self.journals[stamp].changes(self.store)
+        counts = []
+        for axis in axes:
+            edges = np.array(axis)
+            unsaved = added.searchsorted(edges) - removed.searchsorted(edges)
+            counts.append(np.diff(self._running_totals(edges) + unsaved))
+        return np.concatenate(counts) if self.store.get(_STAMP) == stamp else None
+
+    def _running_totals(self, edges_ms: Int64s) -> Int64s:
+        unit_ms = MINUTE_MS if (edges_ms % DAY_MS).any() else DAY_MS
+        edges = edges_ms // unit_ms
+        numbers = range(max(edges[0], 0) // _SPAN, edges[-1] // _SPAN + 1)
+        units, counts = joined([_load(self.store, _PAGES[unit_ms], n) for n in numbers])
+        totals: Int64s = np.append(0, counts.cumsum())[units.searchsorted(edges)]
+        return totals
+
+
+class DueCounts:
+    """The number of pending events by due time."""
+
+    def __init__(self, store: KeyValue) -> None:
+        self._store = store
+        self._stamp: bytes | None = None
+        self._journal = _Journal()
+        #: The stamp and the journal of the running checkpoint.
+        self._saving: tuple[bytes, _Journal] | None = None
+
+    def add(self, due: Due) -> None:
+        """Count events that have become pending."""
+        self._journal.new_ms += due.due_ms.tobytes()
+        self._journal.new += due.offsets.tobytes()
+
+    def add_rescheduled(self, due_ms: Int64s) -> None:
+        """Count events at their new due times. The caller removes them from their old ones."""
+        self._journal.moved_ms += due_ms.tobytes()
+
+    def remove(self, due: Due) -> None:
+        """Stop counting events at the given due times."""
+        self._journal.removed_ms += due.due_ms.tobytes()
+        self._journal.removed += due.offsets.tobytes()
+
+    def remove_undated(self, offsets: Int64s) -> None:
+        """Stop counting events at the times that they were added with. Ignores unknown offsets."""
+        self._journal.undated += offsets.tobytes()
+
+    def reader(self) -> CountReader:
+        """Take a snapshot of the counters."""
+        recent = _Journal() + self._journal
+        if self._saving is None:
+            return CountReader(self._store, {self._stamp: recent})
+        stamp, saving = self._saving
+        return CountReader(self._store, {self._stamp: saving + recent, stamp: recent})
+
+    def load(self, lsn: int) -> bool:
+        """Use the counters of the checkpoint at `lsn`. Return False, with none, if it has none."""
+        stamp = self._store.get(_STAMP)
+        if stamp == lsn.to_bytes(8):
+            self._stamp = stamp
+        elif stamp is not None:  # An older release has written checkpoints since.
+            for prefix in (*_PAGES.values(), _BLOCKS):
+                self._store.delete_range(prefix, prefix + b"\xff")
+            self._store.write((), [_STAMP])
+        return self._stamp is not None
+
+    def begin_checkpoint(
+        self, lsn: int, pending: PendingSet
+    ) -> tuple[Iterator[tuple[bytes, bytes]], Iterator[bytes]]:
+        """Return the pairs to write and the keys to delete, computed when first iterated."""
+        stamp, journal = self._saving = lsn.to_bytes(8), self._journal
+        self._journal = _Journal()
+        rows = cache(partial(_changed_rows, self._store, journal, pending.copy()))
+
+        def puts() -> Iterator[tuple[bytes, bytes]]:
+            yield from ((key, value) for key, value in rows() if value)
+            yield _STAMP, stamp
+
+        def deletes() -> Iterator[bytes]:
+            yield from (key for key, value in rows() if not value)
+
+        return puts(), deletes()
+
+    def end_checkpoint(self) -> None:
+        """Free the changes that the checkpoint has saved."""
+        if self._saving is not None:
+            self._stamp, self._saving = self._saving[0], None
+
+
+def _changed_rows(
+    store: KeyValue, journal: _Journal, pending: PendingSet
+) -> list[tuple[bytes, bytes]]:
+    """Return the store's changed pairs. An empty value means that the key is obsolete."""
+    return [*_changed_pages(store, journal), *_changed_blocks(store, journal, pending)]
+
+
+def _changed_pages(store: KeyValue, journal: _Journal) -> Iterator[tuple[bytes, bytes]]:
+    added_ms, removed_ms = journal.changes(store)
+    for unit_ms, prefix in _PAGES.items():
+        added, removed = added_ms // unit_ms, removed_ms // unit_ms
+        more, fewer = dict(_spans(added)), dict(_spans(removed))
+        for number in sorted(more | fewer):
+            first = number * _SPAN
+            page = np.bincount(added[more.get(number, slice(0))] - first, minlength=_SPAN)
+            page -= np.bincount(removed[fewer.get(number, slice(0))] - first, minlength=_SPAN)
+            if page.any():
+                units, counts = _load(store, prefix, number)
+                page[units - first] += counts
+                used = np.flatnonzero(page)
+                yield _row(prefix, number, Due(used + first, page[used]))
+
+
+def _changed_blocks(
+    store: KeyValue, journal: _Journal, pending: PendingSet
+) -> Iterator[tuple[bytes, bytes]]:
+    removed = np.sort(_column(journal.removed + journal.undated))
+    for number, _ in _spans(removed):
+        if not pending.between(number * _SPAN, (number + 1) * _SPAN):
+            yield _row(_BLOCKS, number, NOTHING)
+    new = Due(np.maximum(_column(journal.new_ms), 0) // MINUTE_MS, _column(journal.new))
+    new = new.where(~np.isin(new.offsets, removed))
+    new = new.where(np.argsort(new.offsets, kind="stable"))
+    for number, span in _spans(new.offsets):
+        part = Due(new.due_ms[span], new.offsets[span])
+        yield _row(_BLOCKS, number, joined([_load(store, _BLOCKS, number), part]))
+
+
+def _spans(ordered: Int64s) -> Iterator[tuple[int, slice]]:
+    """Split sorted values by page or block; yield each one's number and its part of the array."""
+    numbers = ordered // _SPAN
+    ends = np.flatnonzero(np.diff(numbers, append=-1)) + 1
+    for start, stop in pairwise([0, *ends.tolist()]):
+        yield int(numbers[start]), slice(start, stop)
+
+
+def _is_in(offsets: Int64s, wanted: Int64s) -> NDArray[np.bool_]:
+    """Return `np.isin` for offsets of one block, without its fixed cost."""
+    table = np.zeros(_SPAN, np.bool_)
+    table[wanted % _SPAN] = True
+    return table[offsets % _SPAN]
+
+
+def _load(store: KeyValue, prefix: bytes, number: int) -> Due:
+    """Read two columns: a page's minutes or days and counts, or a block's minutes and offsets."""
+    raw = store.get(prefix + number.to_bytes(8))
+    return NOTHING if raw is None else timer_row.unpacked(raw)
+
+
+def _row(prefix: bytes, number: int, columns: Due) -> tuple[bytes, bytes]:
+    return prefix + number.to_bytes(8), timer_row.packed(columns) if columns.size else b""
+
+
+def _sorted_times(parts: Sequence[Int64s]) -> Int64s:
+    return np.sort(np.maximum(np.concatenate(parts), 0))
+
+
+def _column(raw: bytearray) -> Int64s:
+    return np.frombuffer(raw, np.int64)
