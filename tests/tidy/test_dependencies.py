@@ -31,6 +31,9 @@ RUNTIME = [requirement_name(line) for line in pyproject()["project"]["dependenci
 TESTING = [
     requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["testing"]
 ]
+KAFKA = [
+    requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["kafka"]
+]
 #: Optional libraries that only bench/ uses.
 MEASURING = [
     requirement_name(line)
@@ -77,7 +80,7 @@ def test_the_document_lists_exactly_the_declared_dependencies() -> None:
     assert sorted(rows()) == sorted(RUNTIME + DEVELOPMENT + MEASURING)
 
 
-@pytest.mark.parametrize("library", [*RUNTIME, "pytest"])
+@pytest.mark.parametrize("library", [*RUNTIME, *KAFKA, "pytest"])
 def test_a_library_is_imported_where_the_document_allows(library: str) -> None:
     """The table's third column lists the files that may import the library."""
     module = MODULES.get(library, library)
@@ -95,7 +98,7 @@ def test_a_benchmark_library_is_imported_where_the_document_allows(library: str)
 
 
 def test_nothing_undeclared_is_imported() -> None:
-    known = {MODULES.get(name, name) for name in [*RUNTIME, *TESTING]} | set(
+    known = {MODULES.get(name, name) for name in [*RUNTIME, *TESTING, *KAFKA]} | set(
         sys.stdlib_module_names
     )
     undeclared = {path: names - known - {"chronosdb"} for path, names in imports().items()}
@@ -114,8 +117,8 @@ def test_the_client_distribution_declares_what_the_client_imports() -> None:
     assert client["version"] == full["version"]
 
 
-def test_the_testing_extra_is_part_of_the_development_group() -> None:
-    assert set(TESTING) <= set(DEVELOPMENT)
+def test_the_testing_and_kafka_extras_are_part_of_the_development_group() -> None:
+    assert set(TESTING + KAFKA) <= set(DEVELOPMENT)
 
 
 def test_every_dependency_is_locked_with_hashes() -> None:

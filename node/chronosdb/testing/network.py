@@ -140,34 +140,35 @@ class MemoryListener(trio.abc.Listener[Stream]):
 
 @final
 class MemoryNetwork:
-    """An in-memory network with a single address and at most one listener."""
+    """An in-memory network with a single host."""
 
     def __init__(self) -> None:
         #: If set, creates a delivery recorder for each new connection.
         self.make_recorder: Callable[[], DeliveryRecorder] | None = None
-        self._listener: MemoryListener | None = None
+        self._listeners: dict[int, MemoryListener] = {}
 
     async def listen(self, host: str, port: int) -> Listeners:
         assert (host, port) != ("", 0)
         await trio.lowlevel.checkpoint()
-        self._listener = MemoryListener()
-        return [self._listener]
+        self._listeners[port] = MemoryListener()
+        return [self._listeners[port]]
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
         """Raise ConnectionRefusedError, because this network has no other hosts."""
         await trio.lowlevel.checkpoint()
         raise ConnectionRefusedError(f"there is no host {host}:{port}")
 
-    async def connect(self) -> MemoryStream:
-        """Connect to the node. Raises ConnectionRefusedError if it is not listening."""
-        if self._listener is None:
+    async def connect(self, port: int | None = None) -> MemoryStream:
+        """Connect to a port, by default the node's first. Raises ConnectionRefusedError."""
+        listener = self._listeners.get(next(iter(self._listeners), 0) if port is None else port)
+        if listener is None:
             raise ConnectionRefusedError("the node is not listening")
         ours, theirs = stream_pair()
         if self.make_recorder is not None:
             recorder = self.make_recorder()
             ours.overheard, theirs.overheard = recorder.client_sent, recorder.node_sent
         try:
-            await self._listener.queue.send(theirs)
+            await listener.queue.send(theirs)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             raise ConnectionRefusedError("the node has stopped listening") from None
         return ours

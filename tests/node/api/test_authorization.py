@@ -127,7 +127,8 @@ def test_every_public_session_method_is_a_declared_operation():
 
 def test_every_client_message_has_an_operation_and_a_row_here():
     messages = set(get_args(m.ClientMessage)) - {m.Hello, m.Ping, m.Pong, m.Closing}
-    assert {operation.schema for operation in OPERATIONS.values()} == messages
+    schemas = {operation.schema for operation in OPERATIONS.values()}
+    assert {one for one in schemas if one.__module__.startswith("chronosdb.wire")} == messages
     without_response = {m.Credit, m.Idle, m.ReplayCredit, m.ReplayEnd}
     assert {type(request) for request, _ in REQUESTS} == messages - without_response
 

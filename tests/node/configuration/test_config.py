@@ -31,6 +31,8 @@ OTHER = {
     "data_dir": "/srv/chronos",
     "listen": "[::1]:9100",
     "http": "off",
+    "kafka_listen": "127.0.0.1:9092",
+    "kafka_advertise": "broker.test:9092",
     "insecure_i_know": "true",
     "tls_cert": "n1.pem",
     "tls_key": "n1.key",

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.events import Forwarder
+from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
@@ -46,3 +47,4 @@ class Backend:
     exporter: Exporter
     accounts: Accounts
     schedule_owners: ScheduleOwners
+    routes: RouteFinder

@@ -30,6 +30,7 @@ from chronosdb.node.api.operations.accounts import AccountOperations
 from chronosdb.node.api.operations.cluster import ClusterOperations
 from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
+from chronosdb.node.api.operations.positions import PositionOperations
 from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
@@ -44,6 +45,7 @@ class Session(
     SubscriptionOperations,
     TransactionOperations,
     ReplayOperations,
+    PositionOperations,
     TopicOperations,
     GroupOperations,
     ScheduleOperations,

@@ -15,9 +15,11 @@ from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.events import Forwarder
+from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.app.clustered import ClusterMode
+from chronosdb.node.app.kafka import KafkaListener
 from chronosdb.node.app.mode import NodeMode
 from chronosdb.node.app.standalone import StandaloneMode
 from chronosdb.node.backup.exporter import Exporter
@@ -94,6 +96,7 @@ class Node:
         self._config = config
         self._env = env or Environment()
         self._tls = NodeTls(self._env, config)
+        self._kafka = KafkaListener(self._env, config, self._tls)
         self._stop = trio.Event()
         self._health = http.NodeEndpoints()
         self._http_address: str | None = None
@@ -167,8 +170,7 @@ class Node:
     ) -> None:
         """Serve clients until stopped, then shut down gracefully."""
         config = self._config
-        with address_in_errors(str(config.listen)):
-            listeners = await self._env.network.listen(config.listen.host, config.listen.port)
+        listeners = await self._listen()
         bound = bound_address(listeners[0], str(config.listen))
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
@@ -197,6 +199,7 @@ class Node:
             nursery.start_soon(scrubber.run)
             ended = trio.Event()
             nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
+            nursery.start_soon(self._kafka.run, self.service)
             self._health.has_lease = mode.may_lead
             self._health.in_sync = lambda: mode.metadata.view.is_in_sync(identity.node_id)
             self._serving = self._health.ready = True
@@ -217,6 +220,14 @@ class Node:
                     "graceful shutdown timed out; acknowledged writes are safe in the log"
                 )
             nursery.cancel_scope.cancel()
+
+    async def _listen(self) -> Listeners:
+        """Bind the native and Kafka client ports, and return the native listeners."""
+        listen = self._config.listen
+        with address_in_errors(str(listen)):
+            listeners = await self._env.network.listen(listen.host, listen.port)
+        await self._kafka.bind()
+        return listeners
 
     async def _cancel_startup_on_stop(self, scope: trio.CancelScope) -> None:
         """Cancel startup if the node is stopped while it waits for its cluster."""
@@ -290,6 +301,7 @@ class Node:
             Exporter(identity.cluster_id, metadata, broker, env.threads),
             accounts,
             ScheduleOwners(metadata, broker, schedules, accounts),
+            RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
         )
 
     def _server(self, identity: Identity, address: str) -> Server:

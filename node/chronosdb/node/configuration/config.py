@@ -39,6 +39,7 @@ from chronosdb.node.configuration.settings import ConfigError, Layer, resolve, s
 from chronosdb.node.configuration.worker_addresses import (
     FIRST_WORKER,
     client_port,
+    kafka_address,
     peer_address,
     worker_name,
 )
@@ -82,6 +83,17 @@ class Config:
     )
     http: Address | None = setting(
         "127.0.0.1:8080", ADDRESS_OR_OFF, "Address for /health, /ready and /metrics, or off."
+    )
+    kafka_listen: Address | None = setting(
+        "off",
+        ADDRESS_OR_OFF,
+        "Address for Kafka clients, such as 127.0.0.1:9092, or off. Needs chronosdb[kafka]. Workers "
+        "use consecutive ports, starting at this one.",
+    )
+    kafka_advertise: Address | None = setting(
+        "",
+        ADDRESS_OR_NOTHING,
+        "Address at which Kafka clients reach this node, if different from kafka_listen.",
     )
     insecure_i_know: bool = setting(
         "false",
@@ -530,6 +542,7 @@ def contradictions(config: Config) -> Iterator[str]:
     """Yield an error message for each invalid combination of settings."""
     yield from _address_problems(config)
     yield from _tls_problems(config)
+    yield from _kafka_problems(config)
     yield from _duration_problems(config)
     yield from _membership_problems(config)
     if config.workers > 1:
@@ -539,7 +552,8 @@ def contradictions(config: Config) -> Iterator[str]:
 
 
 def _address_problems(config: Config) -> Iterator[str]:
-    exposed = [a for a in (config.listen, config.http) if a is not None and not a.is_loopback]
+    addresses = (config.listen, config.http, config.kafka_listen)
+    exposed = [a for a in addresses if a is not None and not a.is_loopback]
     missing = " or ".join(_missing_protections(config))
     if exposed and missing and not config.insecure_i_know:
         yield (
@@ -565,6 +579,21 @@ def _tls_problems(config: Config) -> Iterator[str]:
         yield "TLS needs both tls_cert and tls_key; they may name the same file"
     if config.tls_allow_plaintext and not config.tls_cert:
         yield "tls_allow_plaintext needs tls_cert and tls_key"
+
+
+def _kafka_problems(config: Config) -> Iterator[str]:
+    listen, advertise = config.kafka_listen, config.kafka_advertise
+    if listen is None:
+        return
+    if (advertise or listen).is_wildcard or (advertise is not None and not advertise.port):
+        yield (
+            f"Kafka clients cannot connect to {advertise or listen}; set kafka_advertise to the host"
+            " and port at which they reach this node"
+        )
+    if listen.port and listen in {config.listen, config.http}:
+        yield f"kafka_listen {listen} is also listen or http; give it another port, such as 9092"
+    if max(listen.port, (advertise or listen).port) + config.workers > 65536:
+        yield "each worker needs its own Kafka port; lower kafka_listen and kafka_advertise"
 
 
 def _duration_problems(config: Config) -> Iterator[str]:
@@ -672,4 +701,6 @@ def _fixed_ports(config: Config) -> Iterator[tuple[str, int]]:
         named.append(
             (f"{worker_name(number)} (peers)", peer_address(config.peer_listen, number).port)
         )
+        if (kafka := kafka_address(config.kafka_listen, number)) is not None:
+            named.append((f"{worker_name(number)} (kafka_listen)", kafka.port))
     return ((name, port) for name, port in named if port)

@@ -29,6 +29,11 @@ def peer_address(first: Address, number: int) -> Address:
     return replace(first, port=first.port + number - FIRST_WORKER)
 
 
+def kafka_address(first: Address | None, number: int) -> Address | None:
+    """Return a worker's Kafka address: consecutive ports from `first`, or free ones for port 0."""
+    return peer_address(first, number) if first is not None and first.port else first
+
+
 def client_port(first_port: int, workers_port: int, number: int) -> int:
     """Return a worker's client port; 0 means any free port."""
     if number == FIRST_WORKER:

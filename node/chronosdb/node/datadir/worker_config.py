@@ -10,6 +10,7 @@ from chronosdb.node.configuration.setting_kinds import Address, Nodes
 from chronosdb.node.configuration.worker_addresses import (
     FIRST_WORKER,
     client_port,
+    kafka_address,
     peer_address,
     worker_name,
 )
@@ -42,6 +43,8 @@ def config_of(
         listen=replace(config.listen, port=port),
         advertise=_advertised(config, number),
         http=None if config.http is None else _LOOPBACK_ANY,
+        kafka_listen=kafka_address(config.kafka_listen, number),
+        kafka_advertise=kafka_address(config.kafka_advertise, number),
         node_id=worker_name(number),
         cluster_name=cluster_id,
         cluster_secret_file=secret_path(config.data_dir),

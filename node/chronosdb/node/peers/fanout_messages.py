@@ -213,6 +213,18 @@ class EffectsApplied(Message, frozen=True, array_like=True, tag=237):
     serial: tuple[int, int, int]
 
 
+class GetKafkaAddress(Message, frozen=True, array_like=True, tag=260):
+    """Ask a node where Kafka clients reach it. Response: `KafkaAddress`."""
+
+
+class KafkaAddress(Message, frozen=True, array_like=True, tag=261):
+    """A node's advertised Kafka host and port, or None if it has no Kafka listener."""
+
+    address: (
+        tuple[Annotated[str, Meta(max_length=255)], Annotated[int, Meta(ge=0, le=65535)]] | None
+    )
+
+
 PeerRequest: TypeAlias = (
     m.Publish
     | m.Get  # Needs feature level 1.
@@ -232,6 +244,7 @@ PeerRequest: TypeAlias = (
     | ForwardTransact  # Needs feature level 1.
     | RelayEffects  # Needs feature level 1.
     | ReadNode
+    | GetKafkaAddress  # Needs feature level 1.
     | RetryLetters
 )
 PeerResponse: TypeAlias = (
@@ -250,6 +263,7 @@ PeerResponse: TypeAlias = (
     | m.Committed
     | EffectsApplied
     | NodeReading
+    | KafkaAddress
 )
 
 #: The request number of a client message used within the cluster. RPCs have their own ids.

@@ -1,0 +1,60 @@
+"""The wiring of the optional Kafka listener."""
+
+from __future__ import annotations
+
+import logging
+
+from chronosdb.node.api.service import Service
+from chronosdb.node.configuration.config import Config, ConfigError
+from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.environment import (
+    Environment,
+    Listeners,
+    address_in_errors,
+    advertised_address,
+)
+from chronosdb.node.tls.node_tls import NodeTls
+
+logger = logging.getLogger(__name__)
+
+
+class KafkaListener:
+    """Loads and runs the Kafka front end if `kafka_listen` is set, and otherwise does nothing.
+
+    Raises:
+        ConfigError: the front end's libraries are not installed.
+    """
+
+    def __init__(self, env: Environment, config: Config, tls: NodeTls) -> None:
+        self._env = env
+        self._config = config
+        self._tls = tls
+        self._listeners: Listeners = ()
+        #: The advertised host and port, once bound.
+        self.address: tuple[str, int] | None = None
+        if config.kafka_listen is None:
+            return
+        try:
+            from chronosdb.node.frontends.kafka.server import KafkaServer  # noqa: PLC0415
+        except ModuleNotFoundError as error:
+            remedy = "install it with: pip install 'chronosdb[kafka]'"
+            raise ConfigError([f"kafka_listen needs the module {error.name}; {remedy}"]) from None
+        self._server = KafkaServer
+
+    async def bind(self) -> None:
+        """Open the listening sockets, or raise OSError."""
+        if (listen := self._config.kafka_listen) is None:
+            return
+        with address_in_errors(str(listen)):
+            self._listeners = await self._env.network.listen(listen.host, listen.port)
+        address = self._config.kafka_advertise or advertised_address(
+            self._listeners[0], str(listen)
+        )
+        self.address = split_address(str(address))
+        logger.info("Kafka clients can connect to %s", address)
+
+    async def run(self, service: Service) -> None:
+        """Serve Kafka clients until cancelled."""
+        if self._listeners:
+            server = self._server(service, self._config, self._env)
+            await server.run(self._tls.wrap(self._listeners))

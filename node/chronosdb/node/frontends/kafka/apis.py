@@ -1,0 +1,36 @@
+"""The supported Kafka APIs. Both dispatch and the ApiVersions response come from this list."""
+
+from __future__ import annotations
+
+from chronosdb.node.frontends.kafka import metadata
+from chronosdb.node.frontends.kafka.call import Api, Call
+from chronosdb.node.frontends.kafka.schema import API_KEYS, Request, Response
+
+
+def declare_apis() -> dict[int, Api]:
+    """Return one node's APIs by key."""
+
+    async def api_versions(_call: Call, _request: Request) -> Response:
+        return {"api_keys": ranges}
+
+    apis = [
+        Api("api_versions", 0, 4, api_versions, needs_login=False),
+        Api("sasl_handshake", 0, 1, _sasl_handshake, needs_login=False),
+        Api("sasl_authenticate", 0, 2, _sasl_authenticate, needs_login=False),
+        Api("metadata", 0, 12, metadata.metadata),
+        Api("describe_cluster", 0, 1, metadata.describe_cluster),
+    ]
+    by_key = {API_KEYS[api.name]: api for api in apis}
+    ranges = [
+        {"api_key": key, "min_version": api.min_version, "max_version": api.max_version}
+        for key, api in sorted(by_key.items())
+    ]
+    return by_key
+
+
+async def _sasl_handshake(call: Call, request: Request) -> Response:
+    return call.login.handshake(call.version, request.mechanism)
+
+
+async def _sasl_authenticate(call: Call, request: Request) -> Response:
+    return await call.login.authenticate(request.auth_bytes)

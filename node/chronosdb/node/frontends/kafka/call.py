@@ -1,0 +1,44 @@
+"""The interface between a Kafka connection and the handlers of its requests."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from chronosdb.node.api.service import Session
+from chronosdb.node.frontends.kafka.login import Login
+from chronosdb.node.frontends.kafka.schema import Request, Response
+from chronosdb.node.runtime.environment import Environment
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """The context of one request."""
+
+    login: Login
+    version: int
+    client_id: str
+    client_host: str
+    env: Environment
+
+    @property
+    def session(self) -> Session:
+        """The session of the authenticated client."""
+        assert self.login.session is not None
+        return self.login.session
+
+
+#: The rest of a request, which runs while later requests are handled. None sends no response.
+Deferred: TypeAlias = Callable[[], Awaitable[Response | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Api:
+    """A supported API. A connection runs one handler at a time, and responds in request order."""
+
+    name: str
+    min_version: int
+    max_version: int
+    handler: Callable[[Call, Request], Awaitable[Response | Deferred]]
+    needs_login: bool = True

@@ -1,0 +1,86 @@
+"""Metadata and DescribeCluster: brokers, topics and partition leaders."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+from chronosdb.node.api.routes import Routes, node_number
+from chronosdb.node.frontends.kafka.call import Call
+from chronosdb.node.frontends.kafka.errors import code_of
+from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.raft import TopicInfo
+from chronosdb.wire.errors import ChronosError, InvalidArgument
+
+
+def topic_uuid(topic: TopicInfo) -> UUID:
+    """Return a topic's Kafka id. A later topic of the same name has another one."""
+    return UUID(int=(topic.created_ms % 2**64) << 64 | topic.id)
+
+
+async def metadata(call: Call, request: Request) -> Response:
+    """Describe the brokers and the requested topics. Unknown topics are not created."""
+    if request.topics is None or (call.version == 0 and not request.topics):
+        routes = await call.session.describe_routes(None)
+        return _cluster(routes) | {"topics": [_topic(routes, info) for info in routes.topics]}
+    # Without duplicates, which would multiply the size of the response.
+    names = list(dict.fromkeys(one.name for one in request.topics if one.name))
+    ids = dict.fromkeys(getattr(one, "topic_id", None) for one in request.topics if not one.name)
+    routes = await call.session.describe_routes(None if ids else names)
+    by_name = {info.name: info for info in routes.topics}
+    by_id = {topic_uuid(info): info for info in routes.topics}
+    topics = [
+        _topic(routes, by_name[name]) if name in by_name else await _missing(call, name)
+        for name in names
+    ]
+    for uuid in ids:
+        code = ErrorCode.unknown_topic_id if uuid else ErrorCode.invalid_topic_exception
+        unknown = {"topic_id": uuid, "error_code": code}
+        topics.append(_topic(routes, by_id[uuid]) if uuid in by_id else unknown)
+    return _cluster(routes) | {"topics": topics}
+
+
+async def describe_cluster(call: Call, _request: Request) -> Response:
+    """Describe the brokers."""
+    return _cluster(await call.session.describe_routes([]))
+
+
+def _cluster(routes: Routes) -> Response:
+    brokers = [
+        {"node_id": number, "broker_id": number, "host": host, "port": port, "rack": rack or None}
+        for number, host, port, rack in routes.nodes.values()
+    ]
+    controller = routes.controller if routes.controller in routes.nodes else routes.me
+    return {
+        "brokers": brokers,
+        "cluster_id": routes.cluster_id,
+        "controller_id": node_number(controller),
+    }
+
+
+def _topic(routes: Routes, info: TopicInfo) -> Response:
+    live = routes.nodes
+    partitions = [
+        {
+            "error_code": ErrorCode.none if leader in live else ErrorCode.leader_not_available,
+            "partition_index": index,
+            "leader_id": node_number(leader) if leader in live else -1,
+            "leader_epoch": info.epochs[index],
+            "replica_nodes": [node_number(node) for node in info.replicas[index]],
+            "isr_nodes": [node_number(node) for node in info.isrs[index]],
+            "offline_replicas": [node_number(n) for n in info.replicas[index] if n not in live],
+        }
+        for index, leader in enumerate(info.leaders)
+    ]
+    return {"name": info.name, "topic_id": topic_uuid(info), "partitions": partitions}
+
+
+async def _missing(call: Call, name: str) -> Response:
+    """Report why a topic is not listed, without revealing whether a forbidden topic exists."""
+    code = ErrorCode.leader_not_available  # The topic was created during this request.
+    try:
+        await call.session.describe_topic(name)
+    except InvalidArgument:
+        code = ErrorCode.invalid_topic_exception
+    except ChronosError as error:
+        code = code_of(error)
+    return {"name": name, "error_code": code}

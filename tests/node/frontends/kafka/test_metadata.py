@@ -1,0 +1,56 @@
+"""Kafka clients find the brokers, topics and leaders."""
+
+import trio
+
+from chronosdb.node.configuration.config import Address
+from chronosdb.node.frontends.kafka.schema import ErrorCode
+from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster
+
+
+async def test_every_version_describes_topics_and_the_advertised_address(autojump_clock):
+    advertised = Address("broker.test", 19092)
+    async with kafka_broker(autojump_clock, kafka_advertise=advertised) as (_, _, raw):
+        for version in range(13):
+            names = [{"name": name} for name in ("t", "t", "unknown", "in valid")]
+            reply = await raw.request("metadata", version, topics=names)
+            [broker] = reply.brokers
+            assert (broker.host, broker.port) == ("broker.test", 19092)
+            assert [p.leader_id for p in reply.topics[0].partitions] == [broker.node_id]
+            assert [topic.error_code for topic in reply.topics] == [
+                ErrorCode.none,
+                ErrorCode.unknown_topic_or_partition,
+                ErrorCode.invalid_topic_exception,
+            ]
+
+
+async def test_a_topic_id_does_not_outlive_its_topic(autojump_clock):
+    async with kafka_broker(autojump_clock) as (_, db, raw):
+        [topic] = (await raw.request("metadata", 12, topics=None)).topics
+        by_id = [{"topic_id": topic.topic_id}]
+        assert (await raw.request("metadata", 12, topics=by_id)).topics == (topic,)
+        await db.delete_topic("t")
+        await db.create_topic("t")
+        [gone] = (await raw.request("metadata", 12, topics=by_id)).topics
+        assert gone.error_code == ErrorCode.unknown_topic_id
+
+
+async def test_leaders_epochs_and_addresses_follow_a_failover_and_a_restart(autojump_clock):
+    async with kafka_cluster(autojump_clock) as nodes:
+        raw = await RawKafka.connect(nodes["n1"])
+
+        async def ports():
+            info = await nodes.wait_for_leaders()
+            reply = await raw.request("metadata", 12, topics=None)
+            hosts = {broker.node_id: broker.host for broker in reply.brokers}
+            partitions = reply.topics[0].partitions
+            assert tuple(hosts[p.leader_id] for p in partitions) == info.leaders
+            assert tuple(p.leader_epoch for p in partitions) == info.epochs
+            return {broker.host: broker.port for broker in reply.brokers}
+
+        assert await ports() == {"n1": 9092, "n2": 9092, "n3": 9092}
+        await nodes["n2"].kill()
+        assert await ports() == {"n1": 9092, "n3": 9092}
+        nodes["n2"].settings["kafka_listen"] = Address("n2", 9093)
+        await nodes["n2"].start()
+        await trio.sleep(3)
+        assert await ports() == {"n1": 9092, "n2": 9093, "n3": 9092}
