@@ -80,7 +80,9 @@ async def test_each_publish_of_a_coalesced_record_gets_its_own_response(clock):
         due_ms = node.now_ms + 9000
         await client.publish(event("taken", due_ms, b"before"))
         ids = ["first", "a", "taken", "b", "a", "c"]
-        requests = [await client.publish_later(event(name, due_ms)) for name in ids]
+        with node.threads.held("_write"):
+            requests = [await client.publish_later(event(name, due_ms)) for name in ids]
+            await node.wait(1)
         responses: list[object] = []
         for request in requests:
             try:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 import msgspec
 
-from chronosdb.node.api.access import ACCOUNTS, ANONYMOUS, Action, Permission, Resource
+from chronosdb.node.api.access import ACCOUNTS, ANONYMOUS, Action, Needs, Permission, Resource
 from chronosdb.node.api.auth import audit
 from chronosdb.node.runtime import errors
 from chronosdb.wal import WalError
@@ -20,7 +20,9 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument
 
 logger = logging.getLogger(__name__)
 
-Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
+Method = TypeVar("Method", bound=Callable[..., Any])
+#: Validates and authorizes a call, given its arguments, of which the first is the session.
+_Check: TypeAlias = Callable[[tuple[Any, ...], dict[str, Any]], Needs]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,18 +64,14 @@ def operation(
         name = method.__name__
         OPERATIONS[name] = Operation(action, schema)
         signature = inspect.signature(method)
-        validate = _validator(signature, schema)
+        check = _checker(name, action, resource, also, _validator(signature, schema))
+        if not inspect.iscoroutinefunction(method):
+            assert not audited, "an audited operation must be async"
+            return _guarded_function(method, check)
 
         @wraps(method)
         async def guarded(session: Any, *args: Any, **kwargs: Any) -> Any:
-            if not session.prevalidated:
-                validate(session, *args, **kwargs)
-            needs: tuple[Permission, ...] = (
-                Permission(action, resource(session, *args, **kwargs)),
-            )
-            if also is not None:
-                needs += also(session, *args, **kwargs)
-            session.policy.authorize(session.principal, name, needs)
+            needs = check((session, *args), kwargs)
             try:
                 if audited and (
                     session.principal is not ANONYMOUS or needs[0].resource is ACCOUNTS
@@ -88,6 +86,38 @@ def operation(
         return cast("Method", guarded)
 
     return declare
+
+
+def _checker(
+    name: str,
+    action: Action,
+    resource: Callable[..., Resource],
+    also: Callable[..., Needs] | None,
+    validate: Callable[..., None],
+) -> _Check:
+    def check(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Needs:
+        session = args[0]
+        if not session.prevalidated:
+            validate(*args, **kwargs)
+        needs: Needs = (Permission(action, resource(*args, **kwargs)),)
+        if also is not None:
+            needs += also(*args, **kwargs)
+        session.policy.authorize(session.principal, name, needs)
+        return needs
+
+    return check
+
+
+def _guarded_function(method: Method, check: _Check) -> Method:
+    @wraps(method)
+    def guarded(*args: Any, **kwargs: Any) -> Any:
+        check(args, kwargs)
+        try:
+            return method(*args, **kwargs)
+        except WalError as error:
+            raise client_error(error) from error
+
+    return cast("Method", guarded)
 
 
 def client_error(error: ChronosError | WalError) -> ChronosError:

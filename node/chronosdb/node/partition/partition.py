@@ -53,6 +53,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Overloaded
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, LogName
+from chronosdb.wire.single import SingleEvent
 
 logger = logging.getLogger(__name__)
 
@@ -260,7 +261,7 @@ class Partition:
 
     def publish(
         self,
-        batch: EventBatch,
+        batch: EventBatch | SingleEvent,
         outcome: PublishOutcome,
         acks: int | None = None,
         token: bytes = b"",

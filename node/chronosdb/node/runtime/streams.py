@@ -1,22 +1,27 @@
 """Byte streams for incoming connections, and their TCP implementation.
 
 Event loop iterations and system calls dominate the cost of a request, so these streams save on
-both. They can send without starting a task. They also call recv only once the socket is readable,
-whereas trio's streams first try a recv that usually finds no data.
+both. They send and receive without resuming a task. They also call recv only once the socket is
+readable, whereas trio's streams first try a recv that usually finds no data.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import socket
-from typing import final
+from collections.abc import Callable
+from typing import TypeAlias, final
 
 import trio
 from typing_extensions import override
 
 from chronosdb.node.runtime import open_files
+from chronosdb.node.runtime.poller import Poller, current_poller
 
 _READ_BYTES = 64 * 1024
+
+#: Handles received data, which is valid only during the call, and returns whether it wants more.
+Receiver: TypeAlias = Callable[[bytes | bytearray | memoryview], bool]
 
 
 class Stream(trio.abc.HalfCloseableStream):
@@ -30,6 +35,16 @@ class Stream(trio.abc.HalfCloseableStream):
         """
         del data
         return 0
+
+    async def receive_while(self, receiver: Receiver) -> bool:
+        """Pass received data to `receiver` until it returns False; it may run in another task.
+
+        Returns False if the stream ended first. The receiver's exceptions are raised here.
+        """
+        while data := await self.receive_some(4 * _READ_BYTES):
+            if not receiver(data):
+                return True
+        return False
 
     def uses_reserved_descriptor(self) -> bool:
         """Return whether this connection took a file descriptor that is reserved for data files."""
@@ -53,6 +68,7 @@ class TcpStream(Stream):
         taken = connected.socket
         self._socket = socket.socket(taken.family, taken.type, taken.proto, taken.detach())
         self._socket.setblocking(False)
+        self._poller: Poller | None = None
 
     @property
     def raw_socket(self) -> socket.socket:
@@ -110,6 +126,26 @@ class TcpStream(Stream):
             raise self._broken(error) from error
 
     @override
+    async def receive_while(self, receiver: Receiver) -> bool:
+        if self._socket.fileno() == -1:
+            raise trio.ClosedResourceError("the connection was closed locally")
+        self._poller = poller = self._poller or current_poller()
+        buffer, count = poller.buffer, 0
+
+        def on_readable() -> bool:
+            nonlocal count
+            try:
+                count = self._socket.recv_into(buffer)
+            except BlockingIOError:
+                return True  # Spurious wakeup.
+            except OSError as error:
+                raise self._broken(error) from error
+            return count > 0 and receiver(buffer[:count])
+
+        await poller.watch(self._socket.fileno(), on_readable)
+        return count > 0
+
+    @override
     async def send_eof(self) -> None:
         await trio.lowlevel.checkpoint()
         try:
@@ -120,6 +156,8 @@ class TcpStream(Stream):
     @override
     async def aclose(self) -> None:
         if self._socket.fileno() != -1:
+            if self._poller is not None:
+                self._poller.forget(self._socket.fileno())
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
         await trio.lowlevel.checkpoint()

@@ -12,7 +12,7 @@ from typing import Final, final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.streams import Receiver, Stream
 from chronosdb.wire.errors import TlsError
 from chronosdb.wire.tls import TlsSession, is_tls
 
@@ -97,6 +97,28 @@ class TlsStream(Stream):
         except TlsError as error:
             raise trio.BrokenResourceError(error.message) from None
         return data
+
+    @override
+    async def receive_while(self, receiver: Receiver) -> bool:
+        assert isinstance(self._transport, Stream), "only accepted connections support this"
+        session, wants_more = self._session, True
+
+        def pass_on() -> bool:
+            nonlocal wants_more
+            while wants_more and (data := session.read(_READ_BYTES)):
+                wants_more = receiver(data)
+            return wants_more and not session.ended
+
+        def decrypt(records: bytes | bytearray | memoryview) -> bool:
+            session.receive_data(bytes(records))
+            return pass_on()
+
+        try:
+            if pass_on():
+                await self._transport.receive_while(decrypt)
+        except TlsError as error:
+            raise trio.BrokenResourceError(error.message) from None
+        return not wants_more
 
     @override
     async def send_eof(self) -> None:
@@ -210,6 +232,14 @@ class AcceptedStream(Stream):
         stream = self._stream or await self.handshake()
         first, self._first = self._first, b""
         return first or await stream.receive_some(max_bytes)
+
+    @override
+    async def receive_while(self, receiver: Receiver) -> bool:
+        stream = self._stream or await self.handshake()
+        first, self._first = self._first, b""
+        if first and not receiver(first):
+            return True
+        return await stream.receive_while(receiver)
 
     @override
     async def send_eof(self) -> None:

@@ -22,8 +22,9 @@ from chronosdb.node.runtime.future import await_callback
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.limits import MAX_TIME_MS
+from chronosdb.wire.single import SingleEvent, single_event
 
 
 def _also_change(session: object, topic: str, *_: object, **__: object) -> tuple[Permission]:
@@ -94,7 +95,7 @@ class EventOperations(BaseSession):
         return await self._backend.forwarder.change(request)
 
     @operation(Action.PUBLISH, on_topic, m.Publish)
-    async def submit_publish(
+    def submit_publish(
         self,
         topic: str,
         partition: int,
@@ -103,13 +104,16 @@ class EventOperations(BaseSession):
         acks: int | None = None,
         partitions: int = 0,
         done: Done[m.Published],
-    ) -> None:
-        """Queue a batch of events for writing to a partition that this node leads."""
-        checked, stored = self._admit_batch(batch), partial(_report, done)
-        (await self._partition(topic, partition, partitions)).publish(checked, stored, acks)
+    ) -> Work | None:
+        """Queue a batch of events for writing to a partition that this node leads.
+
+        If the partition must be opened first, return an async function that finishes the call. To
+        keep publishes in order, the caller must await it before submitting the next one.
+        """
+        return self._submit((topic, partition, partitions), batch, acks, b"", done)
 
     @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
-    async def submit_replace(
+    def submit_replace(
         self,
         topic: str,
         partition: int,
@@ -119,11 +123,10 @@ class EventOperations(BaseSession):
         acks: int | None = None,
         partitions: int = 0,
         done: Done[m.Published],
-    ) -> None:
-        """Queue a `replace` for a partition that this node leads."""
+    ) -> Work | None:
+        """Queue a `replace` for a partition that this node leads; see `submit_publish`."""
         self._backend.forwarder.require_upgraded("replacing events")
-        checked, stored = self._admit_batch(batch), partial(_report, done)
-        (await self._partition(topic, partition, partitions)).publish(checked, stored, acks, token)
+        return self._submit((topic, partition, partitions), batch, acks, token, done)
 
     @operation(Action.READ, on_topic, m.Get)
     async def submit_get(
@@ -222,6 +225,40 @@ class EventOperations(BaseSession):
             offsets, due_ms = page.rows.offsets.tolist(), range(start_ms, end_ms)
             count = await await_callback(partial(leader.cancel_many, offsets, due_ms))
         return m.CancelledWhere(NO_REQUEST, count, page.next)
+
+    def _submit(
+        self,
+        target: tuple[str, int, int],
+        blob: bytes | memoryview,
+        acks: int | None,
+        token: bytes,
+        done: Done[m.Published],
+    ) -> Work | None:
+        """Queue a batch for `target`: a topic, a partition and the expected partition count."""
+        if (single := single_event(blob)) is not None:
+            self.policy.charge(1)
+        batch = single or self._admit_batch(blob)
+        try:
+            leader = self._broker.partition(*target)
+        except Overloaded:
+            if not self._broker.unopened(*target[:2]):
+                raise
+            return partial(self._open_and_submit, target, batch, acks, token, done)
+        leader.publish(batch, partial(_report, done), acks, token)
+        return None
+
+    async def _open_and_submit(
+        self,
+        target: tuple[str, int, int],
+        batch: EventBatch | SingleEvent,
+        acks: int | None,
+        token: bytes,
+        done: Done[m.Published],
+    ) -> None:
+        try:
+            (await self._partition(*target)).publish(batch, partial(_report, done), acks, token)
+        except (ChronosError, WalError) as error:
+            done(client_error(error))
 
     def _admit_batch(self, blob: bytes | memoryview) -> EventBatch:
         """Validate a batch, and count its events against the user's publish rate."""

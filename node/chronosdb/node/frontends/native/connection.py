@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -22,7 +23,6 @@ from chronosdb.wire.limits import MAX_REASON_CHARS
 
 logger = logging.getLogger(__name__)
 
-_READ_BYTES: Final = 256 * 1024
 #: The maximum number of requests running in their own tasks, such as joining a group.
 _SLOW_REQUESTS: Final = 16
 #: The maximum number of requests awaiting a response.
@@ -76,6 +76,8 @@ class Connection:
         self._waiting_since_s: float | None = None
         #: When the incomplete frame started, or the last ping during it; None between frames.
         self._partial_since_s: float | None = None
+        #: The work that the reading task must finish before the next message is handled.
+        self._next: Work | None = None
 
     @property
     def inflight_bytes(self) -> int:
@@ -90,7 +92,7 @@ class Connection:
                 nursery.start_soon(self._write, nursery.cancel_scope)
                 with trio.CancelScope() as reading:
                     nursery.start_soon(self._watch_idle, reading)
-                    await self._read(nursery)
+                    await self._read()
                 if reading.cancelled_caught:
                     self.close(_TIMED_OUT)
                 self._outbox.close()
@@ -115,18 +117,17 @@ class Connection:
         await self._outbox.pump(self._sent)
         scope.cancel()
 
-    async def _read(self, nursery: trio.Nursery) -> None:
-        """Read and handle messages until the client disconnects or violates the protocol."""
+    async def _read(self) -> None:
+        """Read and handle messages until the client disconnects or violates the protocol.
+
+        Publishes are handled as they arrive, in `_received`. This task resumes only for the rest.
+        """
         try:
-            while data := await self._receive():
-                if self._outbox.closing:
-                    continue  # Do not buffer input that will never be handled.
-                self._protocol.receive_data(data)
-                while (message := self._protocol.next_message()) is not None:
-                    await self._handle(nursery, message)
-                    if self._overloaded():
-                        await self._wait_for_capacity()
-                self._partial_since_s = self._ping_if_slow() if self._protocol.cut else None
+            self._waiting_since_s = trio.current_time()
+            while await self._stream.receive_while(self._received):
+                while self._next is not None:
+                    await self._next()
+                    self._next = self._handle_buffered()
         except ProtocolError as error:
             logger.info("closing a client connection after a protocol error: %s", error)
             self.close(f"protocol error: {error}")
@@ -145,14 +146,36 @@ class Connection:
         self._send(m.Ping(0))
         return now_s
 
-    async def _receive(self) -> bytes | bytearray:
-        self._waiting_since_s = trio.current_time()
-        data = await self._stream.receive_some(_READ_BYTES)
+    def _received(self, data: bytes | bytearray | memoryview) -> bool:
+        """Handle data from the client; return False if the reading task must take over."""
+        if self._outbox.closing:
+            return True  # Do not buffer input that will never be handled.
         self._waiting_since_s = None
         if self._outbox.held:
             self._outbox.held = False
             self._requests.session.wake()
-        return data
+        self._protocol.receive_data(data)
+        self._next = self._handle_buffered()
+        return self._next is None
+
+    def _handle_buffered(self) -> Work | None:
+        """Handle the received messages until one may have to wait, and return the work for it."""
+        protocol = self._protocol
+        while protocol.cut:
+            if self._overloaded():
+                return self._wait_for_capacity
+            message = protocol.next_message()
+            if message is None:
+                self._partial_since_s = self._ping_if_slow()
+                break
+            if not isinstance(message, (m.Publish, m.Replace)):
+                return partial(self._handle, message)
+            if (work := self._requests.publish(message)) is not None:
+                return work
+        else:
+            self._partial_since_s = None
+        self._waiting_since_s = trio.current_time()
+        return None
 
     async def _watch_idle(self, reading: trio.CancelScope) -> None:
         """Stop reading from the connection when the client has sent nothing for too long.
@@ -169,6 +192,8 @@ class Connection:
                     self._send(m.Ping(0))
                 await trio.sleep_until(until_s if paused else pause_at_s)
                 # If the process was paused, let the reader see the data that arrived meanwhile.
+                # That takes one turn of the event loop to receive it, and one to handle it.
+                await trio.lowlevel.checkpoint()
                 await trio.lowlevel.checkpoint()
             else:
                 reading.cancel()
@@ -196,14 +221,14 @@ class Connection:
             with trio.fail_after(self._options.idle_timeout_s):
                 await self._progress.wait()
 
-    async def _handle(self, nursery: trio.Nursery, message: m.Message) -> None:
+    async def _handle(self, message: m.Message) -> None:
         if isinstance(message, m.Closing):
             self._outbox.close()
             return
         work = await self._requests.handle(message)
         if work is not None:
             await self._slow.acquire()
-            nursery.start_soon(self._run_work, work)
+            self._spawn(partial(self._run_work, work))
 
     async def _run_work(self, work: Work) -> None:
         try:
@@ -224,16 +249,16 @@ class Connection:
         )
 
     def _send(self, message: m.Message) -> None:
-        is_closing = isinstance(message, m.Closing)
-        if not self._outbox.closing and (self._protocol.state is not State.CLOSED or is_closing):
-            self._outbox.add(self._protocol.send(message), immediate=self._is_idle)
+        outbox = self._outbox
+        is_closing = type(message) is m.Closing
+        if not outbox.closing and (self._protocol.state is not State.CLOSED or is_closing):
+            # Responses share a write if more of them are coming. Due events do not wait for them.
+            immediate = self._waiting_since_s is not None and (
+                not self._requests.unanswered or isinstance(message, m.Deliver)
+            )
+            outbox.add(self._protocol.send(message), immediate=immediate)
         if is_closing:
-            self._outbox.close()
-
-    @property
-    def _is_idle(self) -> bool:
-        """Whether all requests have been answered and the node is waiting for the next one."""
-        return self._waiting_since_s is not None and not self._requests.unanswered
+            outbox.close()
 
     def _sent(self, freed_capacity: bool) -> None:
         self._progress.set()

@@ -117,7 +117,7 @@ class Requests:
         self.pinged = False
 
     async def handle(self, message: m.Message) -> Work | None:
-        """Start handling a client request. Errors are sent to the client as responses.
+        """Start handling a request other than a publish. Errors are sent as responses.
 
         If the request needs a task of its own, return the async function to run in that task.
 
@@ -135,6 +135,35 @@ class Requests:
         except ChronosError as error:
             self._respond(number, None, error)
             return None
+
+    def publish(self, message: m.Publish | m.Replace) -> Work | None:
+        """Queue a publish. If work is returned, it must finish before the next request starts."""
+        nbytes = len(message.batch)
+        self.unanswered += 1
+        self.inflight_bytes += nbytes
+        done = partial(self._published, message.request, nbytes)
+        submit = self.session.submit_publish
+        if type(message) is m.Replace:
+            submit = partial(self.session.submit_replace, token=message.token)
+        try:
+            work = submit(
+                message.topic,
+                message.partition,
+                message.batch,
+                acks=message.acks,
+                partitions=message.partitions,
+                done=done,
+            )
+        except ChronosError as error:
+            done(error)
+            return None
+        if message.topic not in self._followed:
+            self._follow(message.topic)
+        return work
+
+    def _published(self, number: int, nbytes: int, result: m.Published | ChronosError) -> None:
+        self.inflight_bytes -= nbytes
+        self._respond(number, None, result)
 
     def leaders_changed(self, topics: frozenset[str]) -> None:
         """Tell the client that partition leaders changed, for each of `topics` that it uses."""
@@ -175,9 +204,7 @@ class Requests:
 
     async def _start(self, number: int, message: m.Message) -> Work | None:
         work: Work | None = None
-        if isinstance(message, (m.Publish, m.Replace)):
-            await self._publish(message)
-        elif route := _PIPELINED.get(type(message)):
+        if route := _PIPELINED.get(type(message)):
             done = partial(self._respond, number, route.response)
             work = await route.operation(self.session, **_arguments(message), done=done)
         elif route := _IMMEDIATE.get(type(message)):
@@ -199,27 +226,6 @@ class Requests:
             assert isinstance(message, m.Pong), f"no route for {type(message).__name__}"
             self.unanswered -= 1  # A response to the node's own ping.
         return work
-
-    async def _publish(self, message: m.Publish | m.Replace) -> None:
-        nbytes = len(message.batch)
-
-        def done(result: m.Published | ChronosError) -> None:
-            self.inflight_bytes -= nbytes
-            self._respond(message.request, None, result)
-
-        submit = self.session.submit_publish
-        if isinstance(message, m.Replace):
-            submit = partial(self.session.submit_replace, token=message.token)
-        await submit(
-            message.topic,
-            message.partition,
-            message.batch,
-            acks=message.acks,
-            partitions=message.partitions,
-            done=done,
-        )
-        self._follow(message.topic)
-        self.inflight_bytes += nbytes
 
     def _transaction(self, message: m.Commit | m.Transact) -> Work:
         route = Route(Session.commit) if isinstance(message, m.Commit) else Route(Session.transact)

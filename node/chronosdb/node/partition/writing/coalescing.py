@@ -2,6 +2,9 @@
 
 Otherwise, concurrent single-event publishes would each cost a record header, a checksum, a cache
 entry and a separate copy operation in every delivery.
+
+Adjacent publishes of one event are combined before they are validated against the partition's
+state (`gather_singles`), so that they share that work too. Others are merged afterwards.
 """
 
 from __future__ import annotations
@@ -13,14 +16,37 @@ from typing import Final, TypeAlias
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.writing.proposals import PublishProposal
+from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.wal import Draft
 from chronosdb.wire import BatchBuilder, EventBatch
+from chronosdb.wire.single import SingleEvent
 
 #: Maximum size of a coalesced batch; small, because coalescing copies the events.
 COALESCED_BYTES: Final = 64 * 1024
 
 #: A stored batch and its offsets by id.
 Published: TypeAlias = tuple[Stored, Mapping[bytes, int]]
+
+
+def gather_singles(proposals: Sequence[Proposal]) -> Iterator[Proposal | list[PublishProposal]]:
+    """Yield write requests in order, with adjacent one-event publishes collected into lists."""
+    run: list[PublishProposal] = []
+    size = 0
+    for proposal in proposals:
+        if type(proposal) is PublishProposal and type(proposal.events) is SingleEvent:
+            size += proposal.nbytes
+            if size > COALESCED_BYTES:
+                yield run
+                run, size = [], proposal.nbytes
+            run.append(proposal)
+            continue
+        if run:
+            yield run
+            run, size = [], 0
+        yield proposal
+    if run:
+        yield run
 
 
 def coalesce(

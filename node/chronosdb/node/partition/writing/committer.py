@@ -23,13 +23,14 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks, Deposed, Replication, unless_corrupt
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
-from chronosdb.node.partition.writing.coalescing import Published, coalesce
+from chronosdb.node.partition.writing.coalescing import Published, coalesce, gather_singles
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deferred_responses import DeferredResponses
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
+from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Staging
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
@@ -95,6 +96,36 @@ class _Decisions:
     drafts: list[Draft] = field(default_factory=list)
     refused: list[tuple[Proposal, ChronosError]] = field(default_factory=list)
     reads: list[tuple[Proposal, ReadNeeded]] = field(default_factory=list)
+
+    def add(self, proposal: Proposal) -> None:
+        """Decide a request, unless the group already needs too many reads."""
+        if len(self.reads) == _READS_MAX:
+            return
+        try:
+            draft = proposal.decide(self.staging)
+        except ReadNeeded as needed:
+            self.reads.append((proposal, needed))
+        except ChronosError as error:
+            self.refused.append((proposal, error))
+        except (CorruptRecord, OutOfFiles, OutOfRange) as error:
+            self.refused.append((proposal, errors.from_log_error(error)))
+        else:
+            self.accepted.append(proposal)
+            if draft is not None:
+                self.drafts.append(draft)
+
+    def add_singles(self, singles: Sequence[PublishProposal]) -> None:
+        """Decide one-event publishes, all at once if each of them can be stored."""
+        try:
+            draft = None if self.reads else PublishProposal.decide_together(singles, self.staging)
+        except (ChronosError, CorruptRecord, OutOfFiles, OutOfRange):
+            draft = None
+        if draft is None:
+            for single in singles:
+                self.add(single)
+        else:
+            self.accepted += singles
+            self.drafts.append(draft)
 
 
 class Committer:
@@ -392,21 +423,11 @@ class Committer:
         next_offset = self._log.next_offset
         staging = Staging(now_ms, state, state.epoch, self._events, next_offset, self._limits)
         decisions = _Decisions(staging)
-        for proposal in proposals:
-            try:
-                draft = proposal.decide(staging)
-            except ReadNeeded as needed:
-                decisions.reads.append((proposal, needed))
-                if len(decisions.reads) == _READS_MAX:
-                    break
-            except ChronosError as error:
-                decisions.refused.append((proposal, error))
-            except (CorruptRecord, OutOfFiles, OutOfRange) as error:
-                decisions.refused.append((proposal, errors.from_log_error(error)))
+        for item in gather_singles(proposals):
+            if isinstance(item, list):
+                decisions.add_singles(item)
             else:
-                decisions.accepted.append(proposal)
-                if draft is not None:
-                    decisions.drafts.append(draft)
+                decisions.add(item)
         return decisions
 
     async def _read_for(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import compress
-from typing import Final, NamedTuple
+from functools import cached_property, partial
+from itertools import compress, count
+from typing import Final, NamedTuple, cast
 
 import numpy as np
 
@@ -23,6 +23,7 @@ from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, ids_taken
+from chronosdb.wire.single import SingleEvent, join_events
 
 #: Approximate bytes of a record besides its body.
 _OVERHEAD: Final = 128
@@ -57,17 +58,46 @@ class PublishProposal:
     exclusive = False
 
     def __init__(
-        self, batch: EventBatch, outcome: PublishOutcome, acks: Acks = Acks.QUORUM
+        self, batch: EventBatch | SingleEvent, outcome: PublishOutcome, acks: Acks = Acks.QUORUM
     ) -> None:
         self.acks = acks
-        self._batch = batch
+        self.events = batch
         self._outcome = outcome
         self._placement: Placement | None = None
-        #: Whether event i equals the stored event at an offset, by (i, offset).
-        self._same: dict[tuple[int, int], bool] = {}
-        #: The comparisons that were made with events read from disk.
-        self._read: set[tuple[int, int]] = set()
         self.nbytes = len(batch.blob) + _OVERHEAD
+
+    @cached_property
+    def _batch(self) -> EventBatch:
+        events = self.events
+        return events if isinstance(events, EventBatch) else EventBatch(events.blob)
+
+    @cached_property
+    def _same(self) -> dict[tuple[int, int], bool]:
+        """Whether event i equals the stored event at an offset, by (i, offset)."""
+        return {}
+
+    @cached_property
+    def _read(self) -> set[tuple[int, int]]:
+        """The comparisons that were made with events read from disk."""
+        return set()
+
+    @classmethod
+    def decide_together(cls, singles: Sequence[PublishProposal], staging: Staging) -> Draft | None:
+        """Build one PUBLISH record for requests that each hold a `SingleEvent`.
+
+        Return None if an id is not new. After that or an error nothing is staged, and the requests
+        must be decided one by one, because their outcomes may differ.
+        """
+        events = cast("list[SingleEvent]", [single.events for single in singles])
+        ids, start = [event.message_id for event in events], staging.next_offset
+        offsets = dict(zip(ids, count(start)))
+        if len(offsets) < len(ids) or staging.find(ids) is not None:
+            return None
+        batch = join_events(events, staging.now_ms)
+        staging.add(Stored(batch, start, staging.now_ms), offsets)
+        for offset, single in enumerate(singles, start):
+            single._placement = Placement(offset)  # noqa: SLF001 - an instance of this class
+        return records.publish(batch, staging.now_ms, staging.epoch)
 
     def decide(self, staging: Staging) -> Draft | None:
         """Build the PUBLISH record, or return None if all events are duplicates.

@@ -12,6 +12,7 @@ from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects, Verb
+from chronosdb.wire.single import SingleEvent
 
 
 class ReplaceProposal(PublishProposal):
@@ -21,7 +22,7 @@ class ReplaceProposal(PublishProposal):
     """
 
     def __init__(
-        self, batch: EventBatch, outcome: PublishOutcome, acks: Acks, token: bytes
+        self, batch: EventBatch | SingleEvent, outcome: PublishOutcome, acks: Acks, token: bytes
     ) -> None:
         super().__init__(batch, outcome, acks)
         self._token = token

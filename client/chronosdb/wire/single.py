@@ -1,0 +1,61 @@
+"""Batches of exactly one event, which are read without the fixed cost of columnar decoding."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from itertools import chain
+from typing import ClassVar, Final
+
+from msgspec import Struct
+
+from chronosdb.wire.batch import NOW, RELATIVE, EventBatch
+from chronosdb.wire.limits import MAX_KEY_BYTES, MAX_MESSAGE_ID_BYTES, MAX_META_BYTES, MAX_TIME_MS
+
+#: The count and the fixed columns of a batch of one event.
+_HEAD: Final = struct.Struct("<IqIIHBB")
+_HEAD_BYTES: Final = _HEAD.size
+#: Larger batches gain little from this module. The payload limit is above this size.
+_MAX_BYTES: Final = 16 * 1024
+
+
+class SingleEvent(Struct, frozen=True, gc=False):
+    """An encoded batch of one small event that is within all limits."""
+
+    count: ClassVar[int] = 1
+    blob: bytes
+    #: The count, followed by the event's value in each fixed column.
+    head: tuple[int, ...]
+    message_id: bytes
+    body: bytes
+
+
+def single_event(blob: bytes | memoryview) -> SingleEvent | None:
+    """Parse a valid batch of one small event without an expiry; return None for anything else."""
+    size = len(blob)
+    if not _HEAD_BYTES < size <= _MAX_BYTES:
+        return None
+    count, due_ms, payload_len, meta_len, key_len, id_len, flags = head = _HEAD.unpack_from(blob)
+    body_at = _HEAD_BYTES + id_len
+    if count != 1 or flags > RELATIVE or body_at + key_len + meta_len + payload_len != size:
+        return None
+    if (
+        not 0 < id_len <= MAX_MESSAGE_ID_BYTES
+        or key_len > MAX_KEY_BYTES
+        or meta_len > MAX_META_BYTES
+        or due_ms > MAX_TIME_MS
+    ):
+        return None
+    blob = bytes(blob)
+    return SingleEvent(blob, head, blob[_HEAD_BYTES:body_at], blob[body_at:])
+
+
+def join_events(events: Sequence[SingleEvent], now_ms: int) -> EventBatch:
+    """Combine single events into one batch, replacing the due time NOW with `now_ms`."""
+    n = len(events)
+    _, dues, *others = zip(*[event.head for event in events], strict=True)
+    if NOW in dues:
+        dues = tuple(now_ms if due_ms == NOW else due_ms for due_ms in dues)
+    columns = struct.pack(f"<I{n}q{2 * n}I{n}H{2 * n}B", n, *dues, *chain(*others))
+    ids, bodies = [event.message_id for event in events], [event.body for event in events]
+    return EventBatch(b"".join((columns, *ids, *bodies)))
