@@ -75,6 +75,7 @@ REQUESTS = [
     (m.DeleteSchedule(0, "s"), "administer schedule idle"),
     (m.PreviewSchedule(0, "s", None, 1), "describe schedule idle"),
     (m.PreviewSchedule(0, DAILY, None, 1), "describe session"),
+    (m.ReadTimeline(0, "t"), "describe cluster, describe topic t"),
     (m.Stats(0), "describe cluster"),
     (m.DescribeCluster(0, "idle"), "describe cluster, describe topic idle"),
     (m.AddNode(0, "n2", "n2:1", ""), "operate cluster"),

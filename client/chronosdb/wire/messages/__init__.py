@@ -145,6 +145,14 @@ from chronosdb.wire.messages.schedules import (
     Timetable,
 )
 from chronosdb.wire.messages.stats import NodeStats, Stats, StatsReply, TopicStats
+from chronosdb.wire.messages.timeline import (
+    Activity,
+    ReadTimeline,
+    TimeAxis,
+    Timeline,
+    TimelineReply,
+    TopicTimeline,
+)
 from chronosdb.wire.messages.topics import (
     CreateTopic,
     DeleteTopic,
@@ -210,6 +218,7 @@ ClientMessage: TypeAlias = (
     | ReplayCredit
     | ReplayEnd
     | Stats
+    | ReadTimeline
     | DescribeCluster
     | AddNode
     | DrainNode
@@ -268,6 +277,7 @@ ServerMessage: TypeAlias = (
     | Replayed
     | ReplayEnd
     | StatsReply
+    | TimelineReply
     | ClusterReply
     | Moves
     | UpgradeReply
@@ -307,6 +317,7 @@ LARGE_TAGS: Final = frozenset(
         140,
         141,
         142,
+        191,
     }
     | {120, 121, 122, 123}
 )
@@ -328,6 +339,7 @@ __all__ = [
     "Access",
     "AccessReply",
     "Ack",
+    "Activity",
     "AddNode",
     "Answer",
     "CancelWhere",
@@ -420,6 +432,7 @@ __all__ = [
     "PutSchedule",
     "ReadLog",
     "ReadMetadata",
+    "ReadTimeline",
     "Reason",
     "Rebalance",
     "Recall",
@@ -453,12 +466,16 @@ __all__ = [
     "StatsReply",
     "Subscribe",
     "SubscriptionId",
+    "TimeAxis",
+    "Timeline",
+    "TimelineReply",
     "Timetable",
     "TokenInfo",
     "TopicEffects",
     "TopicInfo",
     "TopicReply",
     "TopicStats",
+    "TopicTimeline",
     "TopicsReply",
     "Transact",
     "TransferLeader",

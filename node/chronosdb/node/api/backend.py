@@ -18,6 +18,7 @@ from chronosdb.node.groups.letter_retry import LetterRetrier
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.stats import Stats
+from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.schedules.schedules import Schedules
 
 
@@ -43,6 +44,7 @@ class Backend:
     letters: LetterRetrier
     schedules: Schedules
     stats: Stats
+    timelines: Timelines
     admin: Administration
     exporter: Exporter
     accounts: Accounts

@@ -47,6 +47,7 @@ from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import PrometheusExporter
 from chronosdb.node.monitoring.stats import NodeDetails, Stats
+from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -297,6 +298,7 @@ class Node:
             LetterRetrier(broker, consumers, metadata, fanout),
             schedules,
             Stats(env, broker, details, server.traffic),
+            Timelines(broker, metadata, fanout, env.clock.now_ms),
             mode.administration(),
             Exporter(identity.cluster_id, metadata, broker, env.threads),
             accounts,

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
-from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
+from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC, MAX_TIME_MS
 from chronosdb.wire.messages import Message, Millis, Name, PartitionId
 from chronosdb.wire.messages.base import ChosenOf, Count
 from chronosdb.wire.messages.dead_letters import LetterIds
@@ -225,6 +225,20 @@ class KafkaAddress(Message, frozen=True, array_like=True, tag=261):
     )
 
 
+class ReportTimeline(Message, frozen=True, array_like=True, tag=250):
+    """Request a node's part of the timeline at the sender's time. Response: `TimelineReport`."""
+
+    now_ms: Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
+
+
+class TimelineReport(Message, frozen=True, array_like=True, tag=251):
+    """The counts of the partitions that a node leads."""
+
+    topics: list[m.TopicTimeline]
+    #: By topic, since the node started: events published, events fired, the lateness histogram.
+    totals: dict[str, list[int]]
+
+
 PeerRequest: TypeAlias = (
     m.Publish
     | m.Get  # Needs feature level 1.
@@ -244,6 +258,7 @@ PeerRequest: TypeAlias = (
     | ForwardTransact  # Needs feature level 1.
     | RelayEffects  # Needs feature level 1.
     | ReadNode
+    | ReportTimeline  # Needs feature level 1.
     | GetKafkaAddress  # Needs feature level 1.
     | RetryLetters
 )
@@ -263,6 +278,7 @@ PeerResponse: TypeAlias = (
     | m.Committed
     | EffectsApplied
     | NodeReading
+    | TimelineReport
     | KafkaAddress
 )
 

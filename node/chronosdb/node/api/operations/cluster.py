@@ -41,6 +41,20 @@ class ClusterOperations(BaseSession):
         topics = [topic for topic in stats.topics if self._may_describe_topic(topic.name)]
         return replace(stats, topics=topics, log_bytes=sum(topic.log_bytes for topic in topics))
 
+    @operation(Action.DESCRIBE, on_cluster, m.ReadTimeline, also=_describe_topic)
+    async def timeline(self, topic: str | None = None) -> m.Timeline:
+        """Return the cluster's timeline for `topic`, or for all that the principal may describe."""
+        if topic is not None:
+            self._broker.topic(topic)
+        timeline = await self._backend.timelines.read(
+            lambda name: topic in {None, name} and self._may_describe_topic(name)
+        )
+        topics = []
+        for one in timeline.topics:
+            groups = [g for g in one.lag if self._may(Action.DESCRIBE, Kind.GROUP, one.name, g)]
+            topics.append(replace(one, lag={group: one.lag[group] for group in groups}))
+        return replace(timeline, topics=topics)
+
     @operation(Action.DESCRIBE, on_cluster, m.DescribeCluster, also=_describe_topic)
     async def describe_cluster(self, topic: str | None = None) -> m.ClusterReply:
         """Return the cluster's nodes and problems, and the replicas of `topic` if given."""

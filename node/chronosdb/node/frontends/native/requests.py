@@ -68,6 +68,7 @@ _CONCURRENT: Final[dict[type, Route]] = {
     m.PauseSchedule: Route(Session.pause_schedule, m.ScheduleReply),
     m.DeleteSchedule: Route(Session.delete_schedule),
     m.PreviewSchedule: Route(Session.preview_schedule, m.Preview),
+    m.ReadTimeline: Route(Session.timeline, m.TimelineReply),
     m.Stats: Route(Session.stats, m.StatsReply),
     m.DescribeCluster: Route(Session.describe_cluster),
     m.AddNode: Route(Session.add_node),

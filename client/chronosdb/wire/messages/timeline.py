@@ -1,0 +1,74 @@
+"""The cluster's pending events by due time, and its recent lateness."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from chronosdb.wire.messages.base import Answer, Message, Name, RequestId
+
+
+class TimeAxis(Struct, frozen=True, array_like=True):
+    """`size` consecutive time buckets of `step_ms`. The first one contains the present."""
+
+    name: str
+    start_ms: int
+    step_ms: int
+    size: int
+
+
+class TopicTimeline(Struct, frozen=True, array_like=True):
+    """A topic's counts, summed over the cluster.
+
+    Attributes:
+        unknown: The number of partitions that did not report, and are missing from the counts.
+        overdue_ms: How long the earliest due event has been waiting to fire.
+        dead_letters: For a dead-letter topic, the letters not yet retried, redriven or purged.
+        lag: The fired events that each consumer group has not finished with.
+        due: The pending events in each bucket, one axis after another; empty if none is pending.
+    """
+
+    name: str
+    partitions: int
+    unknown: int
+    pending: int
+    overdue_ms: int
+    dead_letters: int
+    lag: dict[str, int]
+    due: list[int]
+
+
+class Activity(Struct, frozen=True, array_like=True):
+    """The events published and fired in a short period, and the lateness of first deliveries.
+
+    The percentiles are upper bounds of histogram buckets, at most an hour. They are None if nothing
+    was delivered.
+    """
+
+    end_ms: int
+    duration_ms: int
+    published: int
+    fired: int
+    p50_ms: int | None
+    p99_ms: int | None
+
+
+class Timeline(Struct, frozen=True, array_like=True):
+    """The counts as of `now_ms`. `activity` covers only periods in which it was being polled."""
+
+    now_ms: int
+    axes: list[TimeAxis]
+    topics: list[TopicTimeline]
+    activity: list[Activity]
+
+
+class ReadTimeline(Message, frozen=True, array_like=True, tag=190):
+    """Request the timeline of one topic, or of all. Any node accepts the request."""
+
+    request: RequestId
+    topic: Name | None
+
+
+class TimelineReply(Answer, frozen=True, array_like=True, tag=191):
+    """The response to `ReadTimeline`."""
+
+    timeline: Timeline
