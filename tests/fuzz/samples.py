@@ -37,6 +37,7 @@ COPY = m.CopyState("n1", True, False, 0)
 NODE = m.NodeState("n1", "n1:9000", "n1:9001", "r1", "alive", True, True, 5, -3, "0.1.0", 2, 3)
 CLUSTER = m.ClusterState("c1", "n1", "n2", [NODE], 6, 0, 1, 2)
 PLACE = m.ReplayPlace(9, 3, 0)
+_COMMITTED = m.CommittedRange(0, 4096, 2)
 
 _LOG = m.LogName("orders", 1, 0)
 _POINT = m.LogPoint(0, 0, 0, 0, 0)
@@ -86,6 +87,8 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.SettleDeadLetters(1, "orders.dlq", 0, _RUNS, "redriven"),
     m.RetryDeadLetters(1, "orders", ["pay-42"], "billing", 100, [(0, 3, 9)]),
     m.Replay(1, 3, "orders", 0, "scheduled", 0, None, b"u7", False, PLACE, 2**20),
+    m.LocateReplay(1, "orders", 0, "fired", 0, PLACE),
+    m.FollowerReplay(1, 3, "orders", 0, "fired", 0, None, None, False, PLACE, 2**20, _COMMITTED),
     m.ReplayCredit(3, 2**20),
     m.ReplayEnd(3),
     m.Stats(1),
@@ -150,6 +153,7 @@ FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.GroupMoved(1, [m.GroupMove(0, 5, 0, 9)]),
     m.DeadLettersPage(1, _I64S, _I64S, _I64S, _BATCH, 9, 7),
     m.DeadLettersRetried(1, 2, 0, [(0, 5, 9)]),
+    m.ReplayLocated(1, PLACE, _COMMITTED, ["n2:9000"]),
     m.ReplayOpened(1, PLACE),
     m.Replayed(3, _I64S, _I64S, _EMPTY, _EMPTY, _BATCH),
     m.ReplayEnd(3, "not_found", "no such topic", False, {}),

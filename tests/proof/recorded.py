@@ -211,6 +211,7 @@ class Recorded:
         partition: int | None = None,
         key: bytes | None = None,
         follow: bool = False,
+        from_followers: bool = False,
     ) -> RecordedReplay:
         """Start a recorded replay. Use `RecordedReplay.resumed` to continue it later."""
         terms: dict[str, Any] = {
@@ -220,6 +221,7 @@ class Recorded:
             "partition": partition,
             "key": key,
             "follow": follow,
+            "from_followers": from_followers,
         }
         return RecordedReplay(self, topic, terms)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from itertools import count
+from itertools import count, cycle
 from typing import Final, final
 
 import trio
@@ -240,6 +240,7 @@ class Clerk(Actor):
 
     def __init__(self, world: World, name: str, shelf: EventPool) -> None:
         super().__init__(world, name)
+        self._from_followers = cycle((True, True, False))
         self._event_pool = shelf
 
     async def work(self) -> None:
@@ -277,7 +278,7 @@ class Clerk(Actor):
 
     async def _replay(self, db: Recorded) -> None:
         by = self.random.choice(("offset", "published", "fired", "scheduled"))
-        replay = db.replay(TOPIC, by=by)
+        replay = db.replay(TOPIC, by=by, from_followers=next(self._from_followers))
         left_after = self.random.choice((1, 30, 1_000_000))
         seen: AsyncIterator[object] = aiter(replay)
         with suppress(StopAsyncIteration):

@@ -492,6 +492,7 @@ class Client:
         follow: bool = False,
         speed: float | None = None,
         token: bytes | None = None,
+        from_followers: bool = False,
     ) -> Replay:
         """Iterate over stored events, each once, without affecting any consumer group.
 
@@ -512,6 +513,9 @@ class Client:
             speed: Reproduce the original intervals between events, sped up by this factor.
             token: A `ReplayedEvent.token` to resume after. Pass the same other arguments as in the
                 original call.
+            from_followers: Read from in-sync followers, to take load off the leaders. The events
+                are the same. A leader serves them if no follower can, and always serves the new
+                events that `follow` waits for.
 
         Raises:
             InvalidArgument: an argument is invalid, or `follow` is used with by="scheduled".
@@ -525,6 +529,7 @@ class Client:
             key=key,
             partition=partition,
             now_ms=self._seams.now_ms,
+            from_followers=from_followers,
         )
         return Replay(
             self._cluster,

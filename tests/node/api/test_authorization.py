@@ -51,6 +51,13 @@ REQUESTS = [
     (m.Recall(0, SUBSCRIPTION, 1), "consume session"),
     (m.Unsubscribe(0, SUBSCRIPTION), "consume session"),
     (m.Replay(0, 1, "idle", 0, "offset", None, None, None, False, None, 99), "read topic idle"),
+    (m.LocateReplay(0, "idle", 0, "offset", None, None), "read topic idle"),
+    (
+        m.FollowerReplay(
+            0, 2, "idle", 0, "offset", None, None, None, False, None, 99, m.CommittedRange(0, 0, 1)
+        ),
+        "read topic idle",
+    ),
     (m.ListTopics(0), "describe session"),
     (m.DescribeTopic(0, "idle"), "describe topic idle"),
     (m.CreateTopic(0, "new", 1, {}), "administer topic new"),

@@ -43,6 +43,11 @@ _BATCH_EVENTS: Final = 500
 @click.option("--key", help="Only events published with this key.")
 @click.option("--follow", is_flag=True, help="Keep printing new events until interrupted.")
 @click.option(
+    "--from-followers",
+    is_flag=True,
+    help="Read from in-sync replicas where possible, to take load off the partition leaders.",
+)
+@click.option(
     "--speed",
     type=click.FloatRange(min=0, min_open=True),
     metavar="N",
@@ -62,6 +67,7 @@ def replay(
     partition: int | None,
     key: str | None,
     follow: bool,
+    from_followers: bool,
     speed: float | None,
     limit: int | None,
 ) -> None:
@@ -81,6 +87,7 @@ def replay(
             partition=partition,
             key=None if key is None else os.fsencode(key),
             follow=follow,
+            from_followers=from_followers,
             speed=speed,
         )
         await _print(app, topic, by, begin, limit, follow=follow)

@@ -31,6 +31,8 @@ class ReplayOptions:
     end: int | None
     key: bytes | None
     partition: int | None
+    #: Not part of a resume token, which is valid on every replica.
+    from_followers: bool = False
 
     def partitions(self, count: int) -> Sequence[int]:
         """Return the partitions that can hold matching events."""
@@ -83,6 +85,7 @@ def replay_options(
     key: Key | None,
     partition: int | None,
     now_ms: Callable[[], int],
+    from_followers: bool = False,
 ) -> ReplayOptions:
     """Validate the arguments of `Client.replay`.
 
@@ -103,6 +106,7 @@ def replay_options(
         None
         if partition is None
         else check_count("partition", partition, 0, MAX_PARTITIONS_PER_TOPIC - 1),
+        from_followers,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -17,13 +18,15 @@ from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, NotFound, ProtocolError, error_from_wire
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound, ProtocolError, error_from_wire
 from chronosdb.wire.limits import MAX_REPLAYS
 from chronosdb.wire.messages.replay import NO_CUT
 
 #: The read-ahead of a whole replay, and the minimum per stream.
 _AHEAD_BYTES: Final = 4 * 1024 * 1024
 _AHEAD_BYTES_MIN: Final = 64 * 1024
+#: The time for a follower to accept a connection and a stream, before the next replica is tried.
+_FOLLOWER_TIMEOUT_S: Final = 2.0
 
 
 class Wakeup:
@@ -82,6 +85,14 @@ class Source:
         self._unsent_credits = 0
         self._ended = False
         self._failure: ChronosError | None = None
+        self._on_follower = False
+        #: The addresses of the followers tried so far. Each is tried once, and the leader last.
+        self._tried: set[str] = set()
+
+    @property
+    def prefers_follower(self) -> bool:
+        """Whether to try followers first. New events are always read from the leader."""
+        return self._options.from_followers and not self._follows
 
     @property
     def where(self) -> Partition:
@@ -137,11 +148,38 @@ class Source:
         self._ended = False
         self._follows = True
 
-    def send_request(self, connection: Connection, *, ahead: bool) -> ResponseFuture:
+    def locate_request(self, request: int) -> m.LocateReplay:
+        """Build the request that asks the leader for this stream's bounds and followers."""
+        options = self._options
+        return m.LocateReplay(
+            request, options.topic, self.partition, options.by, options.start, self.place
+        )
+
+    async def open_on_follower(self, cluster: Cluster, located: m.ReplayLocated) -> None:
+        """Open the stream on the first follower that accepts it; leave it closed if none does."""
+        self.opened(located.place)
+        for address in [one for one in located.followers if one not in self._tried]:
+            accepted = False
+            with suppress(ChronosError), anyio.move_on_after(_FOLLOWER_TIMEOUT_S):
+                connection = await cluster.node(address)
+                try:
+                    reply = self.send_request(connection, ahead=True, committed=located.committed)
+                    await reply.wait(m.ReplayOpened)
+                    accepted = True
+                finally:
+                    if not accepted:
+                        self.abandon()
+            self._tried.add(address)
+            if self.has_head or not self.closed:
+                return
+
+    def send_request(
+        self, connection: Connection, *, ahead: bool, committed: m.CommittedRange | None = None
+    ) -> ResponseFuture:
         """Ask the node to open this replay stream.
 
         If `ahead` is true, the node starts sending events. Otherwise it only reports the stream's
-        starting point.
+        starting point. If the node is a follower, `committed` must give the leader's log range.
         """
         assert self.closed
         assert not self._chunks
@@ -149,8 +187,10 @@ class Source:
         self._granted, self._unsent_credits = self._ahead_bytes if ahead else 0, 0
         connection.bind_replay(self._stream, self._receive)
         options = self._options
+        self._on_follower = committed is not None
+        message = m.Replay if committed is None else partial(m.FollowerReplay, committed=committed)
         return connection.send_request(
-            lambda request: m.Replay(
+            lambda request: message(
                 request,
                 self._stream,
                 options.topic,
@@ -208,7 +248,7 @@ class Source:
             self._connection = None
         if not message.code:
             self._ended = True
-        elif not message.retryable:
+        elif not message.retryable and not self._on_follower:
             self._failure = error_from_wire(
                 message.code, message.message, retryable=False, details=message.details
             )
@@ -272,5 +312,22 @@ async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool =
             for source, _ in in_flight:
                 source.abandon()
 
+    if ahead and cluster.clustered:
+        await _open_on_followers(cluster, sources)
     where = sources[0].where
     await cluster.retry.run(attempt, partial(cluster.pause, where))
+
+
+async def _open_on_followers(cluster: Cluster, sources: Sequence[Source]) -> None:
+    """Try to open on followers those closed streams that prefer one."""
+    wanted = [s for s in sources if s.prefers_follower and s.closed and not s.has_head]
+    if not wanted:
+        return
+    requests = [(source.where, source.locate_request, 1) for source in wanted]
+    try:
+        located = await cluster.call_all(requests, m.ReplayLocated, MAX_REPLAYS)
+    except Conflict:  # A leader runs an older release, and serves the replay itself.
+        return
+    async with anyio.create_task_group() as tasks:
+        for source, one in zip(wanted, located, strict=True):
+            tasks.start_soon(source.open_on_follower, cluster, one)

@@ -123,10 +123,14 @@ from chronosdb.wire.messages.pending import (
     PendingPage,
 )
 from chronosdb.wire.messages.replay import (
+    CommittedRange,
+    FollowerReplay,
+    LocateReplay,
     Replay,
     ReplayCredit,
     Replayed,
     ReplayEnd,
+    ReplayLocated,
     ReplayOpened,
     ReplayPlace,
 )
@@ -215,6 +219,8 @@ ClientMessage: TypeAlias = (
     | SettleDeadLetters
     | RetryDeadLetters
     | Replay
+    | LocateReplay
+    | FollowerReplay
     | ReplayCredit
     | ReplayEnd
     | Stats
@@ -274,6 +280,7 @@ ServerMessage: TypeAlias = (
     | DeadLettersPage
     | DeadLettersRetried
     | ReplayOpened
+    | ReplayLocated
     | Replayed
     | ReplayEnd
     | StatsReply
@@ -323,6 +330,8 @@ LARGE_TAGS: Final = frozenset(
 )
 #: Requests that a node below feature level 1 cannot decode, and the feature that each belongs to.
 NEEDS_LEVEL_1: Final[dict[type[Message], str]] = {
+    LocateReplay: "replay from followers",
+    FollowerReplay: "replay from followers",
     Replace: "replacing events",
     Commit: "a transaction",
     Transact: "a transaction",
@@ -355,6 +364,7 @@ __all__ = [
     "ClusterState",
     "Commit",
     "Committed",
+    "CommittedRange",
     "CopyState",
     "Count",
     "CountPending",
@@ -382,6 +392,7 @@ __all__ = [
     "Extend",
     "Failed",
     "FinalizeUpgrade",
+    "FollowerReplay",
     "Get",
     "GetReply",
     "GetSchedule",
@@ -404,6 +415,7 @@ __all__ = [
     "ListSchedules",
     "ListTopics",
     "ListUsers",
+    "LocateReplay",
     "LogName",
     "LogPage",
     "LogPoint",
@@ -445,6 +457,7 @@ __all__ = [
     "Replay",
     "ReplayCredit",
     "ReplayEnd",
+    "ReplayLocated",
     "ReplayOpened",
     "ReplayPlace",
     "Replayed",

@@ -20,6 +20,7 @@ from msgspec import Meta, Struct, field
 from chronosdb.wire.limits import MAX_REPLAY_BYTES
 from chronosdb.wire.messages.base import (
     Answer,
+    Count,
     Key,
     Message,
     Millis,
@@ -128,3 +129,43 @@ class ReplayEnd(Message, frozen=True, array_like=True, tag=44):
     message: str = ""
     retryable: bool = False
     details: dict[str, Any] = field(default_factory=dict)
+
+
+class CommittedRange(Struct, frozen=True, array_like=True):
+    """The LSN range of the committed records that a partition's leader stores, and its epoch."""
+
+    start_lsn: Count
+    end_lsn: Count
+    epoch: Count
+
+
+class LocateReplay(Message, frozen=True, array_like=True, tag=215):
+    """Ask a partition's leader where a replay starts and ends, and which followers can serve it.
+
+    The fields have the same meaning as in `Replay`. No stream is opened.
+    """
+
+    request: RequestId
+    topic: Name
+    partition: PartitionId
+    by: ReplayBy
+    start: Millis | None
+    place: ReplayPlace | None
+
+
+class ReplayLocated(Answer, frozen=True, array_like=True, tag=216):
+    """The bounds of a replay, and the client addresses of the in-sync followers, shuffled."""
+
+    place: ReplayPlace
+    committed: CommittedRange
+    followers: list[str]
+
+
+class FollowerReplay(Replay, frozen=True, array_like=True, tag=217):
+    """Open a replay stream on a follower, with `place` and `committed` from `ReplayLocated`.
+
+    The follower sends nothing until it has applied the leader's committed records. `follow` must be
+    false. After any error, resume on another replica: only the leader's errors are final.
+    """
+
+    committed: CommittedRange

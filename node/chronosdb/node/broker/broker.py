@@ -31,6 +31,7 @@ from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition, options_for, policy_for
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import KeyedLock
@@ -144,6 +145,14 @@ class Broker:
         raise NotFound(
             f"topic {topic!r} has {info.partitions} partitions; there is no partition {index}"
         )
+
+    def following(self, topic: str, index: int) -> FollowerReads | None:
+        """Return read access to a partition that this node follows, or None. Raises NotFound."""
+        return self._partition_manager.following(self.topic(topic), index)
+
+    def followers(self, topic: str, index: int) -> list[str]:
+        """Return the client addresses of a partition's in-sync followers, in random order."""
+        return self._partition_manager.followers(self.topic(topic), index)
 
     def unopened(self, topic: str, index: int | None = None) -> Sequence[int]:
         """Return the topic's partitions that are not open yet. `index` limits the check to one."""

@@ -9,6 +9,7 @@ from typing import Protocol
 import trio
 
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.replication.leader import no_hook
 from chronosdb.raft import TopicInfo
 from chronosdb.wire.errors import ChronosError
@@ -43,6 +44,14 @@ class PartitionManager(Protocol):
 
     def leading(self, info: TopicInfo, index: int) -> Partition | None:
         """Return the partition if this node leads it and it is serving."""
+        ...
+
+    def following(self, info: TopicInfo, index: int, /) -> FollowerReads | None:
+        """Return read access to the partition if this node is one of its followers."""
+        ...
+
+    def followers(self, info: TopicInfo, index: int, /) -> list[str]:
+        """Return the client addresses of the partition's in-sync followers, in random order."""
         ...
 
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:

@@ -24,6 +24,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import has_replica
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment
+from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.runtime.environment import Environment
@@ -121,6 +122,17 @@ class ReplicatedPartitions(PartitionManager):
     def _serves(self, topic_id: int, index: int) -> bool:
         state = self._states.get((topic_id, index))
         return state is not None and self._replica_manager.leading(state.identity) is not None
+
+    @override
+    def following(self, info: TopicInfo, index: int) -> FollowerReads | None:
+        state = self._states.get((info.id, index))
+        return None if state is None else self._replica_manager.following(state.identity)
+
+    @override
+    def followers(self, info: TopicInfo, index: int) -> list[str]:
+        nodes = [node for node in info.isrs[index] if node != info.leaders[index]]
+        self._env.random.shuffle(nodes)
+        return [address for node in nodes if (address := self._address(node))]
 
     @override
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:

@@ -74,6 +74,14 @@ class StandalonePartitions(PartitionManager):
         return self._partitions.get((info.id, index))
 
     @override
+    def following(self, _info: TopicInfo, _index: int, /) -> None:
+        return None
+
+    @override
+    def followers(self, _info: TopicInfo, _index: int, /) -> list[str]:
+        return []
+
+    @override
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
         return Overloaded(f"partition {index} of topic {info.name!r} is not open yet; try again")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.due import Int64s
@@ -14,12 +14,21 @@ from chronosdb.wal import Log, Record
 
 
 @dataclass(frozen=True, slots=True)
+class FixedEnd:
+    """The end of a follower's committed records at one moment. It never advances."""
+
+    end_offset: int
+    end_position: int
+    listeners: list[Callable[[], None]] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
 class History:
     """Read access to a partition's committed records."""
 
     log: Log
     events: Fetcher
-    committer: Committer
+    committer: Committer | FixedEnd
     state: PartitionState
 
     @property

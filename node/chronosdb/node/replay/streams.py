@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 import trio
+from typing_extensions import override
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.history import History
-from chronosdb.node.partition.partition import Partition
 from chronosdb.node.replay.opening import deleted_error, first_place, scan_from
 from chronosdb.node.replay.reader import ReplayReader, Selection
-from chronosdb.node.replay.scans import Rows, Scan
+from chronosdb.node.replay.scans import Rows
 from chronosdb.node.replay.states import due_column, state_column
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, NotLeader, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotLeader, Overloaded
 from chronosdb.wire.limits import MAX_REPLAYS
 
 logger = logging.getLogger(__name__)
@@ -59,13 +60,9 @@ class Replays:
             raise Conflict(f"replay stream {message.stream} already exists; choose another number")
         if len(self._streams) >= MAX_REPLAYS:
             raise Overloaded(f"this connection has {MAX_REPLAYS} replays open; end one first")
-        partition = self._broker.partition(message.topic, message.partition)
-        history = partition.history()
-        place = first_place(history, message, partition.id.topic_id)
-        scan = scan_from(history, message, place)
-        stream = _Stream(
-            message, partition, history, scan, send=self._send, has_capacity=self._has_capacity
-        )
+        kind = _FollowerStream if isinstance(message, m.FollowerReplay) else _LeaderStream
+        stream = kind(self._broker, message, self._send, self._has_capacity)
+        place = stream.open()
         self._streams[message.stream] = stream
         self._spawn(lambda: self._run(stream))
         return place
@@ -101,32 +98,26 @@ class Replays:
                 del self._streams[stream.number]
 
 
-class _Stream:
+class _Stream(ABC):
     """One replay of one partition."""
 
     def __init__(
-        self,
-        message: m.Replay,
-        partition: Partition,
-        history: History,
-        scan: Scan,
-        *,
-        send: Send,
-        has_capacity: Callable[[], bool],
+        self, broker: Broker, message: m.Replay, send: Send, has_capacity: Callable[[], bool]
     ) -> None:
         self.number = message.stream
         #: Bytes that may still be sent. Negative after an event larger than the credit.
         self.credit = message.credit
         self._name = f"partition {message.partition} of topic {message.topic!r}"
-        self._follows = message.follow
-        self._partition = partition
-        self._history = history
-        self._scan = scan
-        self._reader = ReplayReader(history.events, message.key)
+        self._broker = broker
+        self._request = message
         self._send = send
         self._has_capacity = has_capacity
         self._wake = Signal()
         self._scope = trio.CancelScope()
+
+    @abstractmethod
+    def open(self) -> m.ReplayPlace:
+        """Validate the request, and return where in the partition the stream starts."""
 
     def wake(self) -> None:
         """Make the stream check again for events, credit and capacity."""
@@ -139,34 +130,25 @@ class _Stream:
     async def run(self) -> None:
         """Send all events followed by `ReplayEnd`, unless stopped."""
         with self._scope:
-            unfollow = self._history.follow(self.wake) if self._follows else None
             try:
                 await self._send_all()
-            except OutOfRange:
-                self._send(self._failed(deleted_error(self._history, self._name)))
             except (ChronosError, WalError) as error:
                 self._send(self._failed(error))
             else:
                 self._send(m.ReplayEnd(self.number))
-            finally:
-                if unfollow is not None:
-                    unfollow()
 
+    @abstractmethod
     async def _send_all(self) -> None:
-        while (rows := await self._scan.next()) is not None:
-            if len(rows.offsets):
-                await self._send_rows(rows)
-            elif self._partition.stopping or not self._partition.dispatcher.may_send():
-                # Without the node lease, another node may already have taken over.
-                raise NotLeader(f"this node no longer leads {self._name}; resume on the new leader")
-            else:
-                await self._wake.wait()
+        """Send the stream's events."""
 
-    async def _send_rows(self, rows: Rows) -> None:
-        self._reader.want(rows.offsets)
+    def _encode(self, history: History, rows: Rows, page: Selection) -> m.Replayed:
+        return _frame(self.number, history, rows, page)
+
+    async def _send_rows(self, history: History, reader: ReplayReader, rows: Rows) -> None:
+        reader.want(rows.offsets)
         await self._wait_for_capacity()
-        while (page := await self._reader.page(min(self.credit, _FRAME_BYTES))) is not None:
-            frame = _frame(self.number, self._history, rows, page)
+        while (page := await reader.page(min(self.credit, _FRAME_BYTES))) is not None:
+            frame = self._encode(history, rows, page)
             self.credit -= len(frame.batch)
             self._send(frame)
             await trio.lowlevel.checkpoint()
@@ -184,6 +166,91 @@ class _Stream:
             logger.log(level, "a replay of %s failed to read the log: %s", self._name, error)
             error = errors.from_log_error(error)
         return m.ReplayEnd(self.number, error.code, error.message, error.retryable, error.details)
+
+
+class _LeaderStream(_Stream):
+    """A replay that the partition's leader serves. It can wait for new events."""
+
+    @override
+    def open(self) -> m.ReplayPlace:
+        self._partition = self._broker.partition(self._request.topic, self._request.partition)
+        self._history = self._partition.history()
+        place = first_place(self._history, self._request, self._partition.id.topic_id)
+        self._scan = scan_from(self._history, self._request, place)
+        return place
+
+    @override
+    async def _send_all(self) -> None:
+        reader = ReplayReader(self._history.events, self._request.key)
+        unfollow = self._history.follow(self.wake) if self._request.follow else None
+        try:
+            while (rows := await self._scan.next()) is not None:
+                if len(rows.offsets):
+                    await self._send_rows(self._history, reader, rows)
+                else:
+                    await self._wait_for_commit()
+        except OutOfRange:
+            raise deleted_error(self._history, self._name) from None
+        finally:
+            if unfollow is not None:
+                unfollow()
+
+    async def _wait_for_commit(self) -> None:
+        if self._partition.stopping or not self._partition.dispatcher.may_send():
+            # Without the node lease, another node may already have taken over.
+            raise NotLeader(f"this node no longer leads {self._name}; resume on the new leader")
+        await self._wake.wait()
+
+
+class _FollowerStream(_Stream):
+    """A replay that a follower serves, between bounds that the leader chose."""
+
+    _request: m.FollowerReplay
+
+    @override
+    def open(self) -> m.ReplayPlace:
+        request = self._request
+        if request.follow or request.place is None:
+            raise InvalidArgument(
+                "a replay on a follower needs the place that LocateReplay returned, and cannot"
+                " wait for new events; send Replay to the leader instead"
+            )
+        reads = self._broker.following(request.topic, request.partition)
+        if reads is None:
+            raise self._unavailable("is not a follower")
+        self._reads = reads
+        return request.place
+
+    @override
+    async def _send_all(self) -> None:
+        request = self._request
+        history = await self._reads.history(request.committed)
+        self._check_role()
+        # Due-time order covers the whole log, and replicas delete old segments independently.
+        if request.by == "scheduled" and history.log.start_lsn != request.committed.start_lsn:
+            raise self._unavailable("retains other records than the leader")
+        reader = ReplayReader(history.events, request.key)
+        try:
+            place = first_place(history, request, self._reads.identity.topic_id)
+            scan = scan_from(history, request, place)
+            while (rows := await scan.next()) is not None:
+                await self._send_rows(history, reader, rows)
+        except OutOfRange:
+            raise self._unavailable("has deleted the next events") from None
+        self._check_role()
+
+    @override
+    def _encode(self, history: History, rows: Rows, page: Selection) -> m.Replayed:
+        self._check_role()
+        return super()._encode(history, rows, page)
+
+    def _check_role(self) -> None:
+        """Raise Overloaded if the replica was promoted, reopened or removed during the replay."""
+        if self._broker.following(self._request.topic, self._request.partition) is not self._reads:
+            raise self._unavailable("is no longer a follower")
+
+    def _unavailable(self, reason: str) -> Overloaded:
+        return Overloaded(f"this node {reason} of {self._name}; resume on another replica")
 
 
 def _frame(stream: int, history: History, rows: Rows, page: Selection) -> m.Replayed:

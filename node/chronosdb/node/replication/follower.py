@@ -21,6 +21,7 @@ from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.trimming.prefix import ObsoleteEntries, find_obsolete_entries
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.replication.applier import Applier
+from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.replication.messages import (
     EPOCH_STARTS_MAX,
     AppendItem,
@@ -80,6 +81,7 @@ class Follower:
         self._checkpointer.before = self._sweep_views
         #: Guards changes to the log.
         self._lock = lock
+        self.reads = FollowerReads(plan, opened, lock)
         #: The current session id; 0 rejects all appends.
         self._session = 0
         #: Pieces of a record that is too large for one append.
@@ -138,6 +140,7 @@ class Follower:
             await self._wake.wait()
             # Safe to cancel: the next role resumes at the applied LSN.
             await self._applier.apply_up_to(self.high_watermark, self._keep_pace)
+            self.reads.applied()
             self._checkpointer.changed()
             await self._drop_segments()
 

@@ -25,6 +25,7 @@ from chronosdb.node.partition.views.epochs import Extent
 from chronosdb.node.replication.assignment import Assignment, Propose
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.follower import CommittedLost, Follower, first_corrupt_lsn
+from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.leader import LeaderContext, Leadership, reserve_epoch_record
 from chronosdb.node.replication.messages import (
@@ -237,6 +238,13 @@ class Replica:
     def leadership(self) -> Leadership | None:
         """This replica's leader role, even if it is not serving yet; None on a follower."""
         return self._leadership
+
+    @property
+    def follower_reads(self) -> FollowerReads | None:
+        """Read access to this replica while it is a follower without a fault, otherwise None."""
+        if self._follower is None or self._fault is not None or self._stopping:
+            return None
+        return self._follower.reads
 
     @property
     def floor(self) -> int:

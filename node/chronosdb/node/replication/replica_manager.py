@@ -18,6 +18,7 @@ from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.rpc import Method, RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment, LeaseView, Propose
 from chronosdb.node.replication.fences import Fences
+from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.replication.leader import LeaderContext, LeaderHooks, no_hook
 from chronosdb.node.replication.messages import (
     AppendItem,
@@ -215,6 +216,11 @@ class ReplicaManager:
         """Return a partition if this node serves it and holds the node lease."""
         replica = self._replicas.get(_key(identity))
         return replica.partition if replica is not None and self._lease.held else None
+
+    def following(self, identity: PartitionId) -> FollowerReads | None:
+        """Return read access to a partition if this node is one of its followers."""
+        replica = self._replicas.get(_key(identity))
+        return None if replica is None else replica.follower_reads
 
     def status(self, identity: PartitionId) -> ReplicaStatus | None:
         """Return a replica's status, or None if this node does not hold it."""

@@ -11,8 +11,11 @@ from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import (
     on_session,
+    on_topic,
 )
+from chronosdb.node.replay.opening import first_place
 from chronosdb.wire import messages as m
+from chronosdb.wire.messages.replay import ReplayBy
 
 
 def _replayed_topic(_: BaseSession, request: m.Replay) -> Resource:
@@ -30,6 +33,32 @@ class ReplayOperations(BaseSession):
         """
         assert self._replays is not None, "a replay needs a session with a sink"
         await self._open(request.topic, request.partition)
+        return self._replays.open(request)
+
+    @operation(Action.READ, on_topic, m.LocateReplay)
+    async def locate_replay(
+        self,
+        topic: str,
+        partition: int,
+        by: ReplayBy,
+        start: int | None,
+        place: m.ReplayPlace | None,
+    ) -> m.ReplayLocated:
+        """Fix a replay's bounds on the leader, and list the followers that can serve it."""
+        leader = await self._partition(topic, partition)
+        history = leader.history()
+        replay = m.Replay(0, 0, topic, partition, by, start, None, None, False, place, 0)
+        return m.ReplayLocated(
+            0,
+            first_place(history, replay, leader.id.topic_id),
+            m.CommittedRange(history.log.start_lsn, history.end_lsn, history.state.epoch),
+            self._broker.followers(topic, partition),
+        )
+
+    @operation(Action.READ, _replayed_topic, m.FollowerReplay)
+    async def open_follower_replay(self, request: m.FollowerReplay) -> m.ReplayPlace:
+        """Start streaming the committed events of a partition that this node follows."""
+        assert self._replays is not None, "a replay needs a session with a sink"
         return self._replays.open(request)
 
     @operation(Action.READ, on_session, m.ReplayCredit)

@@ -50,6 +50,7 @@ _PIPELINED: Final[dict[type, Route]] = {
 #: Operations that may wait, and therefore run in their own task.
 _CONCURRENT: Final[dict[type, Route]] = {
     m.ListPending: Route(Session.list_pending),
+    m.LocateReplay: Route(Session.locate_replay),
     m.CountPending: Route(Session.count_pending, m.Counted),
     m.CancelWhere: Route(Session.cancel_where),
     m.CreateTopic: Route(Session.create_topic),
@@ -218,6 +219,8 @@ class Requests:
             done = partial(self._respond, number, None)
             work = await self.session.submit_subscribe(message, client=self._client_name, done=done)
             self._follow(message.topic)
+        elif isinstance(message, m.FollowerReplay):
+            self._respond(number, m.ReplayOpened, await self.session.open_follower_replay(message))
         elif isinstance(message, m.Replay):
             self._respond(number, m.ReplayOpened, await self.session.open_replay(message))
         elif isinstance(message, m.Ping):
