@@ -38,6 +38,8 @@ OTHER = {
     "tls_key": "n1.key",
     "tls_ca": "ca.pem",
     "tls_allow_plaintext": "true",
+    "http_api": "off",
+    "http_hosts": "a.example,b.example",
     "admin_token_file": "admin.token",
     "node_id": "n1",
     "log_level": "debug",

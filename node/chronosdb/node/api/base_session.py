@@ -58,6 +58,9 @@ class BaseSession:
         self.policy = policy
         self.principal = principal
         self.prevalidated = prevalidated
+        #: Whether listings and bulk changes of a partition are forwarded to its leader. Native
+        #: clients get `NotLeader` instead, and connect to the leader themselves.
+        self.forwards = False
         self._backend = backend
         self._broker = backend.broker
         self._redrive = Redrive(backend.broker, backend.consumers)

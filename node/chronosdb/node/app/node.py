@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from importlib.metadata import version
 from typing import Final
 
@@ -30,11 +30,14 @@ from chronosdb.node.broker.partition_manager import PartitionHooks
 from chronosdb.node.broker.retention import Retention
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.datadir.admin_token import read_admin_token
-from chronosdb.node.datadir.bootstrap import bootstrap
+from chronosdb.node.datadir.bootstrap import bootstrap, read_secret
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
 from chronosdb.node.frontends.http import server as http
+from chronosdb.node.frontends.http.forwarded import with_forwarded_client
+from chronosdb.node.frontends.http.guard import Guard
+from chronosdb.node.frontends.http.lazy import LazyApplication
 from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
@@ -100,6 +103,10 @@ class Node:
         self._kafka = KafkaListener(self._env, config, self._tls)
         self._stop = trio.Event()
         self._health = http.NodeEndpoints()
+        site = LazyApplication(lambda: self.service if self._serving else None, self._env)
+        secret = cache(partial(read_secret, self._env, config))
+        #: The ASGI application of the HTTP API and the dashboard.
+        self.site = self._health.site = Guard(with_forwarded_client(site, secret), config)
         self._http_address: str | None = None
         self._admin_token: str | None = None
         #: None until startup has determined whether the node is standalone.

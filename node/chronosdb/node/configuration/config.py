@@ -17,6 +17,7 @@ from chronosdb.node.configuration.setting_kinds import (
     ADDRESS_OR_OFF,
     BOOLEAN,
     DURATION,
+    HOSTS,
     INTEGER,
     NAME_OR_NOTHING,
     NODES,
@@ -82,7 +83,22 @@ class Config:
         "127.0.0.1:9000", ADDRESS, "Address for client connections. Port 0: any free port."
     )
     http: Address | None = setting(
-        "127.0.0.1:8080", ADDRESS_OR_OFF, "Address for /health, /ready and /metrics, or off."
+        "127.0.0.1:8080",
+        ADDRESS_OR_OFF,
+        "Address for /health, /ready, /metrics, the API and the dashboard, or off.",
+    )
+    http_api: Literal["auto", "on", "off"] = setting(
+        "auto",
+        choice("auto", "on", "off"),
+        "Whether the HTTP port serves the JSON API and the dashboard. auto: only on a loopback "
+        "address or with authentication. on: even if anyone on the network can then read and "
+        "change events.",
+    )
+    http_hosts: tuple[str, ...] = setting(
+        "",
+        HOSTS,
+        "Host names under which clients reach the API and the dashboard, besides IP addresses, "
+        "localhost and the hosts in http, listen and advertise.",
     )
     kafka_listen: Address | None = setting(
         "off",

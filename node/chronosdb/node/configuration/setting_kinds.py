@@ -191,6 +191,15 @@ def show_nodes(nodes: Nodes) -> str:
     return ",".join(f"{name}={address}" for name, address in nodes)
 
 
+def _read_hosts(text: str) -> tuple[str, ...]:
+    hosts = tuple(host.removesuffix(".") for host in text.lower().replace(",", " ").split())
+    for host in hosts:
+        if not re.fullmatch(r"[a-z0-9._-]+", host):
+            raise ValueError(f"{quoted(host)} is not a host name; give no scheme, port or wildcard")
+    return hosts
+
+
+HOSTS: Final = Kind("NAME,...", _read_hosts, ",".join)
 NAME_OR_NOTHING: Final = Kind("NAME", _read_name_or_nothing)
 PATH: Final = Kind("PATH", _read_path)
 PATH_OR_NOTHING: Final = Kind("PATH", _read_path_or_nothing)

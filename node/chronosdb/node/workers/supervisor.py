@@ -1,6 +1,6 @@
 """The supervisor, which starts the workers in dependency order and keeps them running.
 
-It stores no events and handles no client requests, so it rarely fails. If it does exit, the workers
+It stores no events and only relays HTTP requests, so it rarely fails. If it does exit, the workers
 exit too.
 """
 
@@ -23,12 +23,14 @@ from chronosdb.node.datadir.bootstrap import bootstrap_record_path
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.worker_config import arguments, config_of
 from chronosdb.node.frontends.http import server
+from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment, address_in_errors
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.node.workers.endpoints import WorkerEndpoints
 from chronosdb.node.workers.membership import admit, retire
 from chronosdb.node.workers.process import WorkerProcess
+from chronosdb.node.workers.proxy import WorkerProxy
 from chronosdb.wal import DataDir
 
 logger = logging.getLogger(__name__)
@@ -80,7 +82,7 @@ class Supervisor:
                 nursery.start_soon(self._cancel_on_stop, nursery.cancel_scope)
                 self._tls.start_reloading(nursery)
                 if config.http is not None:
-                    pages = WorkerEndpoints(list(workers.values()), self._tls.network(workers=True))
+                    pages = self._endpoints(list(workers.values()))
                     with address_in_errors(str(config.http)):
                         await nursery.start(
                             server.serve, pages, str(config.http), self._tls.acceptor
@@ -91,6 +93,13 @@ class Supervisor:
                 task_status.started(Ready(f"with {config.workers} workers", address))
         finally:
             lock.release()
+
+    def _endpoints(self, workers: list[WorkerProcess]) -> WorkerEndpoints:
+        config, network = self._config, self._tls.network(workers=True)
+        secret = self._env.disk.read_file(worker_identity.secret_path(config.data_dir)).strip()
+        endpoints = WorkerEndpoints(workers, network)
+        endpoints.site = Guard(WorkerProxy(workers, network, secret), config)
+        return endpoints
 
     async def _cancel_on_stop(self, scope: trio.CancelScope) -> None:
         await self._stop.wait()

@@ -1,10 +1,10 @@
-"""The HTTP server for `/health` (liveness), `/ready` (readiness) and `/metrics`."""
+"""The HTTP server, and its routes `/health` (liveness), `/ready` (readiness) and `/metrics`."""
 
 from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, cast
@@ -18,6 +18,7 @@ from typing_extensions import override
 
 from chronosdb.node.api.access import Action, Credentials, Kind, Permission, Resource
 from chronosdb.node.api.service import Service
+from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send, run_draining
 from chronosdb.node.frontends.http.credentials import credentials_of
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, PrometheusExporter
 from chronosdb.node.runtime import open_files
@@ -37,9 +38,6 @@ _TLS_REQUIRED: Final = (
     b"this port requires TLS; use https://\n"
 )
 
-Scope = dict[str, Any]
-Receive = Callable[[], Awaitable[dict[str, Any]]]
-Send = Callable[[dict[str, Any]], Awaitable[None]]
 #: Status, content type, body.
 Response: TypeAlias = tuple[int, str, bytes]
 
@@ -48,6 +46,8 @@ class Endpoints(ABC):
     """A minimal ASGI application that selects a response by path."""
 
     unknown: Final[Response] = (404, TEXT, b"try /health, /ready or /metrics")
+    #: The API and the dashboard, which serve the paths that `respond` does not know.
+    site: App | None = None
 
     @abstractmethod
     async def respond(self, path: str, credentials: Credentials) -> Response:
@@ -58,10 +58,14 @@ class Endpoints(ABC):
         if scope["type"] == "lifespan":
             await _lifespan(receive, send)
         elif scope["type"] == "http":
-            await self._respond(scope, send)
+            await run_draining(self._respond, scope, receive, send)
 
-    async def _respond(self, scope: Scope, send: Send) -> None:
-        status, content_type, text = await self.respond(scope["path"], credentials_of(scope))
+    async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
+        response = await self.respond(scope["path"], credentials_of(scope))
+        if response is self.unknown and self.site is not None:
+            await self.site(scope, receive, send)
+            return
+        status, content_type, text = response
         body = b"" if scope["method"] == "HEAD" else text
         headers = [(b"content-type", content_type.encode())]
         if status == 401:
@@ -213,6 +217,7 @@ async def serve(
     # Bind here so that addresses are interpreted as for the node's other ports.
     listeners = await open_listeners(*split_address(address))
     config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
+    config.h11_max_incomplete_size = 64 * 1024  # A cursor grows with the partition count.
     config.accesslog = None
     config.errorlog = None
     config.graceful_timeout = 0.5

@@ -1,0 +1,63 @@
+"""The Starlette router of the API and the dashboard. A node imports it on first use."""
+
+from __future__ import annotations
+
+from functools import cache, partial
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Route, Router
+
+from chronosdb.node.api.service import Service
+from chronosdb.node.frontends.http import openapi
+from chronosdb.node.frontends.http.asgi import Receive, Scope, Send
+from chronosdb.node.frontends.http.endpoint import PREFIX, Endpoint
+from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.node.frontends.http.requests import Requests
+from chronosdb.node.frontends.http.routes import ENDPOINTS
+from chronosdb.node.runtime.environment import Environment
+
+
+class Application:
+    """An ASGI application that raises HttpError for a failed request."""
+
+    def __init__(self, service: Service, env: Environment) -> None:
+        self._requests = Requests(service, env)
+        by_path: dict[str, dict[str, Endpoint]] = {}
+        for endpoint in ENDPOINTS:
+            by_path.setdefault(endpoint.path, {})[endpoint.method] = endpoint
+        routes: list[BaseRoute] = [
+            *(Route(path, partial(self._serve, e), methods=e) for path, e in by_path.items()),
+            Route(f"{PREFIX}/openapi.json", _openapi),
+        ]
+        self._router = Router(routes, redirect_slashes=False)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Route and serve one request."""
+        # Match the encoded path, so that a slash or newline in a parameter cannot change the route.
+        scope = {**scope, "app": self, "path": scope["raw_path"].decode("latin-1")}
+        try:
+            await self._router(scope, receive, send)
+        except HTTPException as error:
+            raise HttpError(
+                error.status_code,
+                "no_route",
+                f"no route has this method and path; see {PREFIX}/openapi.json, or try /health,"
+                " /ready or /metrics",
+                headers={name.lower(): value for name, value in (error.headers or {}).items()},
+            ) from None
+
+    async def _serve(self, by_method: dict[str, Endpoint], request: Request) -> Response:
+        endpoint = by_method["GET" if request.method == "HEAD" else request.method]
+        return await self._requests.serve(endpoint, request)
+
+
+async def _openapi(_request: Request) -> Response:
+    return Response(_document(), media_type="application/json")
+
+
+@cache
+def _document() -> bytes:
+    return msgspec.json.encode(openapi.document(ENDPOINTS))

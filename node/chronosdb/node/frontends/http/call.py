@@ -1,0 +1,89 @@
+"""The context of one API request, and helpers for running operations on many partitions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, ParamSpec, TypeVar
+
+import trio
+
+from chronosdb.node.api.access import Action, Kind, Permission, Resource
+from chronosdb.node.api.service import Session
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.wire.errors import ChronosError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Long enough for a failover. After this time, listings and bulk changes return a partial result.
+_WORK_S: Final = 10.0
+_CONCURRENT_PARTITIONS: Final = 16
+
+
+class Call:
+    """One authenticated request."""
+
+    def __init__(
+        self, name: str, session: Session, env: Environment, *, login_required: bool
+    ) -> None:
+        self.session = session
+        self.login_required = login_required
+        self.now_ms = env.clock.now_ms
+        self.random = env.random
+        self._name = name
+        self._finish_at_s = trio.current_time() + _WORK_S
+
+    @property
+    def has_time(self) -> bool:
+        """Whether the request may start more work."""
+        return trio.current_time() < self._finish_at_s
+
+    def require(self, action: Action, topic: str) -> None:
+        """Check a permission before any work, so that an error names the grant that is needed."""
+        need = Permission(action, Resource(Kind.TOPIC, topic))
+        self.session.policy.authorize(self.session.principal, self._name, (need,))
+
+    async def partitions(self, action: Action, topic: str) -> range:
+        """Return the partition numbers of a topic on which the caller is about to act."""
+        self.require(action, topic)
+        return range((await self.retry(self.session.describe_topic, topic)).topic.partitions)
+
+    async def retry(
+        self, operation: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Run an idempotent operation, and repeat it after temporary errors such as a failover."""
+        delay_s = 0.02
+        while True:
+            try:
+                return await operation(*args, **kwargs)
+            except ChronosError as error:
+                if not (error.retryable and self.has_time):
+                    raise
+            await trio.sleep(delay_s)
+            delay_s = min(2 * delay_s, 0.5)
+
+
+async def each(partitions: Iterable[int], run: Callable[[int], Awaitable[T]]) -> list[T]:
+    """Run a function on partitions concurrently, and return the results in partition order.
+
+    After an error, the calls in progress finish, no more start, and the first error is raised.
+    """
+    waiting = sorted(partitions, reverse=True)
+    results: dict[int, T] = {}
+    errors: list[ChronosError] = []
+
+    async def work() -> None:
+        while waiting and not errors:
+            partition = waiting.pop()
+            try:
+                results[partition] = await run(partition)
+            except ChronosError as error:
+                errors.append(error)
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        for _ in waiting[:_CONCURRENT_PARTITIONS]:
+            nursery.start_soon(work)
+    if errors:
+        raise errors[0]
+    return [results[partition] for partition in sorted(results)]

@@ -1,0 +1,89 @@
+"""Declaration of API endpoints. Their type hints drive both validation and the OpenAPI document."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partialmethod
+from typing import Any, Final, TypeVar, get_type_hints
+
+import msgspec
+
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.unreadable import UNREADABLE
+
+PREFIX: Final = "/api/v1"
+
+Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
+
+
+class Endpoint:
+    """One method on one path.
+
+    The handler takes `call`, the path's parameters, and optionally the structs `query` and `body`.
+    """
+
+    def __init__(
+        self,
+        method: str,
+        path: str,
+        tag: str,
+        handler: Callable[..., Awaitable[Any]],
+        *,
+        public: bool,
+        timeout_s: float,
+    ) -> None:
+        self.method = method
+        self.path = PREFIX + path
+        self.tag = tag
+        self.handler = handler
+        #: Whether a client without credentials may call it.
+        self.public = public
+        self.timeout_s = timeout_s
+        self.parameters = get_type_hints(handler, include_extras=True)
+        self.result = self.parameters.pop("return")
+        del self.parameters["call"]
+        self._decoders = {
+            # Values in a URL are all text, and need converting.
+            name: msgspec.json.Decoder(kind, strict=name == "body")
+            for name, kind in self.parameters.items()
+        }
+
+    def arguments(self, path: dict[str, str], query: dict[str, str], body: bytes) -> dict[str, Any]:
+        """Validate a request and return the handler's arguments, or raise InvalidArgument."""
+        given = {name: msgspec.json.encode(v) for name, v in (path | {"query": query}).items()}
+        given["body"] = body or b"{}"
+        arguments = {}
+        for name, raw in given.items():
+            if name in self._decoders:
+                try:
+                    arguments[name] = self._decoders[name].decode(raw)
+                except UNREADABLE as error:
+                    raise InvalidArgument(f"invalid {name}: {error}") from None
+            elif raw != b"{}":  # Ignoring an option such as dry_run could do harm.
+                raise InvalidArgument(f"this request takes no {name}; see {PREFIX}/openapi.json")
+        return arguments
+
+
+class Routes:
+    """The endpoints on one subject."""
+
+    def __init__(self, tag: str) -> None:
+        self._tag = tag
+        self.endpoints: list[Endpoint] = []
+
+    def _route(
+        self, method: str, path: str, *, public: bool = False, timeout_s: float = 30.0
+    ) -> Callable[[Handler], Handler]:
+        def declare(handler: Handler) -> Handler:
+            self.endpoints.append(
+                Endpoint(method, path, self._tag, handler, public=public, timeout_s=timeout_s)
+            )
+            return handler
+
+        return declare
+
+    get = partialmethod(_route, "GET")
+    put = partialmethod(_route, "PUT")
+    post = partialmethod(_route, "POST")
+    patch = partialmethod(_route, "PATCH")
+    delete = partialmethod(_route, "DELETE")

@@ -1,0 +1,98 @@
+"""The checks and response headers that protect the API and the dashboard."""
+
+from __future__ import annotations
+
+import re
+from ipaddress import ip_address
+from typing import Final
+
+from chronosdb.node.configuration.config import Config
+from chronosdb.node.frontends.http.asgi import App, Message, Receive, Scope, Send, header
+from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.wire.text import quoted
+
+_AUTHORITY: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
+_HEADERS: Final = {
+    b"content-security-policy": (
+        b"default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
+        b"img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+        b"require-trusted-types-for 'script'; trusted-types 'none'"
+    ),
+    b"x-content-type-options": b"nosniff",
+    b"referrer-policy": b"same-origin",
+    b"cross-origin-resource-policy": b"same-origin",
+    b"cache-control": b"no-store",
+}
+
+
+def disabled_reason(config: Config) -> str | None:
+    """Return why the HTTP port serves only health and metrics, or None if it serves the API."""
+    if config.http_api == "off":
+        return "the setting http_api is off"
+    exposed = config.http is not None and not config.http.is_loopback
+    if exposed and config.http_api == "auto" and not config.admin_token_file:
+        return (
+            "other machines can reach this port and there is no authentication; set"
+            " admin_token_file, or http_api=on to let anyone read and change events"
+        )
+    return None
+
+
+class Guard:
+    """ASGI middleware that refuses requests if the API is off, or if another site sent them."""
+
+    def __init__(self, app: App, config: Config) -> None:
+        self._app = app
+        self._disabled = disabled_reason(config)
+        self._loopback = config.http is None or config.http.is_loopback
+        own = (a.host.lower() for a in (config.http, config.listen, config.advertise) if a)
+        self._hosts = {"localhost", *own, *config.http_hosts}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Check and serve one request."""
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = list((_HEADERS | dict(message["headers"])).items())
+            await send(message)
+
+        try:
+            self._check(scope)
+            await self._app(scope, receive, send_with_headers)
+        except HttpError as error:
+            await error.respond(send_with_headers)
+
+    def _check(self, scope: Scope) -> None:
+        if self._disabled is not None:
+            raise HttpError(
+                404,
+                "api_disabled",
+                f"try /health, /ready or /metrics. The API and dashboard are off: {self._disabled}",
+            )
+        host, origin = header(scope, b"host").lower(), header(scope, b"origin").lower()
+        if not self._is_own(host):
+            raise HttpError(
+                421,
+                "foreign_host",
+                f"the Host header {quoted(host)} does not name this node; if it should, add the"
+                " name to the setting http_hosts",
+            )
+        # A proxy may have terminated TLS, so an https origin also matches a plaintext request.
+        if origin not in {"", f"{scope['scheme']}://{host}", f"https://{host}"}:
+            raise HttpError(
+                403,
+                "foreign_origin",
+                f"a page from {quoted(origin)} may not call {quoted(host)}; a reverse proxy must"
+                " pass the Host header on unchanged",
+            )
+
+    def _is_own(self, authority: str) -> bool:
+        if (match := _AUTHORITY.fullmatch(authority)) is None:
+            return False
+        host = (match[1] or match[2]).removesuffix(".")
+        if host in self._hosts:
+            return True
+        try:  # DNS rebinding needs a name, so any address that can lead to this port is safe.
+            return ip_address(host).is_loopback or not self._loopback
+        except ValueError:
+            return False

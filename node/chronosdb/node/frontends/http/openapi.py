@@ -1,0 +1,107 @@
+"""Generates the OpenAPI 3.1 document from the endpoints' types and docstrings."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from functools import cache, reduce
+from importlib.metadata import version
+from operator import or_
+from types import NoneType, UnionType
+from typing import Any, Final, get_args, get_origin
+
+import msgspec
+
+from chronosdb.node.frontends.http.endpoint import Endpoint
+from chronosdb.node.frontends.http.models import Output, public_fields
+from chronosdb.node.frontends.http.problems import PROBLEM_JSON, ProblemDetails
+
+_JSON: Final = "application/json"
+
+
+def document(endpoints: Sequence[Endpoint]) -> dict[str, Any]:
+    """Return the OpenAPI document."""
+    schemas = _Schemas()
+    paths: dict[str, dict[str, Any]] = {}
+    for endpoint in endpoints:
+        path = paths.setdefault(endpoint.path.replace(":path}", "}"), {})
+        path[endpoint.method.lower()] = _operation(endpoint, schemas)
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "ChronosDB", "version": version("chronosdb")},
+        "paths": paths,
+        "security": [{"token": []}, {}],
+        "components": {
+            "schemas": schemas.components,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    }
+
+
+class _Schemas:
+    def __init__(self) -> None:
+        self.components: dict[str, Any] = {}
+
+    def of(self, kind: Any) -> dict[str, Any]:
+        """Return a type's JSON schema, and collect the named schemas that it refers to."""
+        [schema], named = msgspec.json.schema_components(
+            [kind], ref_template="#/components/schemas/{name}"
+        )
+        for name, component in named.items():
+            known = self.components.setdefault(name, component)
+            assert known == component, f"two types are called {name}"
+        return schema
+
+    def content(self, kind: Any, media_type: str = _JSON) -> dict[str, Any]:
+        return {"content": {media_type: {"schema": self.of(kind)}}}
+
+
+def _operation(endpoint: Endpoint, schemas: _Schemas) -> dict[str, Any]:
+    summary, _, description = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
+    success: dict[str, Any] = {"204": {"description": "Success."}}
+    if endpoint.result is not NoneType:
+        content = schemas.content(_object_type(endpoint.result))
+        success = {"200": {"description": "Success.", **content}}
+    failure = {"description": "An error.", **schemas.content(ProblemDetails, PROBLEM_JSON)}
+    parameters: list[dict[str, Any]] = []
+    operation = {
+        "operationId": endpoint.handler.__name__,
+        "tags": [endpoint.tag],
+        "summary": summary,
+        "description": description,
+        "parameters": parameters,
+        "responses": success | {"4XX": failure, "503": failure},
+    }
+    for name, kind in endpoint.parameters.items():
+        if name == "body":
+            required = any(field.required for field in msgspec.structs.fields(kind))
+            operation["requestBody"] = {"required": required, **schemas.content(kind)}
+        elif name == "query":
+            parameters += [_query_parameter(f, schemas) for f in msgspec.structs.fields(kind)]
+        else:
+            parameters.append(
+                {"name": name, "in": "path", "required": True, "schema": schemas.of(kind)}
+            )
+    return operation
+
+
+def _query_parameter(field: msgspec.structs.FieldInfo, schemas: _Schemas) -> dict[str, Any]:
+    if field.default is None:  # A URL cannot hold null.
+        schema = schemas.of(reduce(or_, (t for t in get_args(field.type) if t is not NoneType)))
+    else:
+        schema = schemas.of(field.type) | ({} if field.required else {"default": field.default})
+    return {"name": field.name, "in": "query", "required": field.required, "schema": schema}
+
+
+@cache
+def _object_type(kind: Any) -> Any:
+    """Return the type that describes a value of type `kind` after `with_objects`."""
+    origin: Any = get_origin(kind)
+    if origin in {list, dict, UnionType}:
+        arguments = tuple(map(_object_type, get_args(kind)))
+        return reduce(or_, arguments) if origin is UnionType else origin[arguments]
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and not issubclass(kind, Output):
+        types = {field.name: field.type for field in msgspec.structs.fields(kind)}
+        fields = [(name, _object_type(types[name])) for name in public_fields(kind)]
+        return msgspec.defstruct(kind.__name__, fields, namespace={"__doc__": kind.__doc__})
+    return kind

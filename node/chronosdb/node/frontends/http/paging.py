@@ -1,0 +1,115 @@
+"""Merges the sorted listings of a topic's partitions into pages.
+
+A cursor holds each partition's resume point, so any node can serve the next page.
+"""
+
+from __future__ import annotations
+
+import heapq
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+import trio
+
+from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.unreadable import UNREADABLE
+
+#: A resume point within one partition.
+Place = TypeVar("Place")
+T = TypeVar("T")
+
+_PAGE_BYTES: Final = 4 * 1024 * 1024
+_ROWS_PER_TURN: Final = 64
+
+
+@dataclass(slots=True)
+class Row(Generic[Place, T]):
+    """One event of a listing. It is converted only if it gets onto the page."""
+
+    order: int
+    after: Place
+    nbytes: int
+    convert: Callable[[], T]
+
+
+@dataclass(slots=True)
+class Chunk(Generic[Place, T]):
+    """Consecutive rows of a partition, and where its listing continues (None at the end)."""
+
+    rows: deque[Row[Place, T]]
+    next: Place | None
+    #: The resume point before the first row, if a listing must remember where it began.
+    start: Place | None = None
+
+
+def share(limit: int, partitions: Sequence[int]) -> tuple[int, int]:
+    """Return how many rows and bytes to read from one partition at a time."""
+    return min(limit, limit // len(partitions) + 8), _PAGE_BYTES // len(partitions)
+
+
+class Listing(Generic[Place]):
+    """One kind of listing, given the type of its resume points."""
+
+    def __init__(self, place: Any) -> None:
+        self._decoder = msgspec.msgpack.Decoder(dict[int, place | None])
+
+    async def page(
+        self,
+        call: Call,
+        partitions: Sequence[int],
+        read: Callable[[int, Place | None], Awaitable[Chunk[Place, T]]],
+        cursor: str,
+        limit: int,
+    ) -> tuple[list[T], str | None]:
+        """Return up to `limit` events in order, and the cursor of the next page if there is one."""
+        places = self._decode(cursor, partitions)  # Finished partitions are absent.
+        heap: list[tuple[int, int, Chunk[Place, T]]] = []
+
+        def advance(partition: int, chunk: Chunk[Place, T]) -> bool:
+            """Queue a chunk's next row. Return False if the partition needs another read."""
+            if chunk.rows:
+                heapq.heappush(heap, (chunk.rows[0].order, partition, chunk))
+            elif chunk.next is None:
+                del places[partition]
+            else:
+                places[partition] = chunk.next
+                return False
+            return True
+
+        async def fill(partition: int) -> bool:
+            while True:
+                chunk = await call.retry(read, partition, places[partition])
+                places[partition] = chunk.start or places[partition]
+                if (known := advance(partition, chunk)) or not call.has_time:
+                    return known
+
+        events: list[T] = []
+        nbytes, proceed = 0, all(await each(places, fill))
+        while heap and proceed:
+            _, partition, chunk = heapq.heappop(heap)
+            row = chunk.rows.popleft()
+            events.append(row.convert())
+            places[partition], nbytes = row.after, nbytes + row.nbytes
+            proceed = len(events) < limit and nbytes < _PAGE_BYTES
+            if not advance(partition, chunk) and proceed:
+                proceed = call.has_time and await fill(partition)
+            if not len(events) % _ROWS_PER_TURN:
+                await trio.lowlevel.checkpoint()
+        encoded = urlsafe_b64encode(msgspec.msgpack.encode(places)).decode().rstrip("=")
+        return events, encoded if places else None
+
+    def _decode(self, cursor: str, partitions: Sequence[int]) -> dict[int, Place | None]:
+        if not cursor:
+            return dict.fromkeys(partitions)
+        try:
+            places: dict[int, Place | None] = self._decoder.decode(urlsafe_b64decode(cursor + "=="))
+        except (*UNREADABLE, ValueError):
+            places = {}
+        if not places or not places.keys() <= set(partitions):
+            raise InvalidArgument("invalid cursor: pass the `next` of this listing's previous page")
+        return places

@@ -1,0 +1,75 @@
+"""Error responses in the format of RFC 9457."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+
+from chronosdb.node.frontends.http.asgi import Send
+from chronosdb.wire.errors import ChronosError
+
+PROBLEM_JSON: Final = "application/problem+json"
+_DETAIL_CHARS: Final = 2048
+_STATUS_BY_CODE: Final = {
+    "invalid_argument": 400,
+    "auth": 401,
+    "not_found": 404,
+    "conflict": 409,
+    "lease_lost": 409,
+}
+
+
+class ProblemDetails(msgspec.Struct):
+    """An error. `code` is stable, and `detail` is for people."""
+
+    type: str
+    title: str
+    status: int
+    detail: str
+    code: str
+    retryable: bool
+    details: dict[str, Any]
+
+
+class HttpError(Exception):
+    """A failed request, with the response to send."""
+
+    def __init__(
+        self,
+        status: int,
+        code: str,
+        detail: str,
+        *,
+        details: dict[str, Any] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(detail)
+        title, retryable = HTTPStatus(status).phrase, status in {408, 429, 503}
+        self._problem = ProblemDetails(
+            "about:blank", title, status, detail[:_DETAIL_CHARS], code, retryable, details or {}
+        )
+        self._headers = {"content-type": PROBLEM_JSON, **(headers or {})}
+        if retryable:
+            self._headers["retry-after"] = "1"
+        if status == 401:
+            self._headers["www-authenticate"] = "Bearer"
+
+    @classmethod
+    def of(cls, error: ChronosError) -> HttpError:
+        """Translate an error of the service API."""
+        status = _STATUS_BY_CODE.get(error.code, 503 if error.retryable else 500)
+        if "needs" in error.details:
+            status = 403
+        return cls(status, error.code, error.message, details=error.details)
+
+    async def respond(self, send: Send) -> None:
+        """Send the error response."""
+        body = msgspec.json.encode(self._problem) + b"\n"
+        headers = [(name.encode(), value.encode()) for name, value in self._headers.items()]
+        headers.append((b"content-length", b"%d" % len(body)))
+        status = self._problem.status
+        await send({"type": "http.response.start", "status": status, "headers": headers})
+        await send({"type": "http.response.body", "body": body})

@@ -1,0 +1,17 @@
+"""The endpoints of the JSON API, one module per subject."""
+
+from typing import Final
+
+from chronosdb.node.frontends.http.routes import (
+    cluster,
+    dead_letters,
+    events,
+    groups,
+    pending,
+    publishing,
+    schedules,
+    topics,
+)
+
+_MODULES: Final = (topics, publishing, events, pending, groups, dead_letters, schedules, cluster)
+ENDPOINTS: Final = [endpoint for module in _MODULES for endpoint in module.routes.endpoints]

@@ -1,0 +1,151 @@
+"""Endpoints that get, cancel and reschedule an event by its id.
+
+An event with a key, or from a Kafka producer, may be in any partition. Each lookup therefore tries
+the partition that the hash gives, and then all others.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from chronosdb.node.api.access import Action, Kind, Permission, Resource
+from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.node.frontends.http.endpoint import Routes
+from chronosdb.node.frontends.http.models import (
+    Duration,
+    Event,
+    Input,
+    Keyed,
+    MaxPayload,
+    MessageId,
+    Name,
+    Output,
+    Time,
+    due_ms,
+    event_fields,
+)
+from chronosdb.wire import EventBatch, limits, partition_for
+from chronosdb.wire import messages as m
+from chronosdb.wire.batch import NOW
+from chronosdb.wire.errors import (
+    Conflict,
+    InvalidArgument,
+    NotFound,
+)
+from chronosdb.wire.event import check_message_id
+from chronosdb.wire.text import quoted
+
+routes: Final = Routes("Events")
+
+_EVENT: Final = "/topics/{topic}/events/{message_id:path}"
+#: If partitions report different outcomes for one id, the first of these is the result.
+_OUTCOMES: Final = ("rescheduled", "cancelled", "already_fired", "not_found")
+
+
+class Lookup(Keyed):
+    """The event's key, if known, and the amount of payload wanted."""
+
+    max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
+
+
+class NewTime(Input):
+    """The new due time, as one of `at` and `after`."""
+
+    at: Time | None = None
+    after: Duration | None = None
+
+
+class Changed(Output):
+    """The durable outcome: "cancelled" or "rescheduled"."""
+
+    message_id: str
+    outcome: str
+
+
+@routes.get(_EVENT)
+async def get_event(call: Call, topic: Name, message_id: MessageId, query: Lookup) -> Event:
+    """Get an event and its state."""
+    partitions = await call.partitions(Action.READ, topic)
+    found = await _find(call, topic, partitions, message_id, query.raw_key())
+    if not found:
+        raise _unknown(topic, message_id)
+    partition, reply = found[0]
+    return Event(
+        **event_fields(EventBatch(reply.batch), 0, query.max_payload),
+        state=reply.state,
+        partition=partition,
+        offset=reply.offset,
+        published_ts=reply.published_ms,
+    )
+
+
+@routes.delete(_EVENT)
+async def cancel_event(call: Call, topic: Name, message_id: MessageId, query: Keyed) -> Changed:
+    """Cancel a pending event. The status is 409 if it has already fired."""
+    return await _change(call, topic, message_id, query.raw_key(), None)
+
+
+@routes.patch(_EVENT)
+async def reschedule_event(
+    call: Call, topic: Name, message_id: MessageId, query: Keyed, body: NewTime
+) -> Changed:
+    """Change a pending event's due time. The status is 409 if it has fired or was cancelled."""
+    due = new_due_ms(body.at, body.after, call.now_ms())
+    return await _change(call, topic, message_id, query.raw_key(), NOW if due is None else due)
+
+
+def new_due_ms(at: Time | None, after: Duration | None, now_ms: int) -> int | None:
+    """Return the target of a rescheduling, which must be explicit. None means "immediately"."""
+    if at is None and after is None:
+        raise InvalidArgument('give the new time as at or after; "at": "now" fires immediately')
+    return due_ms(at, after, now_ms)
+
+
+async def _find(
+    call: Call, topic: str, partitions: range, message_id: str, key: bytes | None
+) -> list[tuple[int, m.GetReply]]:
+    """Return the event that has exactly this id and key, or else all events that match."""
+    raw_id, count = check_message_id(message_id), len(partitions)
+    found = []
+
+    async def is_exact(partition: int) -> bool:
+        reply = await call.retry(call.session.get, topic, partition, raw_id, partitions=count)
+        if not reply.state:
+            return False
+        exact = EventBatch(reply.batch).key(0) == key
+        if exact or key is None:
+            found.append((partition, reply))
+        return exact
+
+    routed = partition_for(key, raw_id, count)
+    if not await is_exact(routed):
+        await each(set(partitions) - {routed}, is_exact)
+    return sorted(found)
+
+
+async def _change(
+    call: Call, topic: str, message_id: str, key: bytes | None, due: int | None
+) -> Changed:
+    session, raw_id = call.session, check_message_id(message_id)
+    partitions = await call.partitions(Action.CHANGE, topic)
+    count, read = len(partitions), Permission(Action.READ, Resource(Kind.TOPIC, topic))
+    if session.policy.allows(session.principal, read):
+        targets = [p for p, _ in await _find(call, topic, partitions, message_id, key)]
+    else:  # Stored keys cannot be compared, and events of other keys must not change.
+        targets = list(partitions) if key is None else [partition_for(key, raw_id, count)]
+    change = session.cancel if due is None else partial(session.reschedule, due_ms=due)
+    outcomes = await each(targets, lambda p: call.retry(change, topic, p, raw_id, partitions=count))
+    outcome = min(outcomes, key=_OUTCOMES.index, default="not_found")
+    if outcome == "not_found":
+        raise _unknown(topic, message_id)
+    if outcome != ("cancelled" if due is None else "rescheduled"):
+        reason = "was cancelled" if outcome == "cancelled" else "has already fired"
+        raise Conflict(f"event {quoted(message_id)} {reason}", details={"outcome": outcome})
+    return Changed(message_id, outcome)
+
+
+def _unknown(topic: str, message_id: str) -> NotFound:
+    return NotFound(
+        f"topic {topic!r} has no event {quoted(message_id)}", details={"outcome": "not_found"}
+    )

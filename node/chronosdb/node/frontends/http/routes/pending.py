@@ -1,0 +1,132 @@
+"""Endpoints that list, count and change pending events by time range and key.
+
+A key is searched in all partitions, because Kafka producers route keys differently.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from chronosdb.node.api.access import Action
+from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.node.frontends.http.endpoint import Routes
+from chronosdb.node.frontends.http.models import (
+    Affected,
+    Cursor,
+    Event,
+    EventPage,
+    Limit,
+    MaxPayload,
+    Name,
+    Output,
+    TimeRange,
+    column_fields,
+    event_fields,
+)
+from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
+from chronosdb.wire import EventBatch, limits
+from chronosdb.wire.errors import (
+    InvalidArgument,
+)
+from chronosdb.wire.messages.pending import Place
+
+routes: Final = Routes("Events")
+
+_LISTING: Final = Listing[Place](Place)
+
+
+class PendingQuery(TimeRange):
+    """A filter, and the page to return."""
+
+    limit: Limit = 100
+    cursor: Cursor = ""
+    max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
+
+
+class Selection(TimeRange):
+    """The pending events due in [start, end), optionally of one key. Without a filter, set `all`."""
+
+    all: bool = False
+    dry_run: bool = False
+
+    def __post_init__(self) -> None:
+        if not (self.all or self.dry_run) and {self.start, self.end, self.raw_key()} == {None}:
+            raise InvalidArgument('give start, end or key, or "all": true for every pending event')
+
+
+class Count(Output):
+    """The number of matching events."""
+
+    count: int
+
+
+@routes.get("/topics/{topic}/events")
+async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage:
+    """List the pending events due in [start, end), in order of due time."""
+    partitions = await call.partitions(Action.READ, topic)
+    where, (rows, nbytes) = _where(call, query), share(query.limit, partitions)
+
+    async def read(partition: int, after: Place | None) -> Chunk[Place, Event]:
+        page = await call.session.list_pending(
+            topic, partition, **where, after=after, limit=rows, page_bytes=nbytes
+        )
+        chunk = Chunk[Place, Event](deque(), page.next)
+        if not page.batch:
+            return chunk
+        batch = EventBatch(page.batch)
+
+        def event(i: int) -> Event:
+            fields = event_fields(batch, i, query.max_payload) | column_fields(page, i)
+            return Event(**fields, state="pending", partition=partition)
+
+        for i, place in enumerate(zip(batch.due, page.offsets.cast("q"), strict=True)):
+            chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
+        return chunk
+
+    return EventPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
+
+
+@routes.get("/topics/{topic}/count")
+async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
+    """Count the pending events due in [start, end)."""
+    partitions = await call.partitions(Action.READ, topic)
+    count = partial(call.session.count_pending, topic, **_where(call, query))
+    return Count(sum(await each(partitions, lambda partition: call.retry(count, partition))))
+
+
+@routes.post("/topics/{topic}/cancel")
+async def cancel_events(call: Call, topic: Name, body: Selection) -> Affected:
+    """Cancel the matching pending events. With `dry_run`, only count them."""
+    result = Affected()
+    options = _where(call, body) | {"limit": limits.MAX_PAGE_ROWS, "dry_run": body.dry_run}
+
+    async def cancel(partition: int, after: Place | None) -> Place | None:
+        done = await call.session.cancel_where(topic, partition, **options, after=after)
+        result.count += done.count
+        return done.next
+
+    result.more = await _change_pages(call, topic, cancel)
+    return result
+
+
+async def _change_pages(
+    call: Call, topic: str, change: Callable[[int, Place | None], Awaitable[Place | None]]
+) -> bool:
+    """Apply a change to all partitions, page by page. Return True if time ran out."""
+
+    async def is_unfinished(partition: int) -> bool:
+        after = None
+        while call.has_time:
+            if (after := await call.retry(change, partition, after)) is None:
+                return False
+        return True
+
+    return any(await each(await call.partitions(Action.CHANGE, topic), is_unfinished))
+
+
+def _where(call: Call, selection: TimeRange) -> dict[str, Any]:
+    start_ms, end_ms = selection.bounds(call.now_ms())
+    return {"start_ms": start_ms, "end_ms": end_ms, "key": selection.raw_key()}

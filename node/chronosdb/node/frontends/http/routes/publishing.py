@@ -1,0 +1,183 @@
+"""Endpoints that publish events."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+from typing import Annotated, Final, Literal
+
+import trio
+from msgspec import Meta
+
+from chronosdb.client.arguments import check_acks, expiry_time
+from chronosdb.client.publishing.ids import IdGenerator
+from chronosdb.client.runtime.seams import Seams
+from chronosdb.node.api.access import Action
+from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.node.frontends.http.endpoint import Routes
+from chronosdb.node.frontends.http.models import (
+    Duration,
+    Input,
+    MessageId,
+    Name,
+    NewContent,
+    Output,
+    Time,
+    due_ms,
+    one_of,
+    time_ms,
+)
+from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.wire import Row, encode_batch, partition_for
+from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.errors import (
+    ChronosError,
+    InvalidArgument,
+    Overloaded,
+)
+from chronosdb.wire.event import check_expiry, check_message_id
+
+routes: Final = Routes("Events")
+
+_EVENTS_MAX: Final = 10_000
+_BATCH_BYTES: Final = 1024 * 1024
+_EVENTS_PER_TURN: Final = 128
+
+
+class NewEvent(NewContent):
+    """An event with one of `payload`, `payload_base64` and `json`. By default it is due now."""
+
+    message_id: MessageId | None = None
+    at: Time | None = None
+    after: Duration | None = None
+    expires_at: Time | None = None
+    expires_after: Duration | None = None
+
+
+class NewEvents(Input):
+    """The events to publish."""
+
+    events: Annotated[list[NewEvent], Meta(max_length=_EVENTS_MAX)]
+
+
+class PublishOptions(Input):
+    """The replicas to wait for, and whether to replace pending events that have the same ids."""
+
+    acks: Literal["leader", "quorum", "all"] | None = None
+    replace: bool = False
+
+
+class Published(Output):
+    """Where an event is stored. For a duplicate, `offset` and `state` are the original's."""
+
+    message_id: str
+    partition: int
+    offset: int
+    duplicate: bool
+    state: str | None
+
+
+class PublishedBatch(Output):
+    """One result per event, in the order of the request."""
+
+    results: list[Published]
+
+
+@routes.post("/topics/{topic}/events")
+async def publish(call: Call, topic: Name, query: PublishOptions, body: NewEvent) -> Published:
+    """Publish an event, and respond once it is durable.
+
+    With a `message_id`, the request is safe to repeat.
+    """
+    row = _row(body, _new_ids(call, 1)[0], query, call.now_ms())
+    return (await _store(call, topic, [row], query))[0]
+
+
+@routes.post("/topics/{topic}/batch")
+async def publish_batch(
+    call: Call, topic: Name, query: PublishOptions, body: NewEvents
+) -> PublishedBatch:
+    """Publish several events.
+
+    The request is not atomic. After an error, `details.stored` lists the indices of the events
+    that are known to be stored.
+    """
+    rows, now_ms = [], call.now_ms()
+    for index, new_id in enumerate(_new_ids(call, len(body.events))):
+        try:
+            rows.append(_row(body.events[index], new_id, query, now_ms))
+        except InvalidArgument as error:
+            raise InvalidArgument(f"events[{index}]: {error}", details={"stored": []}) from None
+        if not index % _EVENTS_PER_TURN:
+            await trio.lowlevel.checkpoint()
+    return PublishedBatch(await _store(call, topic, rows, query))
+
+
+def _new_ids(call: Call, count: int) -> list[str]:
+    return IdGenerator(Seams(now_ms=call.now_ms, random_bytes=call.random.randbytes)).take(count)
+
+
+def _row(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> Row:
+    if options.replace and event.message_id is None:
+        raise InvalidArgument("replace needs the message_id of the event to replace")
+    due = due_ms(event.at, event.after, now_ms)
+    one_of(expires_at=event.expires_at, expires_after=event.expires_after)
+    expires = time_ms("expires_at", event.expires_at, now_ms)
+    if expires is None:
+        expires = expiry_time(None, event.expires_after, due, lambda: now_ms)
+    return Row(
+        check_message_id(event.message_id or new_id),
+        NOW if due is None else due,
+        event.raw_key() or b"",
+        event.raw_meta(),
+        event.raw_payload(),
+        RELATIVE if due is None or event.at is None else 0,
+        None if expires is None else check_expiry(expires, due),
+    )
+
+
+async def _store(
+    call: Call, topic: str, rows: list[Row], options: PublishOptions
+) -> list[Published]:
+    count = len(await call.partitions(Action.PUBLISH, topic))
+    try:
+        call.session.policy.charge(0)
+    except Overloaded as error:
+        raise HttpError(429, error.code, error.message) from None
+    routed = defaultdict[int, list[int]](list)
+    for index, row in enumerate(rows):
+        routed[partition_for(row.key or None, row.message_id, count)].append(index)
+    results: dict[int, Published] = {}
+    acks = check_acks(options.acks)
+
+    async def store(partition: int) -> None:
+        for indices in _batches(rows, routed[partition]):
+            send = call.session.publish
+            if options.replace:
+                send = partial(call.session.replace, token=call.random.randbytes(16))
+            batch = encode_batch([rows[i] for i in indices])
+            done = await call.retry(send, topic, partition, batch, acks=acks, partitions=count)
+            for n, i in enumerate(indices):
+                placement = done.offsets[n], done.duplicates[n], done.states[n]
+                results[i] = Published(rows[i].message_id.decode(), partition, *placement)
+
+    try:
+        await each(routed, store)
+    except ChronosError as error:
+        error.details = error.details | {"stored": sorted(results)}
+        raise
+    return [results[index] for index in range(len(rows))]
+
+
+def _batches(rows: list[Row], indices: list[int]) -> Iterator[list[int]]:
+    """Split the indices of one partition's events into batches of limited size."""
+    first = nbytes = 0
+    for n, index in enumerate(indices):
+        row = rows[index]
+        size = len(row.message_id) + len(row.key) + len(row.meta) + len(row.payload)
+        if nbytes and nbytes + size > _BATCH_BYTES:
+            yield indices[first:n]
+            first, nbytes = n, 0
+        nbytes += size
+    yield indices[first:]

@@ -1,0 +1,137 @@
+"""Passes API and dashboard requests from the supervisor's HTTP port to its workers, in turn.
+
+Bodies are streamed. The worker authenticates the client and applies all limits.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import h11
+import trio
+
+from chronosdb.node.frontends.http import forwarded
+from chronosdb.node.frontends.http.asgi import Receive, Scope, Send
+from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.environment import Network
+from chronosdb.node.workers.process import WorkerProcess
+
+_CONNECT_S: Final = 2.0
+#: Longer than a worker allows for a request's body and a long poll together.
+_EXCHANGE_S: Final = 150.0
+#: Well below the 5 s after which a worker closes an idle connection.
+_REUSE_S: Final = 2.0
+_IDLE_MAX: Final = 32
+_CHUNK_BYTES: Final = 65_536
+_REQUEST_HEADERS: Final = {b"authorization", b"content-type", b"content-encoding", b"if-none-match"}
+#: Response headers that the supervisor's own server sets.
+_OWN_HEADERS: Final = {b"connection", b"transfer-encoding", b"date", b"server"}
+_BROKEN: Final = (OSError, trio.BrokenResourceError, h11.ProtocolError)
+
+
+class _Link:
+    """An HTTP/1.1 connection to a worker."""
+
+    def __init__(self, address: str, stream: trio.abc.Stream) -> None:
+        self.address = address
+        self.stream = stream
+        self.http = h11.Connection(h11.CLIENT)
+        self.idle_since_s = 0.0
+        #: Whether the current request was written completely, and its response has begun.
+        self.sent = self.responding = False
+
+    async def exchange(self, request: h11.Request, receive: Receive, send: Send) -> None:
+        """Relay a request and its response, until either side finishes or disconnects."""
+        self.sent = self.responding = False
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.relative_deadline = _EXCHANGE_S
+            nursery.start_soon(self._upload, request, receive, nursery.cancel_scope)
+            with suppress(*_BROKEN):
+                await self._download(send)
+            nursery.cancel_scope.cancel()
+
+    async def _upload(self, head: h11.Request, receive: Receive, scope: trio.CancelScope) -> None:
+        with suppress(*_BROKEN):  # A worker may refuse a request before it has read all of it.
+            await self.stream.send_all(self.http.send(head))
+            while (message := await receive())["type"] == "http.request":
+                if body := message.get("body"):
+                    await self.stream.send_all(self.http.send(h11.Data(body)))
+                if not message.get("more_body"):
+                    await self.stream.send_all(self.http.send(h11.EndOfMessage()))
+                    self.sent = True
+            scope.cancel()
+
+    async def _download(self, send: Send) -> None:
+        while True:
+            match event := self.http.next_event():
+                case h11.NEED_DATA:
+                    self.http.receive_data(bytes(await self.stream.receive_some(_CHUNK_BYTES)))
+                case h11.Response(status_code=code):
+                    self.responding = True
+                    headers = [pair for pair in event.headers if pair[0] not in _OWN_HEADERS]
+                    await send({"type": "http.response.start", "status": code, "headers": headers})
+                case h11.Data(data=data):
+                    await send({"type": "http.response.body", "body": data, "more_body": True})
+                case h11.EndOfMessage():
+                    await send({"type": "http.response.body"})
+                    return
+                case _:
+                    return
+
+
+class WorkerProxy:
+    """An ASGI application that raises HttpError if no worker responds."""
+
+    def __init__(self, workers: Sequence[WorkerProcess], network: Network, secret: bytes) -> None:
+        self._workers = deque(workers)
+        self._network = network
+        self._secret = secret
+        self._idle: dict[str, list[_Link]] = {worker.name: [] for worker in workers}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Relay one request, whose Host and Origin have been checked."""
+        self._workers.rotate()
+        for worker in list(self._workers):
+            if (link := await self._connect(worker)) is not None:
+                break
+        else:
+            raise HttpError(503, "overloaded", "no worker is serving; try again")
+        try:
+            await link.exchange(self._request(scope, link.address), receive, send)
+        finally:
+            idle = self._idle[worker.name]
+            if link.sent and set(link.http.states.values()) == {h11.DONE} and len(idle) < _IDLE_MAX:
+                link.http.start_next_cycle()
+                link.idle_since_s = trio.current_time()
+                idle.append(link)
+            else:
+                await trio.aclose_forcefully(link.stream)
+        if not link.responding:
+            detail = f"worker {worker.name} did not respond; a change may still take effect"
+            raise HttpError(503, "connection_lost", detail)
+
+    async def _connect(self, worker: WorkerProcess) -> _Link | None:
+        address = None if worker.serving is None else worker.serving.http
+        while idle := self._idle[worker.name]:
+            link = idle.pop()
+            if link.address == address and trio.current_time() - link.idle_since_s < _REUSE_S:
+                return link
+            await trio.aclose_forcefully(link.stream)
+        if address is not None:
+            with trio.move_on_after(_CONNECT_S), suppress(*_BROKEN):
+                return _Link(address, await self._network.open_stream(*split_address(address)))
+        return None
+
+    def _request(self, scope: Scope, address: str) -> h11.Request:
+        headers = [
+            (b"host", address.encode()),
+            (b"transfer-encoding", b"chunked"),
+            (forwarded.HEADER, forwarded.describe_client(scope, self._secret)),
+            *(pair for pair in scope["headers"] if pair[0] in _REQUEST_HEADERS),
+        ]
+        target = scope["raw_path"] + b"?" + scope["query_string"]
+        return h11.Request(method=scope["method"], target=target, headers=headers)
