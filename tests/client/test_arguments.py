@@ -68,9 +68,9 @@ def test_invalid_start_is_rejected(start: Any) -> None:
         a.check_start(start)
 
 
-def test_mode_is_ordered_or_shared() -> None:
+def test_mode_must_be_known() -> None:
     assert [a.check_mode("ordered"), a.check_mode("shared")] == ["ordered", "shared"]
-    with pytest.raises(InvalidArgument, match="'ordered' or 'shared', not 'both'"):
+    with pytest.raises(InvalidArgument, match="'shared' or 'keyed', not 'both'"):
         a.check_mode("both")
 
 

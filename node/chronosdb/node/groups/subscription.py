@@ -60,7 +60,8 @@ class Subscription(Member):
 
     @override
     def reclaim(self, partition: int) -> None:
-        self._send(Reclaim(self.subscription, partition))
+        if not self.gone:
+            self._send(Reclaim(self.subscription, partition))
 
     def end(self, reason: str) -> None:
         """Close the connection because the topic or group was deleted; the client resubscribes.

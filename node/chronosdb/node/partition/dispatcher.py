@@ -94,6 +94,9 @@ class _Group:
     reader: GroupReader
     #: The members that receive this partition; at most one in an ordered group.
     members: list[Member] = field(default_factory=list)
+    #: Cooperative members that lost this partition while they held leases. Deliveries wait for
+    #: those leases to end, or the new member would overtake their events.
+    former: list[Member] = field(default_factory=list)
     #: Whether the group has any member on this node, for this partition or another.
     joined: bool = False
     #: The latest SETTLE proposal per reason. More positions can be added while it is open.
@@ -110,6 +113,9 @@ class _Group:
 
     def next_member(self) -> Member | None:
         """Pick the next member with free capacity, round robin. Idle members go first."""
+        if self.former and any(self.queue.in_flight(one.id) for one in self.former):
+            return None
+        self.former.clear()
         for only_idle in (True, False):
             for _ in range(len(self.members)):
                 self.turn = (self.turn + 1) % len(self.members)
@@ -253,6 +259,13 @@ class Dispatcher:
         member is connected to this node. Such a group stays open even if it is deleted meanwhile.
         """
         group = self._open(name)
+        group.former = [
+            one
+            for one in (*group.former, *group.members)
+            if one.cooperative and one not in members and group.queue.in_flight(one.id)
+        ]
+        for member in group.former:
+            member.reclaim(self._partition)
         group.members, group.joined = list(members), joined
         group.queue.present = {member.id for member in members}
         if not members:
@@ -301,6 +314,8 @@ class Dispatcher:
             else:
                 started = cause == "interrupted"
                 group.queue.give_back(*run, member.id, attempt, now_ms=now_ms, started=started)
+        if member in group.former:
+            member.reclaim(self._partition)  # Each request returns half of the buffer.
         member.idle = False
         group.reclaimer.add(member)
         self.wake()
@@ -632,7 +647,7 @@ class Dispatcher:
         """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
         fired = self._committer.end_position
         known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
-        if group.queue.is_full:
+        if group.queue.is_full or group.former:
             self.wake()  # The acks may unpause the group.
         return [new for start, stop in known for new in group.queue.ack(start, stop, end, member)]
 
