@@ -62,6 +62,13 @@ class SteppedThreads:
         result: T = worker.result()
         return result
 
+    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Run `function` at once, or in a worker if disk calls take time and can be interrupted."""
+        if self._delay_s is not None:
+            return await self.run(function, *args)
+        self._need_process()
+        return function(*args)
+
     def on_disk_call(self, call: str) -> None:
         """Pause the running worker, if any. The disk calls this before each operation."""
         worker = self._current

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import struct
 from typing import Final
 
 from chronosdb.wire.errors import ProtocolError
 
 LENGTH_BYTES: Final = 4
+_LENGTH: Final = struct.Struct(">I")
+#: Below this size, copying a frame twice is faster than creating a memoryview.
+_SMALL_BYTES: Final = 4096
 
 
 def frame(body: bytes) -> bytes:
@@ -24,8 +28,6 @@ class FrameDecoder:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._buffer = bytearray()
-        #: Length of the frame being received, once known. Invariant: None or within `limit`.
-        self._wanted: int | None = None
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
         """Buffer received bytes until `next_frame` splits them into frames."""
@@ -37,17 +39,21 @@ class FrameDecoder:
         Raises:
             ProtocolError: the peer announced an empty frame or one over the limit.
         """
-        if self._wanted is None:
-            if len(self._buffer) < LENGTH_BYTES:
-                return None
-            self._wanted = self._checked(int.from_bytes(self._buffer[:LENGTH_BYTES], "big"))
-        end = LENGTH_BYTES + self._wanted
-        if len(self._buffer) < end:
+        buffer = self._buffer
+        if len(buffer) < LENGTH_BYTES:
             return None
-        with memoryview(self._buffer) as view:
-            body = bytes(view[LENGTH_BYTES:end])
-        del self._buffer[:end]
-        self._wanted = None
+        (length,) = _LENGTH.unpack_from(buffer)
+        if not 0 < length <= self.limit:
+            raise self._length_error(length)
+        end = LENGTH_BYTES + length
+        if len(buffer) < end:
+            return None
+        if length < _SMALL_BYTES:
+            body = bytes(buffer[LENGTH_BYTES:end])
+        else:
+            with memoryview(buffer) as view:
+                body = bytes(view[LENGTH_BYTES:end])
+        del buffer[:end]
         return body
 
     @property
@@ -55,11 +61,9 @@ class FrameDecoder:
         """Whether an incomplete frame is buffered."""
         return bool(self._buffer)
 
-    def _checked(self, length: int) -> int:
+    def _length_error(self, length: int) -> ProtocolError:
         if length == 0:
-            raise ProtocolError("received a frame of 0 bytes; a frame must hold one message")
-        if length > self.limit:
-            raise ProtocolError(
-                f"received a frame of {length} bytes; at most {self.limit} are allowed"
-            )
-        return length
+            return ProtocolError("received a frame of 0 bytes; a frame must hold one message")
+        return ProtocolError(
+            f"received a frame of {length} bytes; at most {self.limit} are allowed"
+        )

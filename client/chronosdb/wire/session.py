@@ -43,6 +43,9 @@ _PEER: Final = {Role.CLIENT: Role.SERVER, Role.SERVER: Role.CLIENT}
 _ALWAYS: Final = (m.Closing, m.Failed)
 #: The only messages that need a state check in an OPEN session.
 _STEPS: Final = frozenset({m.Hello, m.Welcome, m.Closing})
+#: Looking up an enum member is slow before Python 3.12.
+_OPEN: Final = State.OPEN
+_CLOSED: Final = State.CLOSED
 
 
 class Session:
@@ -66,7 +69,8 @@ class Session:
         Raises:
             ProtocolError: the message is too large or not allowed in the current state.
         """
-        self._step(self.role, message)
+        if self.state is not _OPEN or type(message) in _STEPS:
+            self._step(self.role, message)
         body = m.encode(message)
         if len(body) > MAX_FRAME_BYTES:
             raise ProtocolError(
@@ -84,14 +88,15 @@ class Session:
         Raises:
             ProtocolError: the peer broke the protocol; the session is CLOSED.
         """
-        if self.state is State.CLOSED:
+        if self.state is _CLOSED:
             return None
         try:
             body = self._frames.next_frame()
             if body is None:
                 return None
             message = self._decode_checked(body)
-            self._step(_PEER[self.role], message)
+            if self.state is not _OPEN or type(message) in _STEPS:
+                self._step(_PEER[self.role], message)
         except ProtocolError:
             self.state = State.CLOSED
             raise
@@ -115,8 +120,6 @@ class Session:
 
     def _step(self, sender: Role, message: m.Message) -> None:
         """Check that `message` is allowed now, and advance the state."""
-        if self.state is State.OPEN and type(message) not in _STEPS:
-            return
         if self.state is State.CLOSED:
             if sender is self.role and isinstance(message, m.Closing):
                 return  # Closing may still report a protocol violation.

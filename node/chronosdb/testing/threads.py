@@ -44,6 +44,12 @@ class InlineThreads(Threads):
                 self._running.discard(scope)
         return result
 
+    @override
+    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        if self._held or self.delay_s is not float:
+            return await self.run(function, *args)
+        return function(*args)
+
     @contextmanager
     def held(self, name: str) -> Iterator[None]:
         """Pause worker-thread jobs whose function is named `name` until the context exits."""

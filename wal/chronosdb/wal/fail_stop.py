@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.errors import DiskFull, LogFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
 
 
 class FailStop:
@@ -26,18 +25,21 @@ class FailStop:
                 f"log {self._directory} rejects all writes after an earlier error: {self.error!r}"
             ) from self.error
 
-    @contextmanager
-    def watch(self) -> Iterator[None]:
+    def watch(self) -> AbstractContextManager[None, None]:
         """Guard a block of writes: any error except DiskFull fails the log permanently.
 
         Raises:
             LogFailed: wraps the error.
         """
-        try:
-            yield
-        except DiskFull:
-            raise
-        except BaseException as error:
+        return self
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: object
+    ) -> None:
+        if error is not None and not isinstance(error, DiskFull):
             self.error = error
             raise LogFailed(
                 f"cannot write to log {self._directory}; it now rejects all writes: {error!r}"

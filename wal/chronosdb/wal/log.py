@@ -146,6 +146,11 @@ class Log(ReadableLog):
         return self._synced_lsn
 
     @property
+    def reserved_bytes(self) -> int:
+        """The bytes that can be appended without allocating space or starting a segment."""
+        return 0 if self._segment is None else self._segment.reserved
+
+    @property
     def has_deferred_repair(self) -> bool:
         """Whether a bad sector at the end of the log is waiting to be rewritten by `close`."""
         return self._tail_repair is not None

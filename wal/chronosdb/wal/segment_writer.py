@@ -65,6 +65,11 @@ class SegmentWriter:
         """Bytes that still fit into this segment."""
         return self._size - self._end
 
+    @property
+    def reserved(self) -> int:
+        """Bytes that are allocated and not yet written."""
+        return self._allocated - self._end
+
     def widen(self, nbytes: int) -> None:
         """Let an empty segment exceed its normal size, so that one oversized record fits."""
         self._size = max(self._size, self._end + nbytes)

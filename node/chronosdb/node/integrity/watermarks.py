@@ -111,8 +111,11 @@ class Watermarks:
 
     def write(self, data: bytes, position: int) -> None:
         """Write one watermark at a byte offset in the file. On a full disk, skip the write."""
-        with suppress(DiskFull), full_disk_is_clean("write a watermark"):
+        try:
             self._file.pwrite([data], position)
+        except OSError:  # This runs in every commit, so only a failure pays for the contexts.
+            with suppress(DiskFull), full_disk_is_clean("write a watermark"):
+                raise
         self.is_dirty = True
 
     def sync(self) -> None:

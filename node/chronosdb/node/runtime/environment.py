@@ -41,6 +41,10 @@ class Threads(Protocol):
         """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
         ...
 
+    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Run brief disk work on the event loop. It is async so that tests can delay it."""
+        ...
+
 
 class Network(Protocol):
     """Opens listening sockets and outgoing connections."""

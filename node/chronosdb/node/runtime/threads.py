@@ -59,6 +59,10 @@ class WorkerThreads:
         finally:
             del call  # Break the cycle between this frame, the call and its error's traceback.
 
+    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Run `function(*args)` at once, blocking the event loop."""
+        return function(*args)
+
 
 class _Call:
     """A function call and its outcome."""

@@ -29,6 +29,8 @@ class Due(NamedTuple):
 
     def ordered(self) -> Due:
         """Return the timers sorted by (due time, offset)."""
+        if len(self.offsets) < 2:
+            return self
         order = np.lexsort((self.offsets, self.due_ms))
         return Due(self.due_ms[order], self.offsets[order])
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
@@ -27,6 +28,7 @@ from chronosdb.node.partition.writing.coalescing import Published, coalesce, gat
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deferred_responses import DeferredResponses
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.partition.writing.inline import INLINE_BYTES
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
@@ -71,8 +73,7 @@ class CommitOptions:
     group_bytes: int = 4 * 1024 * 1024
 
 
-@dataclass(frozen=True, slots=True)
-class _Group:
+class _Group(Struct, frozen=True):
     """The requests and records of one group commit, ready to append to the log."""
 
     proposals: Sequence[Proposal]
@@ -85,6 +86,7 @@ class _Group:
     fired: Due
     #: Whether it stores new data, which must stay out of the disk's emergency reserve.
     adds_data: bool
+    nbytes: int
 
 
 @dataclass(slots=True)
@@ -145,6 +147,7 @@ class Committer:
         replication: Replication | None = None,
     ) -> None:
         self._env = env
+        self._name = name
         #: None on a standalone node.
         self._replication = replication
         self._log = log
@@ -177,6 +180,7 @@ class Committer:
         self._paused = False
         #: A write group is under way.
         self._writing = False
+        self._was_inline = False
         #: `periodic` only: when the oldest unsynced group was written.
         self._unsynced_since_ms: int | None = None
         self._window_checked_ms = 0
@@ -297,6 +301,9 @@ class Committer:
                 await self._wake.wait()
             elif not self._queue and self._drop is None:
                 await self._env.clock.wait(self._wake, self._next_deadline_ms())
+            elif self._was_inline:
+                await trio.lowlevel.checkpoint()  # An inline commit lets no other task run.
+            self._wake.raised = False
             if self._refusal is not None:
                 raise Deposed(self._refusal)
             if not self._paused:
@@ -364,7 +371,7 @@ class Committer:
             except DiskFull as error:
                 await self._save_space(group, error)
                 return
-            self._disk.count(written[-1].next_lsn - written[0].lsn if written else 0)
+            self._disk.count(group.nbytes)
             if group.published:
                 self._disk.stored()
             self._unsynced_since_ms = None if sync else (self._unsynced_since_ms or now_ms)
@@ -383,13 +390,30 @@ class Committer:
         monotonic_s = trio.lowlevel.current_clock().current_time
         run = self._env.threads.run
         if self._replication is None:
-            return await run(self._write, group, sync, monotonic_s)
+            return await self._store_standalone(group, sync, monotonic_s)
         written = await run(self._append, group)
         self._replication.appended()
         if sync:
             await run(self._disk.sync, monotonic_s)
         self._replication.synced()
         return written
+
+    async def _store_standalone(
+        self, group: _Group, sync: bool, monotonic_s: Callable[[], float]
+    ) -> list[Record]:
+        """Append and sync: on the event loop if that is expected to be brief, else in a thread."""
+        threads, commits, began_s = self._env.threads, self._counters.disk.inline, monotonic_s()
+        self._was_inline = inline = (
+            commits.begin(self._name, began_s)
+            and group.nbytes <= min(INLINE_BYTES, self._log.reserved_bytes)
+            and self._options.fsync != "periodic"
+        )
+        try:
+            run = threads.run_inline if inline else threads.run
+            return await run(self._write, group, sync, monotonic_s)
+        finally:
+            now_s = monotonic_s()
+            commits.end(self._name, now_s, now_s - began_s if inline else self._disk.took_s)
 
     async def _replicate(
         self, replication: Replication, proposals: Sequence[Proposal]
@@ -461,9 +485,9 @@ class Committer:
         if fired.size:
             drafts.append(records.fire(fired, now_ms, staging.epoch))
         adds_data = bool(staging.published) or staging.has_effects
-        return _Group(
-            decisions.accepted, *coalesce(drafts, staging.published), expired, fired, adds_data
-        )
+        merged, published = coalesce(drafts, staging.published)
+        nbytes = sum(draft.nbytes for draft in merged)
+        return _Group(decisions.accepted, merged, published, expired, fired, adds_data, nbytes)
 
     def _must_sync(self, now_ms: int, *, writes: bool) -> bool:
         if self._options.fsync != "periodic":
@@ -473,16 +497,16 @@ class Committer:
         return since is not None and not 0 <= now_ms - since < self._options.fsync_interval_ms
 
     def _write(self, group: _Group, sync: bool, monotonic_s: Callable[[], float]) -> list[Record]:
-        """Append and sync. Runs in a worker thread."""
+        """Append and sync. May run in a worker thread."""
         written = self._append(group)
         if sync:
             self._disk.sync(monotonic_s)
         return written
 
     def _append(self, group: _Group) -> list[Record]:
-        """Reserve space and append a group commit to the log. Runs in a worker thread."""
-        nbytes = sum(draft.nbytes for draft in group.drafts)
-        self._log.reserve(nbytes, emergency=not group.adds_data)
+        """Reserve space and append a group commit to the log. May run in a worker thread."""
+        if group.nbytes > self._log.reserved_bytes:
+            self._log.reserve(group.nbytes, emergency=not group.adds_data)
         return self._log.append(group.drafts)
 
     async def _save_space(self, group: _Group, error: DiskFull) -> None:
@@ -516,7 +540,8 @@ class Committer:
             ids: Mapping[bytes, int] | None = None
             if record.offsets:
                 value, ids = next(published)
-                value = value._replace(published_ms=record.ts_ms)
+                if value.published_ms != record.ts_ms:
+                    value = value._replace(published_ms=record.ts_ms)
             elif record.kind == Kind.FIRE:
                 value = Fired(group.fired, record.position)
             if value is not None:

@@ -17,6 +17,7 @@ from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.node.partition.writing.histogram import Histogram
+from chronosdb.node.partition.writing.inline import InlineCommits
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.wal import Record
 from chronosdb.wire.errors import ChronosError
@@ -43,6 +44,7 @@ class DiskCounters:
     group_bytes: Histogram = field(default_factory=lambda: Histogram(GROUP_BYTES))
     sync_s: Histogram = field(default_factory=lambda: Histogram(DURATION_S))
     checkpoint_s: Histogram = field(default_factory=lambda: Histogram(DURATION_S))
+    inline: InlineCommits = field(default_factory=InlineCommits)
 
 
 @dataclass(slots=True)

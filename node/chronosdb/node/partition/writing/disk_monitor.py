@@ -24,7 +24,7 @@ class DiskMonitor:
         self._log = log
         self._counters = counters
         #: How long the last fsync took, until that is counted.
-        self._took_s: float | None = None
+        self.took_s: float | None = None
         #: When a slow fsync was last logged.
         self._warned_s: float | None = None
         self._is_full = False
@@ -34,7 +34,7 @@ class DiskMonitor:
         began_s = monotonic_s()
         self._log.sync()
         now_s = monotonic_s()
-        self._took_s = now_s - began_s
+        self.took_s = now_s - began_s
         if now_s - began_s > _SLOW_S and not self._warned_recently(now_s):
             self._warned_s = now_s
             logger.warning(
@@ -47,9 +47,9 @@ class DiskMonitor:
         """Record a write's size and fsync time in the shared counters. Event loop only."""
         if nbytes:
             self._counters.group_bytes.add(nbytes)
-        if self._took_s is not None:
-            self._counters.sync_s.add(self._took_s)
-            self._took_s = None
+        if self.took_s is not None:
+            self._counters.sync_s.add(self.took_s)
+            self.took_s = None
 
     def full(self) -> None:
         """Log once that the disk is full."""

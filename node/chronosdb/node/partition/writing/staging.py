@@ -156,7 +156,7 @@ class Staging:
         """
         assert stored.start == self.next_offset
         due_ms = np.frombuffer(stored.batch.due, np.int64)
-        past = np.flatnonzero(due_ms <= self.now_ms)
+        past = (due_ms <= self.now_ms).nonzero()[0]
         waiting = stored.batch.count - len(past)
         if waiting and self.limits.max_delay_ms and limited:
             self.limits.check_due(int(due_ms.max()), self.now_ms)
