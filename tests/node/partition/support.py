@@ -9,7 +9,9 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.sched import PendingSet
 from chronosdb.wal import Draft, Log, LogOptions, MemoryKV, Record
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
@@ -126,3 +128,12 @@ def columns(rows: list[tuple[int, int]]) -> Due:
 
 def rows_of(due: Due) -> list[tuple[int, int]]:
     return list(zip(due.due_ms.tolist(), due.offsets.tolist(), strict=True))
+
+
+def saved_ids(node, *ids: str) -> list[str]:
+    """Return those of `ids` that the last checkpoint of the node's first partition retains."""
+    store = node.views.store.namespaced(FIRST.log_id)
+    pending = PendingSet.from_bytes(store.get(b"timer:pending"))
+    index = DedupIndex(store, lambda: pending)
+    index.load()
+    return [name for name in ids if index.last(name.encode()) is not None]

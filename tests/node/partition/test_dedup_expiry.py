@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from itertools import pairwise
 
 import numpy as np
-import pytest
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.views import dedup_expiry
@@ -35,44 +32,9 @@ def test_a_checkpoint_from_before_segment_deletion_is_usable():
 
 
 def ids(partition: BarePartition) -> list[bytes]:
-    return [key.removeprefix(b"id:") for key, _ in partition.store.scan(b"id:", b"id;")]
-
-
-def deletes_by_write(
-    monkeypatch: pytest.MonkeyPatch, store: MemoryKV, max_writes: int
-) -> list[int]:
-    """Record the deletions per store write, and fail after `max_writes` writes."""
-    counts: list[int] = []
-    write = store.write
-
-    def counted(puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
-        if len(counts) == max_writes:
-            raise InterruptedError
-        gone = list(deletes)
-        counts.append(len(gone))
-        write(puts, gone)
-
-    monkeypatch.setattr(store, "write", counted)
-    return counts
-
-
-@pytest.mark.parametrize("max_writes", [1, 2, 4, 100])
-def test_ids_are_deleted_in_small_batches_even_across_a_crash(monkeypatch, max_writes):
-    partition = BarePartition()
-    partition.publish(*[0] * 25_000)
-    partition.write(records.cancel(np.arange(25_000), partition.now_ms, 1))
-    partition.save()
-    partition.now_ms += 2 * WINDOW_MS
-    partition.publish(0)
-    partition.state.slide_window(partition.now_ms, WINDOW_MS)
-    counts = deletes_by_write(monkeypatch, partition.store, max_writes)
-    with suppress(InterruptedError):
-        partition.save()
-    assert max(counts) <= 10_000
-    monkeypatch.undo()
-    partition.recover(partition.store)
-    partition.save()
-    assert ids(partition) == [b"e25000"]
+    """Return the ids that the partition still finds, inside the window or not."""
+    names = (b"e%d" % n for n in range(partition.log.next_offset))
+    return [name for name in names if partition.state.dedup.last(name) is not None]
 
 
 def test_a_backlog_of_expired_ids_is_spread_over_checkpoints(monkeypatch):
@@ -93,22 +55,29 @@ def test_a_backlog_of_expired_ids_is_spread_over_checkpoints(monkeypatch):
     assert max(before - after for before, after in pairwise(left)) <= 2000
 
 
-def test_ids_of_events_that_end_after_the_window_are_looked_up_in_batches(monkeypatch):
+def test_the_space_of_ids_is_freed_when_their_events_end_after_the_window():
     partition = BarePartition()
-    partition.publish(*[0] * 25_000)
+    partition.publish(*[0] * 5000)
     partition.now_ms += 2 * WINDOW_MS
     partition.publish(0)
     partition.state.slide_window(partition.now_ms, WINDOW_MS)
     partition.save()
-    partition.write(records.cancel(np.arange(25_000), partition.now_ms, 1))
-    sizes: list[int] = []
-    obsolete = partition.state.dedup.obsolete
+    assert len(ids(partition)) == 5001
+    partition.write(records.cancel(np.arange(5000), partition.now_ms, 1))
+    for _ in range(4):
+        partition.save()
+        assert ids(partition) == [b"e5000"]
+    assert sum(len(row) for _, row in partition.store.scan(b"ids:", b"ids;")) < 1000
 
-    def counted(rows: Sequence[tuple[bytes, int]]) -> list[bytes]:
-        sizes.append(len(rows))
-        return obsolete(rows)
 
-    monkeypatch.setattr(partition.state.dedup, "obsolete", counted)
+def test_receipts_are_deleted_after_the_window():
+    partition = BarePartition()
+    partition.write(records.receipt(b"old", 7, partition.now_ms, 1))
     partition.save()
-    assert ids(partition) == [b"e25000"]
-    assert max(sizes) <= 10_000
+    partition.recover(partition.store)
+    assert partition.state.receipts.get(b"old") == 7
+    partition.now_ms += 2 * WINDOW_MS
+    partition.publish(0)
+    partition.state.slide_window(partition.now_ms, WINDOW_MS)
+    partition.save()
+    assert partition.state.receipts.get(b"old") is None

@@ -6,21 +6,15 @@ from array import array
 
 import pytest
 
-from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
-from tests.node.partition.support import DAY_MS, HOW, restart
+from tests.node.partition.support import DAY_MS, HOW, restart, saved_ids
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import RawClient, event
 
 DUE_MS = START_MS + 30 * DAY_MS
 
 pytestmark = pytest.mark.usefixtures("steady")
-
-
-def known_ids(node: Broker) -> set[bytes]:
-    store = node.views.store.namespaced(PartitionId("t", 1, 0).log_id + b"id:")
-    return {key for key, _ in store.scan()}
 
 
 async def run_days(node: Broker, client: RawClient, days: int, how: str) -> None:
@@ -53,7 +47,7 @@ async def test_a_pending_event_is_cancelled_by_its_id_after_the_window(clock, ho
         await node.advance(31_000)
         assert (await client.get("far")).state == ""
         assert duplicate(await client.publish(event("far", DUE_MS, b"other"))) is None
-        assert {b"moved", b"soon"} <= known_ids(node)
+        assert saved_ids(node, "moved", "soon") == ["moved", "soon"]
 
 
 @HOW
@@ -70,10 +64,10 @@ async def test_the_id_is_free_and_its_row_gone_when_the_event_has_fired_after_th
         await client.publish(event("other"))
         await node.advance(31_000)
         await client.reconnect()
-        assert b"far" not in known_ids(node)
+        assert not saved_ids(node, "far")
         assert duplicate(await client.publish(event("far", DUE_MS + DAY_MS, b"new"))) is None
         await node.advance(31_000)
-        assert b"far" in known_ids(node)
+        assert saved_ids(node, "far")
 
 
 async def test_a_late_or_repeated_change_after_the_window_reports_the_final_state(clock):
@@ -109,4 +103,4 @@ async def test_a_window_shorter_than_a_checkpoint_leaves_no_rows_behind(clock):
             await client.reconnect()
         await client.publish(event("last"))
         await node.advance(31_000)
-        assert known_ids(node) == {b"last"}
+        assert saved_ids(node, *(f"e{n}" for n in range(5)), "last") == ["last"]

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views import dedup_expiry
-from tests.node.partition.support import DAY_MS, HOUR_MS, NODE, SHORT, first_offset, segments
+from tests.node.partition.support import (
+    DAY_MS,
+    HOUR_MS,
+    NODE,
+    SHORT,
+    first_offset,
+    saved_ids,
+    segments,
+)
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.partition_log import open_log
 from tests.support.raw_client import event
@@ -68,6 +75,4 @@ async def test_ids_expire_before_their_segments_are_deleted(clock, monkeypatch):
         await node.advance(4 * DAY_MS)
         await node.wait(HOUR_MS)
         assert first_offset(node) > 30
-        store = node.views.store.namespaced(PartitionId("t", 1, 0).log_id + b"id:")
-        offsets = [int.from_bytes(offset, "little") for _, offset in store.scan()]
-        assert all(offset >= first_offset(node) for offset in offsets)
+        assert not saved_ids(node, *map(str, range(first_offset(node))))

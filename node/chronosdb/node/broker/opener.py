@@ -113,6 +113,7 @@ class PartitionOpener:
             remove_partition, self._env.disk, self._data_dir, self._views, identity
         )
         self._timer_memory.leave(identity.directory)
+        self._timer_memory.filters.release(identity.log_id)
         self.node_counters.leave(identity)
 
     def remove_orphans(self, cluster: ClusterView, node_id: str | None = None) -> None:

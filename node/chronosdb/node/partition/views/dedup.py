@@ -1,36 +1,80 @@
 """The dedup index, which maps message ids to offsets.
 
 An id is known for the dedup window after its publish, measured in log time, and for as long as its
-event is pending. Ids applied since the last checkpoint are in memory; older ones are in the store.
-Client-generated ids ascend, so ids above the highest stored one skip the store lookup.
+event is pending. Ids applied since the last checkpoint are in memory; older ones are in tables
+(`id_table.py`, `id_catalog.py`). If an id was reused, its highest offset counts.
+Client-generated ids ascend, so ids above the highest saved one skip the tables.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import repeat
+from itertools import islice
+from typing import Final, NamedTuple
 
+import msgspec
+import numpy as np
+
+from chronosdb.node.partition.views.id_catalog import Catalog, Retained
+from chronosdb.node.partition.views.id_table import Entries, Table, Words, entries_of, search
+from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue
 
-_OFFSET_BYTES = 8
+#: The key of the catalog, and the prefix of the tables' keys.
+_TABLES: Final = b"ids:"
+#: Version 0.1.0 wrote a row per id. Each checkpoint moves some of them into its table.
+_LEGACY: Final = b"id:"
+_LEGACY_BATCH: Final = 65_536
+#: Ids hashed per call, which holds the GIL for about half a millisecond.
+_HASH_BATCH: Final = 4096
+#: Stands in for a filter that does not fit in memory. It admits every id.
+_NO_FILTER: Final = np.array([2**64 - 1], np.uint64)
+
+_decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
+
+
+class _Saved(NamedTuple):
+    """The dedup index as of one checkpoint."""
+
+    catalog: Catalog
+    retained: Retained
+    filters: dict[Table, Words]
 
 
 class DedupIndex:
     """The message ids of one partition."""
 
-    def __init__(self, store: KeyValue, is_pending: Callable[[int], bool]) -> None:
-        self._store = store
-        self._is_pending = is_pending
+    def __init__(
+        self,
+        store: KeyValue,
+        pending: Callable[[], PendingSet],
+        reserve: Callable[[Sequence[int]], int] = len,
+    ) -> None:
+        """Create an empty index. Given filter sizes, `reserve` says how many may be in memory."""
+        self._tables = store.namespaced(_TABLES)
+        self._legacy = store.namespaced(_LEGACY)
+        self._pending = pending
+        self._reserve = reserve
         #: Applied since the last checkpoint began.
         self._fresh: dict[bytes, int] = {}
-        #: Invariant: no id in `_fresh` is above it.
-        self._highest_fresh = b""
-        #: Invariant: no id in the store, or on its way there, is above it.
-        self._highest_stored = store.last() or b""
         #: Being written by the running checkpoint; dropped once they are in the store.
         self._writing: dict[bytes, int] = {}
-        #: Events below this offset are outside the window. Invariant: never falls.
+        #: Invariant: no id in `_fresh` or `_writing` is above it.
+        self._highest_unsaved = b""
+        #: Lookups use `_saved`, while the checkpoint thread builds `_next`.
+        self._saved = self._next = _Saved(Catalog(), Retained(0, PendingSet()), {})
+        #: Events below this offset are outside the window.
         self.floor = 0
+
+    def load(self) -> None:
+        """Load the last checkpoint, whose pending events must be loaded already."""
+        if (raw := self._tables.get(b"")) is not None:
+            catalog = _decode_catalog(raw)
+        else:
+            catalog = Catalog(highest_id=self._legacy.last() or b"", legacy=(b"", b""))
+        self._next = _Saved(catalog, self._retained(catalog.retained_from), {})
+        self.load_filters()
+        self._saved = self._next
 
     @property
     def unsaved(self) -> int:
@@ -40,70 +84,97 @@ class DedupIndex:
     def add(self, offsets: Mapping[bytes, int]) -> None:
         """Add new events to the dedup index, given a map from message id to offset."""
         self._fresh.update(offsets)
-        self._highest_fresh = max(self._highest_fresh, max(offsets, default=b""))
+        self._highest_unsaved = max(self._highest_unsaved, max(offsets, default=b""))
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
         """Look up the offset of each id. Return None instead of a list if all ids are new."""
-        lowest = min(ids, default=b"")
-        stored = self._store.get_many(ids) if lowest <= self._highest_stored else None
-        fresh = lowest <= self._highest_fresh and not self._fresh.keys().isdisjoint(ids)
-        if not fresh and (stored is None or not (any(stored) or self._is_writing(ids))):
-            return None
-        rows = stored or repeat(None)
-        return [self._inside(self._newest(i, raw)) for i, raw in zip(ids, rows, strict=False)]
+        found = self._newest(ids)
+        return [self._inside(found.get(i)) for i in ids] if found else None
 
     def last(self, message_id: bytes) -> int | None:
         """Return the offset of the last event with this id, even outside the dedup window.
 
-        An expired id can still be found until a checkpoint deletes it from the store.
+        An expired id can still be found until a checkpoint drops it.
         """
-        [raw] = self._store.get_many([message_id])
-        return self._newest(message_id, raw)
+        return self._newest([message_id]).get(message_id)
 
-    def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return the unsaved (message id, offset) pairs for a checkpoint to write.
+    def begin_checkpoint(self, start: int) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows to checkpoint, dropping the ids of ended events below offset `start`.
 
-        The pairs stay in memory until `end_checkpoint` is called.
+        Iterating does blocking I/O. Delete the keys of `garbage` in the same write, then call
+        `load_filters` and `end_checkpoint`.
         """
         assert not self._writing
         self._writing, self._fresh = self._fresh, {}
-        self._highest_stored = max(self._highest_stored, self._highest_fresh)
-        return (
-            (message_id, offset.to_bytes(_OFFSET_BYTES, "little"))
-            for message_id, offset in self._writing.items()
-        )
+        catalog = _decode_catalog(msgspec.msgpack.encode(self._saved.catalog))
+        catalog.highest_id = max(catalog.highest_id, self._highest_unsaved)
+        self._next = _Saved(catalog, self._retained(max(start, catalog.retained_from)), {})
+        return self._rows()
+
+    def garbage(self) -> Iterator[bytes]:
+        """Yield the keys that earlier checkpoints have replaced. Does blocking I/O."""
+        catalog = self._saved.catalog
+        yield from map(_TABLES.__add__, catalog.garbage())
+        if catalog.legacy is not None:
+            yield from (_LEGACY + key for key, _ in self._legacy.scan(*catalog.legacy))
+
+    def load_filters(self) -> None:
+        """Read the filters that the written checkpoint needs. Does blocking I/O, in any thread."""
+        # Every filter saves one read per lookup, so the smallest are worth the most.
+        tables = sorted(self._next.catalog.readable(), key=lambda table: table.blocks)
+        filters = self._next.filters
+        filters.update(dict.fromkeys(tables, _NO_FILTER))
+        for table in tables[: self._reserve([table.filter_bytes for table in tables])]:
+            words = self._saved.filters.get(table, _NO_FILTER)
+            filters[table] = table.read_filter(self._tables) if words is _NO_FILTER else words
 
     def end_checkpoint(self) -> None:
-        """Free the ids that the checkpoint has saved."""
+        """Switch to the checkpoint's tables, and free the ids that it has saved."""
+        self._saved = self._next
         self._writing = {}
 
-    def obsolete(self, rows: Sequence[tuple[bytes, int]]) -> list[bytes]:
-        """Return the message ids that are safe to delete, given expired (id, offset) pairs.
+    def _retained(self, start: int) -> Retained:
+        return Retained(start, self._pending().between(0, start))
 
-        An id is left out if its saved entry now points to a newer event that reused the id.
-        """
-        stored = self._store.get_many([message_id for message_id, _ in rows])
-        return [
-            message_id
-            for (message_id, offset), raw in zip(rows, stored, strict=True)
-            if self._saved(message_id, raw) == offset
-        ]
+    def _rows(self) -> Iterator[tuple[bytes, bytes]]:
+        catalog, retained, _ = self._next
+        parts = [self._take_legacy(catalog)]
+        ids, offsets = iter(self._writing), iter(self._writing.values())
+        while some := list(islice(ids, _HASH_BATCH)):
+            parts.append(entries_of(some, islice(offsets, len(some))))
+        for key, value in catalog.advance(self._tables, np.concatenate(parts), retained):
+            yield _TABLES + key, value
+        yield _TABLES, msgspec.msgpack.encode(catalog)
 
-    def _is_writing(self, ids: Sequence[bytes]) -> bool:
-        return not self._writing.keys().isdisjoint(ids)
+    def _take_legacy(self, catalog: Catalog) -> Entries:
+        """Return the next ids that have their own rows."""
+        rows: dict[bytes, bytes] = {}
+        if catalog.legacy is not None:
+            _, start = catalog.legacy
+            rows = dict(islice(self._legacy.scan(start), _LEGACY_BATCH))
+            catalog.legacy = (start, max(rows) + b"\0") if rows else None
+        return entries_of(rows, (int.from_bytes(raw, "little") for raw in rows.values()))
 
-    def _newest(self, message_id: bytes, raw: bytes | None) -> int | None:
-        offset = self._fresh.get(message_id)
-        return self._saved(message_id, raw) if offset is None else offset
+    def _newest(self, ids: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the latest offset of each id that is known."""
+        lowest = min(ids, default=b"")
+        found = self._find_saved(ids) if lowest <= self._saved.catalog.highest_id else {}
+        if lowest <= self._highest_unsaved:
+            for unsaved in (self._writing, self._fresh):
+                if unsaved and not unsaved.keys().isdisjoint(ids):
+                    found.update({i: unsaved[i] for i in ids if i in unsaved})
+        return found
 
-    def _saved(self, message_id: bytes, raw: bytes | None) -> int | None:
-        """Return an id's offset from the checkpoint being written, or else from the store."""
-        offset = self._writing.get(message_id)
-        if offset is None and raw is not None:
-            return int.from_bytes(raw, "little")
-        return offset
+    def _find_saved(self, ids: Sequence[bytes]) -> dict[bytes, int]:
+        catalog, retained, filters = self._saved
+        found = search(self._tables, filters.items(), ids)
+        if catalog.legacy is not None:
+            for message_id, raw in zip(ids, self._legacy.get_many(ids), strict=True):
+                if raw is not None:
+                    found.setdefault(message_id, int.from_bytes(raw, "little"))
+        return found and {i: offset for i, offset in found.items() if retained.has(offset)}
 
     def _inside(self, offset: int | None) -> int | None:
-        if offset is None or offset >= self.floor or self._is_pending(offset):
+        if offset is None or offset >= self.floor or offset in self._pending():
             return offset
         return None

@@ -8,8 +8,9 @@ LSN, or from the first record if the checkpoint is unusable.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, islice
 from typing import Final
 
@@ -29,6 +30,7 @@ from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.outbox import Outbox
+from chronosdb.node.partition.views.receipts import Receipts
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.sched import CorruptStateError, Cursor, RetryRows, RetryTable
@@ -41,14 +43,15 @@ _EXPIRED_KEY: Final = b"forgotten"
 _AGE_KEY: Final = b"age"
 _OUTBOX_KEY: Final = b"outbox"
 _GROUPS: Final = b"group:"
-_IDS: Final = b"id:"
 _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
 _SAVE_EVERY: Final = 16 * 1024 * 1024
-#: Increment when the layout of the views changes; older views are then rebuilt.
-_VIEWS_VERSION: Final = 10
-#: A batch is in memory until it is written, about 100 bytes for an id.
+#: Increment when the layout of the views changes; views of other versions are rebuilt.
+_VIEWS_VERSION: Final = 11
+#: This version differs only in having a row per message id, which the dedup index converts.
+_CONVERTIBLE_VERSION: Final = 10
+#: A batch is in memory until it is written, about 100 bytes for a key.
 _DELETES_PER_BATCH: Final = 10_000
 
 
@@ -123,16 +126,15 @@ class PartitionState:
         self._log = log
         self._log_id = log_id
         self._store = store
-        self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory or TimerMemory())
-        self.dedup = DedupIndex(store.namespaced(_IDS), lambda o: o in self.timers.pending)
-        #: The results of replacements and transactions by token, for at least the dedup window.
-        self.receipts = DedupIndex(store.namespaced(_RECEIPTS), lambda _: False)
+        memory = memory or TimerMemory()
+        self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory)
+        reserve = partial(memory.filters.reserve, log_id)
+        self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve)
+        self.receipts = Receipts(store.namespaced(_RECEIPTS))
         self.outbox = Outbox()
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.index = EventIndex(log)
-        self._dedup_expiry = DedupExpiry(
-            self.index, self.dedup, self.receipts, self.timers, self.carried
-        )
+        self._dedup_expiry = DedupExpiry(log, self.receipts)
         self.groups: dict[str, GroupState] = {}
         #: Groups deleted since the last checkpoint began; the store may still have their rows.
         self._ended: set[str] = set()
@@ -225,16 +227,14 @@ class PartitionState:
     def _apply_change(self, record: Record) -> None:
         match record.kind:
             case Kind.CANCEL:
-                offsets = records.read_cancel(record)
-                self._dedup_expiry.end(offsets)
-                self.timers.cancel(offsets)
+                self.timers.cancel(records.read_cancel(record))
             case Kind.MOVE:
                 self.timers.move(records.read_due(record))
             case Kind.CARRY:
                 self._apply_carry(Carry(record))
             case Kind.RECEIPT:
                 receipt = records.read_receipt(record)
-                self.receipts.add({receipt.token: receipt.result})
+                self.receipts.add(receipt.token, receipt.result)
             case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED:
                 self.outbox.apply(record)
             case Kind.EPOCH:
@@ -359,7 +359,7 @@ class PartitionState:
         )
         counts, spent = self.timers.counts.begin_checkpoint(self.applied_lsn, self.timers.pending)
         puts = chain(
-            _prefixed(_IDS, self.dedup.begin_checkpoint()),
+            self.dedup.begin_checkpoint(reached.offset),
             _prefixed(_RECEIPTS, self.receipts.begin_checkpoint()),
             _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
             _prefixed(_TIMERS, counts),
@@ -378,11 +378,12 @@ class PartitionState:
         return Checkpoint(
             self._store,
             puts,
-            chain(map(_IDS.__add__, forgotten.ended), ended, map(_TIMERS.__add__, spent)),
-            chain(map(_IDS.__add__, forgotten.passed), map(_RECEIPTS.__add__, forgotten.receipts)),
+            chain(self.dedup.garbage(), ended, map(_TIMERS.__add__, spent)),
+            map(_RECEIPTS.__add__, forgotten),
             reached,
             stale,
             self.applied_lsn,
+            self.dedup.load_filters,
         )
 
     def end_checkpoint(self, checkpoint: Checkpoint) -> None:
@@ -397,7 +398,6 @@ class PartitionState:
 
     def _apply_events(self, value: Stored | Fired, ids: Mapping[bytes, int] | None) -> None:
         if isinstance(value, Fired):
-            self._dedup_expiry.end(value.due.offsets)
             self.timers.fire(value.due)
         else:
             self.dedup.add(value.ids() if ids is None else ids)
@@ -406,7 +406,9 @@ class PartitionState:
     def _load(self) -> bool:
         """Load the last checkpoint. Return False if it is missing or does not match this log."""
         meta = saved_meta(self._store)
-        if meta is None or meta.version != _VIEWS_VERSION or meta.log_id != self._log_id:
+        if meta is None or meta.log_id != self._log_id:
+            return False
+        if meta.version not in {_VIEWS_VERSION, _CONVERTIBLE_VERSION}:
             return False
         if not self._log.start_lsn <= meta.applied_lsn <= self._log.end_lsn:
             # The views are ahead of the log: a power cut with fsync mode `periodic`.
@@ -425,6 +427,7 @@ class PartitionState:
         for key, raw in self._store.scan(_GROUPS, _GROUPS[:-1] + b";"):
             saved = _decode_group(raw)
             self.groups[key[len(_GROUPS) :].decode()] = GroupState.of(saved)
+        self.dedup.load()  # Last, because `_reset` does not undo it.
         return True
 
     def _reset(self) -> None:
@@ -462,15 +465,17 @@ class Checkpoint:
     store: KeyValue
     puts: Iterable[tuple[bytes, bytes]]
     deletes: Iterable[bytes]
-    #: Keys of expired ids before `reached`. They are rescanned unless `reached` is saved.
+    #: Keys of expired receipts before `reached`. They are rescanned unless `reached` is saved.
     forgotten: Iterator[bytes]
     reached: Place
     stale: Sequence[tuple[bytes, bytes]]
     applied_lsn: int
+    on_written: Callable[[], None]
 
     def write(self) -> None:
         """Write the checkpoint atomically, then delete obsolete keys. Does blocking I/O."""
         checkpoint_chain.write(self.store, self.puts, self.deletes)
+        self.on_written()
         while keys := list(islice(self.forgotten, _DELETES_PER_BATCH)):
             self.store.write((), keys)
         self.store.write([(_EXPIRED_KEY, msgspec.msgpack.encode(self.reached))])

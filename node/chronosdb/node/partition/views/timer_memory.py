@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from chronosdb.node.partition.views.filter_memory import FilterMemory
 from chronosdb.sched.level import TIMER_BYTES
 
 #: A smaller wheel would be refilled constantly.
@@ -13,7 +14,9 @@ _MIN_TIMERS: Final = 4
 class TimerMemory:
     """Limits the number of timers that each partition keeps in memory."""
 
-    def __init__(self, nbytes: int = 64 * 1024 * 1024) -> None:
+    def __init__(self, nbytes: int = 64 * 1024 * 1024, filters: FilterMemory | None = None) -> None:
+        #: The separate budget of the same partitions' dedup filters.
+        self.filters = filters or FilterMemory()
         self._nbytes = nbytes
         self._partitions: set[str] = set()
 

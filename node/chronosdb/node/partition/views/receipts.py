@@ -1,0 +1,44 @@
+"""The results of replacements and transactions by token, which answer retried requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from chronosdb.wal import KeyValue
+
+
+class Receipts:
+    """The receipts of one partition, kept for at least the dedup window."""
+
+    def __init__(self, store: KeyValue) -> None:
+        self._store = store
+        #: Applied since the last checkpoint began.
+        self._fresh: dict[bytes, int] = {}
+        #: Being written by the running checkpoint.
+        self._writing: dict[bytes, int] = {}
+        #: False only if there is no receipt, in memory or in the store.
+        self.is_used = store.last() is not None
+
+    def add(self, token: bytes, result: int) -> None:
+        self._fresh[token] = result
+        self.is_used = True
+
+    def get(self, token: bytes) -> int | None:
+        """Return the result of the request with this token, or None if it has no receipt."""
+        result = self._fresh.get(token, self._writing.get(token))
+        return self.saved(token) if result is None else result
+
+    def saved(self, token: bytes) -> int | None:
+        """Return the result that the store holds for this token, if any."""
+        raw = self._store.get(token)
+        return None if raw is None else int.from_bytes(raw, "little")
+
+    def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows to write. The receipts stay in memory until `end_checkpoint`."""
+        assert not self._writing
+        self._writing, self._fresh = self._fresh, {}
+        return ((token, result.to_bytes(8, "little")) for token, result in self._writing.items())
+
+    def end_checkpoint(self) -> None:
+        """Free the receipts that the checkpoint has saved."""
+        self._writing = {}
